@@ -1,12 +1,12 @@
 """A small language model learns to count, while llama.cpp generates its rollouts two steps ahead.
 
-It needs `pip install '.[transformers]' gguf`, and the program llama-server. This command starts two
-ranks and two engines. It kills an engine, then kills a rank, and then freezes an engine:
+It needs `pip install '.[transformers]' gguf`, and llama-server from `make llama-venv`. This command
+starts two ranks and two engines. It kills an engine, then kills a rank, and then freezes an engine:
 
     mkdir -p models
-    ENGINE='gen=llama-server --port {port} --models-dir models --models-max 1 -np 1 -t 1
-    --no-warmup' resilient-run --standalone --nproc-per-node 2 --service "$ENGINE" --service
-    "$ENGINE" \
+    ENGINE='gen=.venv-llama/bin/llama-server --port {port} --models-dir models --models-max 1'
+    ENGINE="$ENGINE -np 1 -t 1 --no-warmup"
+    resilient-run --standalone --nproc-per-node 2 --service "$ENGINE" --service "$ENGINE" \
         --service-timeout 5 --inject kill:service=gen,step=10 --inject kill:rank=1,step=20 \
         --inject stop:service=gen,step=30 examples/async_rl.py
 

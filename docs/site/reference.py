@@ -65,6 +65,7 @@ VARIABLES = {
     "Job": "job",
     "JobLoader": "loader",
     "Pipeline": "pipeline",
+    "Service": "service",
     "Protectable": "protectable",
     "Adapter": "adapter",
     "Shard": "shard",

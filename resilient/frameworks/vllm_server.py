@@ -226,6 +226,9 @@ class GuardedGeneration:
             self._link.close()
             self._link = None
             self._num_failures += 1
+            if isinstance(error, TimeoutError):  # a server whose GPU hangs may pass its probes
+                with self._job.changing_service(_port_of(self._client)):
+                    raise  # so a server of `--service` gets a new process
             if not isinstance(error, _ServerFailure) or self._num_failures >= MAX_FAILURES:
                 raise
             self._has_failed = True
@@ -274,8 +277,7 @@ class _WeightLink:
         # A new process of the server must be noticed here, or the block below would restart it.
         self._wait(self._start(self._wait_for_server if is_new else self._check_label))
         self._label = f"step-{self._job.step}-{uuid.uuid4().hex}"
-        address = urlsplit(self._client.base_url)
-        with self._job.changing_service(address.port or 80):
+        with self._job.changing_service(_port_of(self._client)):
             if is_new:
                 self._wait(self._start(self._connect))
             wanted, stream = self._expect(), torch.cuda.current_stream()
@@ -456,6 +458,10 @@ def _is_cut_short(answer: dict[str, Any]) -> bool:
 
 def _describe(problem: object) -> str:
     return " ".join(str(problem).split())[:300]
+
+
+def _port_of(client: Any) -> int:
+    return urlsplit(client.base_url).port or 80
 
 
 def _free_port(wanted: int) -> int:

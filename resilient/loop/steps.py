@@ -190,6 +190,7 @@ class Steps:
         before_commit: functions that all ranks call when a step is made.
         after_commit: functions without collectives, which are called after each commit.
         between_steps: functions that all ranks call in this order between two steps.
+        before_section: functions that all ranks call before a section of the script.
         before_last_step: functions that all ranks call in this order before the last step of an
             epoch.
         after_batches: functions that all ranks call in this order when the last step of an epoch is
@@ -213,6 +214,7 @@ class Steps:
         self.before_commit: list[Callable[[], None]] = []
         self.after_commit: list[Callable[[], None]] = []
         self.between_steps: list[Callable[[], None]] = []
+        self.before_section: list[Callable[[], None]] = []
         self.before_last_step: list[Callable[[], None]] = []
         self.after_batches: list[Callable[[], None]] = []
         self.clock = StepClock(context.page, device, generation_context.world_size)
@@ -528,7 +530,7 @@ class Steps:
         self.is_protected, self.optimizers, self.rounds, self._hooks = False, (), None, []
         self.after_commit, self.between_steps, self.after_batches = [], [], []
         self.before_last_step, self.before_optimizer, self.before_commit = [], [], []
-        self.finite_checks = []
+        self.finite_checks, self.before_section = [], []
         self.sections.recurring.tasks.clear()
         self.sections.after_section.clear()
         self.pending.clear()
@@ -784,6 +786,8 @@ class Steps:
         self.end_step()
         if self.phase is StepPhase.STEPPING:  # else the end of the batches has done this
             self.check_finite()  # the section may save the model
+        for call in self.before_section:
+            call()
         # The code of a step that is not made runs again after a fault, with its sections. So does
         # the code before and after the batches.
         is_repeated = self.phase is not StepPhase.STEPPING or bool(self.pending)

@@ -14,6 +14,7 @@ Each connection has one conversation, in lines of JSON. No prompt and no answer 
     TurnEnded         ->
 
 The end of a connection gives the turn back. Within a load or a change, it restarts the instance.
+If a turn is judged within its load, the rank keeps the connection while this load can do harm.
 """
 
 from __future__ import annotations
@@ -59,7 +60,6 @@ class TurnEnded(Struct, frozen=True, tag=True):
         has_other_version: the instance itself says that it lacks the version.
     """
 
-    has_failed: bool = False
     has_other_version: bool = False
 
 

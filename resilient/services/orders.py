@@ -14,7 +14,7 @@ it is left behind then. All these threads are daemons, and do not delay the end 
 
 from __future__ import annotations
 
-import copy
+import functools
 import inspect
 import math
 import socket
@@ -22,19 +22,20 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 import msgspec
 from torch import Tensor
 
+from resilient.data.contents import deep_copy
 from resilient.errors import ConfigError
 from resilient.protocol import desk as talk
 from resilient.protocol.model import BUGS
 from resilient.services.versions import WeightVersion
 from resilient.state.encoding import encode, pack
-from resilient.state.fingerprint import checksum, hash_of
+from resilient.state.fingerprint import hash_of
 from resilient.state.threads import start_thread
 
 Answer = TypeVar("Answer")
@@ -85,7 +86,7 @@ class _KeptAnswer(Future[Any]):
     """Gives each reader a copy of its result, so that the script cannot change the cache."""
 
     def result(self, timeout: float | None = None) -> Any:
-        return copy.deepcopy(super().result(timeout))
+        return deep_copy(super().result(timeout))
 
 
 @dataclass(eq=False)
@@ -126,6 +127,9 @@ class _TurnWork:
         self._order, self._turn, self._line = order, turn, line
         self.answer: Any = None
         self.error: BaseException | None = None
+        self._harmless: Future[None] = Future()  # it can no longer change the weights unnoticed
+        if not turn.must_load or order.loaded is not None:
+            self._harmless.set_result(None)
 
     def run(self) -> None:
         order, address, has_other_version = self._order, self._turn.address, False
@@ -139,12 +143,20 @@ class _TurnWork:
             self.error = error
             with suppress(Exception):  # an engine may refuse an order for a version that it lacks
                 has_other_version = not self._turn.must_load and not self._has_version()
-        self._line.send(talk.TurnEnded(self.error is not None, has_other_version))
+        self._line.send(talk.TurnEnded(has_other_version))
+
+    def close_when_harmless(self) -> None:
+        """End the conversation about a lost turn. Until then, its instance gets no other one."""
+        self._harmless.add_done_callback(lambda _: self._line.close())
 
     def _load(self) -> None:
         order, address = self._order, self._turn.address
-        assert order.load is not None and order.version is not None
-        order.load(address, order.version)
+        try:
+            assert order.load is not None and order.version is not None
+            order.load(address, order.version)
+        finally:
+            if not self._harmless.done():
+                self._harmless.set_result(None)
         if not self._has_version():
             raise ConnectionError(
                 f"after the load, the instance at {address} does not name the version "
@@ -225,10 +237,13 @@ class OrderBook:
         """Give the order until an answer or an error counts."""
         num_failures = 0
         while not order.future.cancelled():
-            with closing(_DeskLine(self._path)) as line:
+            with ExitStack() as block:
+                line = block.enter_context(closing(_DeskLine(self._path)))
                 attempt = _TurnWork(order, self._wait_for_turn(order, line), line)
                 start_thread(f"resilient-turn-{order.ask.service}", attempt.run)
                 if line.receive() != talk.TurnJudged(True):
+                    block.pop_all()
+                    attempt.close_when_harmless()
                     continue
             if attempt.error is None:
                 return attempt.answer
@@ -247,10 +262,17 @@ class OrderBook:
             with self._lock:
                 order.waiting = None
         if order.future.cancelled():
+            line.send(talk.TurnWithdrawn())
             raise CancelledError
         if isinstance(turn, talk.TurnRefused):
             raise order.refusal(turn.reason)
         assert isinstance(turn, talk.TurnGiven)
+        if turn.must_load and order.version is not None and not order.version.path.is_dir():
+            line.send(talk.TurnWithdrawn())  # a load that fails would cost the instance its process
+            raise ConfigError(
+                f"an order still needs the version of step {order.version.step}, which is no "
+                "longer kept: wait for it earlier, or begin a new training with a larger keep="
+            )
         return turn
 
     @contextmanager
@@ -338,10 +360,10 @@ class Service:
         ask = talk.AskTurn(self.name, name, version_step, step, self._timeout_s)
 
         def make() -> _PendingOrder:
-            given = copy.deepcopy(args)
+            given = deep_copy(args)
 
             def run(address: str) -> Answer:
-                return function(address, *copy.deepcopy(given))
+                return function(address, *deep_copy(given))
 
             # Later, a broken instance is an outage, which the training may outlast.
             refusal = ConfigError if is_starting else ConnectionError
@@ -350,16 +372,26 @@ class Service:
         return self._book.give(_key_of(self.name, name, function, args), make)
 
 
+def _is_found_by_name(function: Any) -> bool:
+    """Return whether the name of a function means only this one. A wrapper may have copied it."""
+    if not inspect.isfunction(function):
+        return False
+    first, *rest = function.__qualname__.split(".")
+    found = getattr(inspect.unwrap(function), "__globals__", {}).get(first)
+    return functools.reduce(lambda owner, name: getattr(owner, name, None), rest, found) is function
+
+
 def _key_of(service: str, version: str, function: Any, args: tuple[Any, ...]) -> bytes:
     """Return a hash of all that an answer depends on."""
-    if not inspect.isfunction(function) or "<" in function.__qualname__:
+    if not _is_found_by_name(function):
         raise ConfigError(
             "order() needs a function from the top level of a module, because it cannot compare "
-            "the variables of a lambda, a method or an inner function: pass these as arguments"
+            "the variables of a lambda, a method or a closure: pass these as arguments"
         )
 
     def put(_: str, tensor: Tensor) -> str:
-        return f"{tensor.dtype} {tuple(tensor.shape)} {checksum(tensor)}"
+        content = hash_of(tensor.detach().cpu().contiguous()).hex()
+        return f"{tensor.dtype} {tuple(tensor.shape)} {content}"
 
     try:
         packed = pack(args, "args", put)

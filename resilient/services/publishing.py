@@ -5,8 +5,8 @@ system. Each team writes all files once, and its members take turns. The ranks g
 tensor at a time, as a forward pass of FSDP does. A rank has at most one file in its host memory.
 
 The files get their name only after a vote. So a directory with the name of a version is complete,
-and has no value of an aborted collective. Nothing is flushed to the disk, because a start of the
-job trusts no older file.
+and has no value of an aborted collective. The files are flushed only in a directory that outlives
+the node. A start of the job trusts no older file.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ import torch
 from torch import Tensor
 
 from resilient.devices.generation import GenerationContext
+from resilient.errors import ConfigError
 from resilient.state.fingerprint import hash_of
 from resilient.state.gather import gather_words, maxima, reduce_words
 from resilient.torch_private.tensors import is_dtensor
@@ -33,8 +34,14 @@ from resilient.torch_private.tensors import is_dtensor
 FILE_BYTES = 1 << 30
 """A file has at most this size, unless it has only one tensor."""
 
+UNEQUAL = (
+    "the ranks have given job.versions() different tensors, such as the stages of a pipeline or "
+    "the buffers of BatchNorm: pass a dict of DTensors and equal tensors"
+)
+
 _OWN_NAME = re.compile(r"[0-9a-f]{32}|\.unfinished-\d+-\d+|\.old-[0-9a-f]+")
 _WORD_BYTES, _NUM_WORDS = 4, 4  # of a hash
+_MAX_WORD = (1 << 8 * _WORD_BYTES) - 1
 
 
 class Contents(NamedTuple):
@@ -85,6 +92,7 @@ class VersionWriter:
     Args:
         vote: waits for all ranks, and confirms their collectives.
         progress: shows the agent that this rank does not hang.
+        outlives_node: a recovery may use the files after the crash of the node that wrote them.
     """
 
     def __init__(
@@ -93,9 +101,10 @@ class VersionWriter:
         vote: Callable[[], object],
         progress: Callable[[], None],
         directory: Path,
+        outlives_node: bool,
     ) -> None:
         self.directory, self._place, self._vote, self._progress = directory, place, vote, progress
-        self._num_written = 0
+        self._num_written, self._outlives_node = 0, outlives_node
         directory.mkdir(parents=True, exist_ok=True)
         with suppress(FileExistsError):  # a link gets its content at once, also with NFS
             os.symlink(str(secrets.randbits(62)), directory / ".identity")
@@ -113,17 +122,28 @@ class VersionWriter:
         return reduce_words(words, maxima, None) if self._place.has_peers else words
 
     def write(self, contents: Contents) -> Path:
-        """Write the files, and return their directory, which has the name of the version."""
+        """Write the files, and return their directory, which has the name of the version.
+
+        Raises:
+            ConfigError: two teams have written different files.
+        """
         self._num_written += 1
         unfinished = self.directory / f".unfinished-{self._place.generation}-{self._num_written}"
         unfinished.mkdir(exist_ok=True)
         files, texts = contents.files(), contents.all_texts()
-        words = self.maxima(self._write_own_files(contents, files, unfinished))
-        path = self.directory / hash_of(repr((list(words), texts)).encode()).hex()
+        own = self._write_own_files(contents, files, unfinished)
+        places = range(_NUM_WORDS * len(files))
+        inverted = [_MAX_WORD - own.get(place, _MAX_WORD) for place in places]  # for the minima
+        found = self.maxima([own.get(place, 0) for place in places] + inverted)
+        words = list(found[: len(places)])
+        path = self.directory / hash_of(repr((words, texts)).encode()).hex()
         self._vote()
+        if words != [_MAX_WORD - word for word in found[len(places) :]]:
+            raise ConfigError(UNEQUAL)
         if self._index == 0:
             for name, text in texts.items():
                 (unfinished / name).write_text(text)
+                self._flush(unfinished / name)
             if not path.is_dir():  # else a step has changed nothing
                 unfinished.rename(path)
         self._vote()
@@ -131,9 +151,9 @@ class VersionWriter:
 
     def _write_own_files(
         self, contents: Contents, files: dict[str, list[str]], directory: Path
-    ) -> list[int]:
-        """Return the hashes of all files as words, with zeros for the files of other ranks."""
-        words = [0] * (_NUM_WORDS * len(files))
+    ) -> dict[int, int]:
+        """Return the hashes of this rank's files as words, by their places among those of all."""
+        words: dict[int, int] = {}
         due: tuple[int, str, dict[str, Tensor]] | None = None
         for number, (file, names) in enumerate(files.items()):
             is_own = number % self._team_size == self._index
@@ -141,10 +161,16 @@ class VersionWriter:
             due = (number, file, copies) if is_own else due
             # The ranks write side by side, when each of them has its file.
             if due and ((number + 1) % self._team_size == 0 or number + 1 == len(files)):
-                start = _NUM_WORDS * due[0]
-                words[start : start + _NUM_WORDS] = _save(due[2], directory / due[1])
+                words.update(enumerate(_save(due[2], directory / due[1]), _NUM_WORDS * due[0]))
+                self._flush(directory / due[1])
                 due = None
+            del copies  # before the next file is gathered
         return words
+
+    def _flush(self, path: Path) -> None:
+        if self._outlives_node:
+            with path.open("rb") as file:
+                os.fsync(file.fileno())
 
     @torch.no_grad()
     def _gather(self, tensor: Any, is_needed: bool) -> Any:

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from resilient.errors import ConfigError
-from resilient.services.publishing import Contents, VersionWriter
+from resilient.services.publishing import UNEQUAL, Contents, VersionWriter
 from resilient.state.fingerprint import checksums_of, digest_of
 from resilient.state.finite import FINITE, grade_of
 from resilient.state.objects.protectable import Protectable
@@ -99,8 +99,8 @@ class Versions(Protectable):
         if found < 0:
             needed = (max(self._steps) - wanted - 1) // self._every + 2
             raise ConfigError(
-                f"versions[{step}] is no longer kept in step {now}: pass keep={needed} to "
-                "job.versions()"
+                f"versions[{step}] is no longer kept in step {now}: ask for a newer one, or begin "
+                f"a new training with keep={needed} in job.versions()"
             )
         if found not in self._cache.versions:
             raise ConfigError(f"versions[{step}] is published only when its step is committed")
@@ -185,7 +185,7 @@ class Versions(Protectable):
 
         Args:
             name: of this object in the state.
-            writer: makes a `VersionWriter` for a directory.
+            writer: makes a `VersionWriter` from its last two arguments.
         """
         if not (parent := self._directory or context.node_directory):
             raise ConfigError("job.versions() needs directory= in a job without resilient-run")
@@ -206,11 +206,13 @@ class Versions(Protectable):
             steps.begin_call()
             return steps.step
 
-        self._cache = _Published(writer(Path(parent, name)), steps.check_finite, step)
+        own_writer = writer(Path(parent, name), outlives_node=bool(self._directory))
+        self._cache = _Published(own_writer, steps.check_finite, step)
         context.protected.live.known_writes.learn(late=True)
         steps.before_commit.append(take_if_due)
         steps.between_steps.insert(0, self._publish)  # a task of `job.every` may give orders
         steps.after_batches.insert(0, self._publish)
+        steps.before_section.append(self._publish)
         self._cache.adopt({step: self._cached_names.get(step, "") for step in self._steps})
         self._publish()
 
@@ -276,10 +278,7 @@ class _Published:
         if worst != FINITE:
             self.versions[step] = None
         elif highest != -negated_lowest:
-            raise ConfigError(
-                "the ranks have given job.versions() different tensors, such as the stages of a "
-                "pipeline or the buffers of BatchNorm: pass a dict of DTensors and equal tensors"
-            )
+            raise ConfigError(UNEQUAL)
         else:
             path = self.writer.write(contents)
             self.versions[step] = WeightVersion(path.name, path, step)

@@ -181,7 +181,7 @@ NO_PATCHES = {
     *("huggingface.py: self._loader.mask", "huggingface.py: self._state.steps_per_epoch"),
     *("steps.py: self._context.step", "steps.py: context.step"),
     "steps.py: torch.save.__module__",
-    "by_value.py: pickler.reducer_override",
+    *("by_value.py: pickler.reducer_override", "vllm_server.py: self._client.group_port"),
     *("call.py: steps.votes.flag", "huggingface.py: self._loader.to_device"),
     "steps.py: self._protected.context.settle",
     "internals.py: _listeners[id(owner)]",

@@ -10,10 +10,12 @@ which version (turns.py), and whether this process still lives (instance.py).
 **An answer counts only if one process has had the ordered version from the beginning of the turn to
 its end.** A rank asks for a turn, talks to the instance by itself, and then asks whether its answer
 counts; see protocol/desk.py. If it does not, the rank gives the order again, and no other rank
-notices. An error counts only if the instance passes a probe afterwards.
+notices. An answer or an error counts only if the instance passes a probe afterwards, because a
+stream that its death has cut may look complete.
 
 A load that has not ended may change the weights at any later time. So it costs the instance its
-process, whether the load has failed or its rank has died.
+process, whether the load has failed or its rank has died. If the instance is lost in a load, the
+rank's function may still reach the next process. So this one gets no turn until it has returned.
 
 **An instance serves the ranks of one node.** So no turn needs a message to another node, and a lost
 node takes only its own orders with it. The nodes divide a list of addresses among themselves. The
@@ -80,13 +82,22 @@ class _RunningService:
         self.is_shared = False  # other nodes use the same instance
         self.num_changes: Counter[int] = Counter()  # in progress, by the number of the instance
         self._callers: dict[Turn, tuple[_Caller, talk.AskTurn]] = {}
+        self._lost_loads: set[Turn] = set()  # their ranks have not ended the conversation
 
     def _hooks_of(self, number: int, say: Callable[[str], None]) -> InstanceHooks:
         def ready() -> None:
-            self.turns.set_ready(number)
-            self._begin_turns()
+            if any(turn.number == number for turn in self._lost_loads):
+                say(
+                    f"{self.instances[number].spec.title} gets no order while a call of load= for "
+                    "its last process runs: let this function fail if its engine is gone"
+                )
+            else:
+                self.turns.set_ready(number)
+                self._begin_turns()
 
         def lost() -> None:
+            if (loading := self.turns.instances[number].loading) is not None:
+                self._lost_loads.add(loading)
             for turn in self.turns.lose(number):
                 self._callers[turn][0].send(talk.TurnJudged(False))
             self.instances[number].note_progress(None)
@@ -127,8 +138,10 @@ class _RunningService:
             if isinstance(message, talk.TurnEnded) and self.turns.is_running(turn):
                 await self._judge(caller, turn, message)
         finally:
-            if self.turns.is_loading(turn) and not isinstance(message, talk.TurnWithdrawn):
+            is_cut = self.turns.is_loading(turn) and not isinstance(message, talk.TurnWithdrawn)
+            if is_cut or (turn in self._lost_loads and self._instance_of(turn).is_ready):
                 self._instance_of(turn).give_up("may have a part of a version")
+            self._lost_loads.discard(turn)
             was_running = self.turns.is_running(turn)
             self.turns.end(turn)
             if was_running:
@@ -140,7 +153,7 @@ class _RunningService:
         instance = self._instance_of(turn)
         if end.has_other_version:
             instance.give_up("has lost its version")
-        elif end.has_failed:  # if the instance is lost instead, the rank closes the connection
+        else:  # if the instance is lost instead, the rank closes the connection
             waits: list[Any] = [instance.next_good_probe(), asyncio.create_task(caller.receive())]
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
             for wait in waits:

@@ -242,6 +242,7 @@ class ServiceInstance:
             self.defect = (
                 f"{text} in each of its first starts. Its last line is: {self._last_line()}"
             )
+            text = f"{text} ({self._last_line()})"
         if num_failures in (0, 1, MAX_FIRST_STARTS):
             self._hooks.say(f"{text}, and is started again. Its output is in {self.log}")
 

@@ -185,7 +185,7 @@ class WorkerPool:
         self._footprint = Footprint()
         self._has_zygote = True
         self._dying: set[Worker] = set()  # their parent is dead, so nobody reports their end
-        self._is_closed = False
+        self._is_closed = self._has_outcome = False
         self._all_gone: asyncio.Future[None] | None = None
         self._num_oom_kills = num_oom_kills()
         self._handlers: dict[type[Any], Callable[[Any], None]] = {
@@ -990,7 +990,8 @@ class WorkerPool:
         """Read how the ranks wait for services, and name the long waits and the restarts."""
         trains = self.plan is not None and self._trains(self.plan)
         for line in self._desk.poll(self.newest_step if trains else None):
-            self._say(f"step {self.newest_step}: {line}" if trains else line)
+            if not self._has_outcome:  # a rank that ends may leave a load behind, which is no fault
+                self._say(f"step {self.newest_step}: {line}" if trains else line)
         if self.plan is None or not (members := self.plan.members):
             return
         living = {m.rank: self.processes[m.worker] for m in members if m.worker in self.processes}
@@ -1003,6 +1004,7 @@ class WorkerPool:
 
     def _report_services(self) -> None:
         """Report the final sums, while the leader still waits for the workers to end."""
+        self._has_outcome = True
         self._count_services(*self.processes.values())
         if used := self.services.take():
             self._see(used)

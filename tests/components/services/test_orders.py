@@ -3,10 +3,12 @@ real."""
 
 from __future__ import annotations
 
+import functools
 import os
 import signal
 import socket
 import subprocess
+import threading
 from argparse import Namespace
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -139,6 +141,72 @@ def test_a_load_or_a_change_that_does_not_end_costs_the_engine_its_process(bench
     assert bench.desk.restarts == {"gen": 2}
 
 
+def test_a_load_for_a_dead_engine_does_not_reach_the_orders_of_the_next_one(bench):
+    def load(address, version):
+        if not pids:
+            pids.append(bench.desk.describe()[0]["pid"])
+            os.kill(pids[0], signal.SIGKILL)
+            may_go_on.wait()
+        engine.load(address, version)
+
+    def is_held() -> bool:
+        bench.lines += bench.desk.poll(None)
+        return "gets no order while a call of load=" in str(bench.lines)
+
+    bench.open()
+    pids, may_go_on, service = [], threading.Event(), bench.rank(load)
+    bench.stack.callback(may_go_on.set)
+    futures = [service.order(engine.generate, version, [0]) for version in bench.versions]
+    wait_until(is_held, "the next process", lambda: str(bench.lines))
+    assert not any(future.done() for future in futures)
+    may_go_on.set()
+    assert list(map(bench.result, futures)) == [bench.right(0, 0), bench.right(1, 0)]
+
+
+def cut_stream(address: str, path: str) -> str:
+    """Stand for a client that takes the end of its connection for that of the answer."""
+    if not os.path.exists(path):
+        return "whole"
+    pid = int(Path(path).read_text())
+    os.unlink(path)
+    os.kill(pid, signal.SIGKILL)
+    return "cut"
+
+
+def test_an_answer_that_the_death_of_its_engine_has_cut_does_not_count(bench):
+    bench.open()
+    service, path = bench.rank(), bench.directory / "pid"
+    bench.result(service.order(engine.generate, None, [0]))
+    path.write_text(str(bench.desk.describe()[0]["pid"]))
+    assert bench.result(service.order(cut_stream, None, str(path))) == "whole"
+
+
+def test_an_order_that_cannot_run_costs_no_engine_its_process(bench):
+    bench.open()
+    running, _, gate = bench.at_gate(service := bench.rank())
+    cancelled = service.order(engine.generate, bench.versions[1], [0])
+    late = service.order(engine.generate, WeightVersion("gone", bench.directory / "gone", 2), [0])
+    wait_until(lambda: bench.desk.describe()[0]["num_orders"] == 3, "the orders")
+    assert cancelled.cancel()
+    gate.touch()
+    with pytest.raises(ConfigError, match="step 2, which is no longer kept"):
+        bench.result(late)
+    assert bench.result(service.order(engine.generate, bench.versions[1], [1])) == bench.right(1, 1)
+    assert running.result() == bench.right(0, 7) and bench.desk.restarts == {"gen": 0}
+
+
+def describe(address: str, mask: torch.Tensor) -> tuple[list[int], int]:
+    return mask[0].nonzero().flatten().tolist(), mask.untyped_storage().nbytes() // mask.nbytes
+
+
+def test_a_tensor_counts_with_each_bit_and_without_its_base(bench):
+    bench.open()
+    service, masks = bench.rank(), torch.zeros(2, 8, 1024, dtype=torch.int64)
+    for mask, ones in zip(masks, ([0, 1022], [1, 1021]), strict=True):  # their sums are equal
+        mask[0, ones] = 1
+        assert bench.result(service.order(describe, None, mask)) == (ones, 1)
+
+
 def fail(address: str, path: str, is_outage: bool) -> None:
     with open(path, "a") as file:
         file.write(".")
@@ -189,6 +257,7 @@ def test_an_order_that_cannot_be_compared_is_refused(bench):
     service = bench.rank(load=None)
     for arguments, line in [
         ((lambda address: address, None), "from the top level of a module"),
+        ((functools.wraps(fail)(lambda address: 0), None), "from the top level of a module"),
         ((engine.generate, None, object()), r"cannot compare args.0 \(builtins.object\)"),
         ((engine.generate, bench.versions[0]), "needs load="),
     ]:

@@ -95,6 +95,9 @@ def main(job):
         optimizer.zero_grad()
         (output - 1).square().mean().backward()
         optimizer.step()
+        if ARGS.kind == "mesh":
+            with job.section("evaluation"):
+                assert versions[job.step].step == job.step - job.step % EVERY
         job.commit()
     assert outputs[0] != outputs[NUM_STEPS - 1]
 
