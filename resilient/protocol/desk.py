@@ -58,9 +58,11 @@ class TurnEnded(Struct, frozen=True, tag=True):
 
     Attributes:
         has_other_version: the instance itself says that it lacks the version.
+        error: its class and the beginning of its text, or "".
     """
 
     has_other_version: bool = False
+    error: str = ""
 
 
 class TurnGiven(Struct, frozen=True, tag=True):

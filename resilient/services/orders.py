@@ -143,7 +143,8 @@ class _TurnWork:
             self.error = error
             with suppress(Exception):  # an engine may refuse an order for a version that it lacks
                 has_other_version = not self._turn.must_load and not self._has_version()
-        self._line.send(talk.TurnEnded(has_other_version))
+        text = "" if self.error is None else f"{type(self.error).__name__}: {self.error}"
+        self._line.send(talk.TurnEnded(has_other_version, " ".join(text.split())[:300]))
 
     def close_when_harmless(self) -> None:
         """End the conversation about a lost turn. Until then, its instance gets no other one."""

@@ -140,7 +140,9 @@ class _RunningService:
         finally:
             is_cut = self.turns.is_loading(turn) and not isinstance(message, talk.TurnWithdrawn)
             if is_cut or (turn in self._lost_loads and self._instance_of(turn).is_ready):
-                self._instance_of(turn).give_up("may have a part of a version")
+                error = message.error if isinstance(message, talk.TurnEnded) else ""
+                cause = f", because its load has failed ({error})" * bool(error)
+                self._instance_of(turn).give_up(f"may have a part of a version{cause}")
             self._lost_loads.discard(turn)
             was_running = self.turns.is_running(turn)
             self.turns.end(turn)

@@ -125,13 +125,13 @@ def test_a_load_or_a_change_that_does_not_end_costs_the_engine_its_process(bench
     def load(address, version):
         pids.append(bench.desk.describe()[0]["pid"])
         if len(pids) == 1:
-            raise TimeoutError  # the engine may still be loading
+            raise TimeoutError("slow")  # the engine may still be loading
         engine.load(address, version)
 
     bench.open()
     pids, service = [], bench.rank(load)
     assert bench.result(service.order(engine.generate, bench.versions[1], [0])) == bench.right(1, 0)
-    assert len(set(pids)) == 2
+    assert len(set(pids)) == 2 and "its load has failed (TimeoutError: slow)" in bench.lines[0]
     port = int(service.addresses[0].rpartition(":")[2])
     with bench.book.changing(port), bench.book.changing(port + 1):
         pass

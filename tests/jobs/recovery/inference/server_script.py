@@ -52,6 +52,8 @@ def reach(moment: str) -> bool:
     if fault is None or (mark := ARGS.out / f"happened-{place}").exists():
         return False
     mark.write_text(str(os.getpid()))
+    if fault == "hang":  # /health still answers
+        threading.Event().wait()
     kind, _, rank = fault.partition(" rank ")
     pid = int((ARGS.out / f"pid-{rank}").read_text()) if rank else os.getpid()
     os.kill(pid, {"kill": signal.SIGKILL, "freeze": signal.SIGSTOP}[kind])

@@ -98,6 +98,7 @@ def test_grpo_survives_faults_of_the_ranks_and_of_the_server(launcher):
     of_server = {"update@1": "kill", "generation@2": "kill", "generation@4": "freeze"}
     of_server |= {"update@5": "freeze", "link@7": "kill", "warm-up@8": "kill"}
     of_ranks = {"generation@6": "kill rank 1", "update@7": "kill rank 0", "update@8": "kill rank 1"}
+    of_server["generation@10"] = "hang"
     faults, port, arguments = of_server | of_ranks, free_port(), ("GRPO", "--steps=13")
     plain, out = train_plainly(launcher, *arguments), launcher.base / "run1"
     options = [
@@ -105,6 +106,7 @@ def test_grpo_survives_faults_of_the_ranks_and_of_the_server(launcher):
         f"--service-port=vllm={port}",
         "--service-gpus=vllm=1",
         "--service-timeout=5",
+        "--outage-timeout=40",
         "--memory-checkpoint-every=2",
         "--inject=kill:rank=0,step=9",
         "--inject=nan-gradient:rank=1,step=11",
@@ -113,7 +115,7 @@ def test_grpo_survives_faults_of_the_ranks_and_of_the_server(launcher):
     assert_as_plain(run, plain, faults)
     assert "it has the weights 'default'" in run.stderr, "the new server has answered step 3"
     steps = [plan.resume_point.step for plan in run.plans()]
-    assert steps[:-1] == [0, 6, 7, 8, 9], f"the server has caused a recovery\n{run.text()}"
+    assert steps[:-1] == [0, 6, 7, 8, 9, 10], f"only the hang may cause a recovery\n{run.text()}"
     assert "is not finite, so the job returns" in run.stderr, run.text()
 
 

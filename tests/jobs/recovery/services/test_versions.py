@@ -24,8 +24,9 @@ def test_transformers_and_peft_load_a_version_from_fsdp(launch, kind):
 
 
 @pytest.mark.slow
-def test_ranks_with_different_tensors_are_refused(launch):
-    run = launch(script=SCRIPT, arguments=("unequal",), num_ranks=2).wait()
+@pytest.mark.parametrize("kind", ["unequal", "drifting"])
+def test_ranks_with_different_tensors_are_refused(launch, kind):
+    run = launch(script=SCRIPT, arguments=(kind,), num_ranks=2).wait()
     assert run.code == 2 and "given job.versions() different tensors" in run.stderr, run.text()
 
 

@@ -17,7 +17,7 @@ from resilient.services import publishing
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path)
-parser.add_argument("kind", choices=["mesh", "llama", "lora", "unequal", "poisoned"])
+parser.add_argument("kind", choices=["mesh", "llama", "lora", "unequal", "drifting", "poisoned"])
 ARGS = parser.parse_args()
 publishing.FILE_BYTES = 100
 KEEP, EVERY, NUM_STEPS = 2, 2, 9
@@ -77,7 +77,10 @@ def read(path):
 def main(job):
     model, output_of = build(job)
     optimizer = torch.optim.SGD([one for one in model.parameters() if one.requires_grad], 0.5)
-    versions, outputs = job.versions(model, keep=KEEP, every=EVERY), {}
+    published, directory, drift, outputs = model, None, torch.zeros(1), {}
+    if ARGS.kind == "drifting":  # each rank stands for a node
+        published, directory = {"drift": drift}, ARGS.out / f"versions-{job.rank}"
+    versions = job.versions(published, keep=KEEP, every=EVERY, directory=directory)
     job.protect(model=model, optimizer=optimizer, outputs=outputs)
     while job.step < NUM_STEPS:
         output = output_of(model)
@@ -85,13 +88,14 @@ def main(job):
         for step in job.step, job.step - EVERY:
             version = versions[step]
             assert version.step == max(0, step - step % EVERY)
-            if ARGS.kind not in ("unequal", "poisoned"):
+            if ARGS.kind in ("mesh", "llama", "lora"):
                 with torch.random.fork_rng([]):
                     found = output_of(read(version.path))
                 torch.testing.assert_close(found, torch.tensor(outputs[version.step]))
         if job.step >= KEEP * EVERY:
-            with pytest.raises(resilient.ConfigError, match=f"pass keep={KEEP + 1} "):
+            with pytest.raises(resilient.ConfigError, match=f"with keep={KEEP + 1} "):
                 versions[job.step - KEEP * EVERY]
+        drift += job.rank * (job.step > 2 * EVERY)
         optimizer.zero_grad()
         (output - 1).square().mean().backward()
         optimizer.step()
