@@ -7,7 +7,6 @@ returned, and `close` in any case.
 from __future__ import annotations
 
 import functools
-import math
 import os
 import sys
 import threading
@@ -350,7 +349,8 @@ class TrainCall:
                 steps.check()
             return steps.step, not (self.generation_context.generation or steps.has_committed)
 
-        limit_s = context.wait_timeout_s or math.inf if timeout_s is None else timeout_s
+        default_s = context.wait_timeout_s or sys.float_info.max  # JSON has no infinity
+        limit_s = default_s if timeout_s is None else timeout_s
         return Service(name, context.orders, (load, loaded), limit_s, place)
 
     def add_versions(self, versions: Versions) -> Versions:

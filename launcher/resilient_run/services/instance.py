@@ -92,6 +92,7 @@ class ServiceInstance:
         self._stalled_s = self._quiet_s = 0.0  # since a turn has ended, and since a good probe
         self._was_ready = False  # in its current process
         self._askers: list[asyncio.Future[None]] = []
+        self._is_asked = asyncio.Event()  # since the last probe has begun
 
     @property
     def pid(self) -> int | None:
@@ -113,6 +114,7 @@ class ServiceInstance:
     def next_good_probe(self) -> asyncio.Future[None]:
         """Return a future that ends when a probe which begins after this call is good."""
         self._askers.append(asker := asyncio.get_running_loop().create_future())
+        self._is_asked.set()
         return asker
 
     def send_signal(self, signum: int) -> None:
@@ -203,6 +205,7 @@ class ServiceInstance:
     async def _probe_often(self) -> None:
         while True:
             askers, self._askers = self._askers, []
+            self._is_asked.clear()
             answer = await _probe(self.spec, self._limits.answer_s) if self.is_used else None
             if self._why_lost:
                 return
@@ -215,10 +218,9 @@ class ServiceInstance:
             elif answer is ProbeAnswer.REFUSED and self.is_ready:
                 await asyncio.sleep(2 * TICK_S)  # the end of its process makes a better message
                 self.give_up("refuses connections")
-            for _ in range(round(PROBE_S / TICK_S) if self.is_ready else 2):
-                await asyncio.sleep(TICK_S)
-                if self._askers:
-                    break
+            pause_s = PROBE_S if self.is_ready and not self._askers else 2 * TICK_S
+            with suppress(asyncio.TimeoutError):
+                await within(pause_s, self._is_asked.wait())
 
     def _pass_probe(self, askers: list[asyncio.Future[None]]) -> None:
         self._quiet_s = 0.0

@@ -57,7 +57,9 @@ def test_faults_in_both_roles_repeat_only_orders_in_flight(launch, tmp_path, arg
     options = *engines(tmp_path), *(f"--inject={fault}" for fault in faults), "--arena=yes"
     run = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
     assert_plain_weights(run, *arguments)
-    assert run.generations == 2 and " 0 errors, 3 restarts" in run.stderr, run.text()
+    cut_loads = run.stderr.count("may have a part of a version")  # the rank may die in a load
+    assert run.generations == 2 and cut_loads <= 2, run.text()
+    assert f" 0 errors, {3 + cut_loads} restarts" in run.stderr, run.text()
     distinct = set(answers := answers_in(tmp_path))
     assert 24 <= len(distinct) <= 24 + 2 * (IN_FLIGHT - 1)  # the last ones are not needed
     assert len(answers) - len(distinct) <= IN_FLIGHT + 3 * 2  # an engine has one step at a time
