@@ -369,7 +369,7 @@ class TrainCall:
             raise ConfigError("job.versions() does not support the shards of a framework")
         given = set(map(id, objects.values()))
         for versions in self._versions:
-            versions.allocate(unwrap)
+            versions.allocate(unwrap, objects.values())
         numbered = enumerate(self._versions)
         return objects | {f"versions-{n}": one for n, one in numbered if id(one) not in given}
 

@@ -391,7 +391,7 @@ def _key_of(service: str, version: str, function: Any, args: tuple[Any, ...]) ->
         )
 
     def put(_: str, tensor: Tensor) -> str:
-        content = hash_of(tensor.detach().cpu().contiguous()).hex()
+        content = hash_of(tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()).hex()
         return f"{tensor.dtype} {tuple(tensor.shape)} {content}"
 
     try:

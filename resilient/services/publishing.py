@@ -26,7 +26,6 @@ import torch
 from torch import Tensor
 
 from resilient.devices.generation import GenerationContext
-from resilient.errors import ConfigError
 from resilient.state.fingerprint import hash_of
 from resilient.state.gather import gather_words, maxima, reduce_words
 from resilient.torch_private.tensors import is_dtensor
@@ -34,14 +33,8 @@ from resilient.torch_private.tensors import is_dtensor
 FILE_BYTES = 1 << 30
 """A file has at most this size, unless it has only one tensor."""
 
-UNEQUAL = (
-    "the ranks have given job.versions() different tensors, such as the stages of a pipeline or "
-    "the buffers of BatchNorm: pass a dict of DTensors and equal tensors"
-)
-
 _OWN_NAME = re.compile(r"[0-9a-f]{32}|\.unfinished-\d+-\d+|\.old-[0-9a-f]+")
-_WORD_BYTES, _NUM_WORDS = 4, 4  # of a hash
-_MAX_WORD = (1 << 8 * _WORD_BYTES) - 1
+_WORD_BYTES = 4
 
 
 class Contents(NamedTuple):
@@ -110,8 +103,11 @@ class VersionWriter:
             os.symlink(str(secrets.randbits(62)), directory / ".identity")
         own = [int(os.readlink(directory / ".identity"))]
         found = gather_words(own, None) if place.has_peers else [own]
-        team = [rank for rank, identity in enumerate(found) if identity == own]
-        self._index, self._team_size = team.index(place.rank), len(team)
+        self._teams: dict[int, list[int]] = {}  # the ranks, by the identity of their directory
+        for rank, (identity,) in enumerate(found):
+            self._teams.setdefault(identity, []).append(rank)
+        self._team = self._teams[own[0]]
+        self._index = self._team.index(place.rank)
         if place.resume_point.is_start or not place.generation:
             self.remove_except(())  # a machine may have crashed before its files were on disk
             vote()
@@ -121,25 +117,18 @@ class VersionWriter:
         words = [int(word) for word in words]
         return reduce_words(words, maxima, None) if self._place.has_peers else words
 
-    def write(self, contents: Contents) -> Path:
-        """Write the files, and return their directory, which has the name of the version.
-
-        Raises:
-            ConfigError: two teams have written different files.
-        """
+    def write(self, contents: Contents) -> tuple[Path, bool]:
+        """Write the files. Return their directory, which has the name of the version, and whether
+        all teams have this name. They have not if a replica has gone wrong."""
         self._num_written += 1
         unfinished = self.directory / f".unfinished-{self._place.generation}-{self._num_written}"
         unfinished.mkdir(exist_ok=True)
         files, texts = contents.files(), contents.all_texts()
         own = self._write_own_files(contents, files, unfinished)
-        places = range(_NUM_WORDS * len(files))
-        inverted = [_MAX_WORD - own.get(place, _MAX_WORD) for place in places]  # for the minima
-        found = self.maxima([own.get(place, 0) for place in places] + inverted)
-        words = list(found[: len(places)])
+        found = gather_words(own, None) if self._place.has_peers else [own]
+        words = _sum_of(found[rank] for rank in self._team)
         path = self.directory / hash_of(repr((words, texts)).encode()).hex()
         self._vote()
-        if words != [_MAX_WORD - word for word in found[len(places) :]]:
-            raise ConfigError(UNEQUAL)
         if self._index == 0:
             for name, text in texts.items():
                 (unfinished / name).write_text(text)
@@ -147,25 +136,26 @@ class VersionWriter:
             if not path.is_dir():  # else a step has changed nothing
                 unfinished.rename(path)
         self._vote()
-        return path
+        teams = self._teams.values()
+        return path, all(_sum_of(found[rank] for rank in team) == words for team in teams)
 
     def _write_own_files(
         self, contents: Contents, files: dict[str, list[str]], directory: Path
-    ) -> dict[int, int]:
-        """Return the hashes of this rank's files as words, by their places among those of all."""
-        words: dict[int, int] = {}
-        due: tuple[int, str, dict[str, Tensor]] | None = None
+    ) -> list[int]:
+        """Return the sum of the hashes of this rank's files, as words."""
+        hashes = [[0] * (len(hash_of(b"")) // _WORD_BYTES)]
+        due: tuple[dict[str, Tensor], Path] | None = None
         for number, (file, names) in enumerate(files.items()):
-            is_own = number % self._team_size == self._index
+            is_own = number % len(self._team) == self._index
             copies = {name: self._gather(contents.tensors[name], is_own) for name in names}
-            due = (number, file, copies) if is_own else due
+            due = (copies, directory / file) if is_own else due
             # The ranks write side by side, when each of them has its file.
-            if due and ((number + 1) % self._team_size == 0 or number + 1 == len(files)):
-                words.update(enumerate(_save(due[2], directory / due[1]), _NUM_WORDS * due[0]))
-                self._flush(directory / due[1])
+            if due and ((number + 1) % len(self._team) == 0 or number + 1 == len(files)):
+                hashes.append(_save(*due))
+                self._flush(due[1])
                 due = None
             del copies  # before the next file is gathered
-        return words
+        return _sum_of(hashes)
 
     def _flush(self, path: Path) -> None:
         if self._outlives_node:
@@ -189,6 +179,11 @@ class VersionWriter:
                     shutil.rmtree((self.directory / name).rename(old), ignore_errors=True)
 
 
+def _sum_of(hashes: Iterable[Sequence[int]]) -> list[int]:
+    """Return a hash of several files that does not depend on who has written which of them."""
+    return [sum(column) for column in zip(*hashes, strict=True)]
+
+
 def _bytes_of(tensor: Tensor) -> int:
     return tensor.numel() * tensor.element_size()
 
@@ -206,5 +201,5 @@ def _save(tensors: dict[str, Tensor], path: Path) -> list[int]:
     os.chmod(path, path.parent.stat().st_mode & 0o666)  # an engine may run as another user
     parts = [(name, str(t.dtype), tuple(t.shape), hash_of(t)) for name, t in tensors.items()]
     digest = hash_of(repr(parts).encode())
-    starts = range(0, _NUM_WORDS * _WORD_BYTES, _WORD_BYTES)
+    starts = range(0, len(digest), _WORD_BYTES)
     return [int.from_bytes(digest[start : start + _WORD_BYTES], "little") for start in starts]

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,19 +22,19 @@ import torch
 from torch import Tensor, nn
 
 from resilient.errors import ConfigError
-from resilient.services.publishing import UNEQUAL, Contents, VersionWriter
+from resilient.services.publishing import Contents, VersionWriter
 from resilient.state.fingerprint import checksums_of, digest_of
 from resilient.state.finite import FINITE, grade_of
 from resilient.state.objects.protectable import Protectable
-from resilient.torch_private.tensors import is_dtensor, saved_tensors, unwrapped
+from resilient.torch_private.interception import plain_storage
+from resilient.torch_private.tensors import is_dtensor, local_tensor, saved_tensors, unwrapped
 
 if TYPE_CHECKING:
     from resilient.loop.context import ProcessContext
     from resilient.loop.steps import Steps
+    from resilient.state.objects.registry import ProtectedObjects
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-_NUM_COMPARED = 2
-"""The ranks compare the first versions of each call. Their buffers may differ only after a step."""
 
 
 @dataclass(frozen=True)
@@ -103,7 +103,10 @@ class Versions(Protectable):
                 f"a new training with keep={needed} in job.versions()"
             )
         if found not in self._cache.versions:
-            raise ConfigError(f"versions[{step}] is published only when its step is committed")
+            raise ConfigError(
+                f"versions[{step}] is not published yet, as after a break: ask for it in the next "
+                "step, or within `with job.section(...)` on all ranks"
+            )
         if (version := self._cache.versions[found]) is None:
             raise FloatingPointError(f"the weights after step {found} are not finite")
         return version
@@ -147,12 +150,30 @@ class Versions(Protectable):
             raise ConfigError("job.versions() needs at least one tensor, and nothing but tensors")
         return found
 
-    def allocate(self, unwrap: Callable[[Any], Any]) -> None:
-        """Make the slots, before the state is restored."""
+    def _refuse_copies(self, registry: ProtectedObjects | None) -> None:
+        """Raise a ConfigError if a given dict has a tensor that would keep old values."""
+        if not isinstance(self._model, Mapping) or registry is None:
+            return
+        trained = _storages_of([*registry.parameters.values(), *registry.read_buffers().values()])
+        for name, tensor in self._model.items():
+            if not _storages_of([tensor]) <= trained:
+                raise ConfigError(
+                    f"job.versions(): {name} is no parameter or buffer of a protected object, and "
+                    "no view of one: pass the tensor itself instead of a copy, and use dtype="
+                )
+
+    def allocate(self, unwrap: Callable[[Any], Any], objects: Iterable[Any]) -> None:
+        """Make the slots, before the state is restored. objects: the protected ones."""
+        modules = [value for value in objects if isinstance(value, nn.Module)]
+        buffers = _storages_of(buffer for module in modules for buffer in module.buffers())
         if isinstance(self._model, nn.Module):
             self._model = unwrapped(unwrap(self._model))
         for name, tensor in self._read().items():
-            is_weight = tensor.is_floating_point() and _is_weight(tensor, self._model)
+            may_be_detached = isinstance(self._model, Mapping) and not buffers & _storages_of(
+                [tensor]
+            )
+            is_weight = isinstance(tensor, nn.Parameter) or may_be_detached
+            is_weight &= tensor.is_floating_point()
             self._dtypes[name] = dtype = (self._dtype if is_weight else None) or tensor.dtype
             if not is_weight and not is_dtensor(tensor):  # a mask may be infinite, and is no poison
                 dtype = _INTEGERS.get(dtype.itemsize, dtype)
@@ -189,6 +210,7 @@ class Versions(Protectable):
         """
         if not (parent := self._directory or context.node_directory):
             raise ConfigError("job.versions() needs directory= in a job without resilient-run")
+        self._refuse_copies(context.protected.live.registry)
         if self._first < 0:
             steps.check_finite()
             with steps.sections.begin(name, is_repeated=True) as section:  # it amends the step
@@ -198,6 +220,7 @@ class Versions(Protectable):
 
         def take_if_due() -> None:
             if (context.step + 1) % self._every == 0:
+                self._refuse_copies(context.protected.live.registry)
                 steps.settle()  # the gate of an optimizer would not withhold this copy
                 context.protected.hold_step()
                 self._take(context.step + 1)
@@ -227,9 +250,14 @@ class Versions(Protectable):
         cache.versions = {step: one for step, one in cache.versions.items() if step in self._steps}
         for step in sorted(missing):
             index = self._steps.index(step)
-            cache.publish(step, self._contents(index), grade_of(*self._slots[index].values()))
-        self._cached_names = {step: one.name for step, one in cache.versions.items() if one}
-        cache.writer.remove_except(self._cached_names.values())
+            grade = grade_of(*self._slots[index].values())
+            # Buffers may differ only after a step. Later differences come from faults.
+            is_early = step <= self._first + self._every
+            cache.publish(step, self._contents(index), grade, compares_values=is_early)
+        names = {step: one.name for step, one in cache.versions.items() if one}
+        cache.writer.remove_except(names.values())
+        cache.disputed &= names.keys()
+        self._cached_names = {step: names[step] for step in names.keys() - cache.disputed}
 
     def _contents(self, index: int) -> Contents:
         """Return the files of a version, in the layout of transformers or of PEFT."""
@@ -249,6 +277,7 @@ class _Published:
 
     Attributes:
         versions: by step. None: the weights are not finite, and the job has let this pass.
+        disputed: the steps whose names differ between the ranks, and so stay out of the state.
     """
 
     def __init__(
@@ -256,7 +285,7 @@ class _Published:
     ) -> None:
         self.writer, self.check_finite, self.step = writer, check_finite, step
         self.versions: dict[int, WeightVersion | None] = {}
-        self._num_published = 0
+        self.disputed: set[int] = set()
 
     def adopt(self, names: dict[int, str]) -> None:
         """Take the files that an earlier call has left for all ranks. Collective."""
@@ -266,26 +295,29 @@ class _Published:
             if not is_missing:
                 self.versions[step] = WeightVersion(path.name, path, step)
 
-    def publish(self, step: int, contents: Contents, grade: int) -> None:
+    def publish(self, step: int, contents: Contents, grade: int, *, compares_values: bool) -> None:
         """Write the files of a version, unless any rank has a part that is not finite."""
-        digest = 0
-        if self._num_published < _NUM_COMPARED:
-            whole = {key: value for key, value in contents.tensors.items() if not is_dtensor(value)}
-            layout = [(key, value.shape) for key, value in contents.tensors.items()]
-            digest = digest_of(repr((layout, checksums_of(whole))).encode()) >> 1
-        self._num_published += 1
+        whole = {key: value for key, value in contents.tensors.items() if not is_dtensor(value)}
+        layout = [(key, value.shape) for key, value in contents.tensors.items()]
+        digest = digest_of(repr((layout, compares_values and checksums_of(whole))).encode()) >> 1
         worst, highest, negated_lowest = self.writer.maxima([grade, digest, -digest])
         if worst != FINITE:
             self.versions[step] = None
         elif highest != -negated_lowest:
-            raise ConfigError(UNEQUAL)
+            raise ConfigError(
+                "the ranks have given job.versions() different tensors, such as the stages of a "
+                "pipeline or the buffers of BatchNorm: pass a dict of DTensors and equal tensors"
+            )
         else:
-            path = self.writer.write(contents)
+            path, is_common = self.writer.write(contents)
+            self.disputed |= set() if is_common else {step}
             self.versions[step] = WeightVersion(path.name, path, step)
 
 
-def _is_weight(tensor: Tensor, model: Any) -> bool:
-    return isinstance(tensor, nn.Parameter) or isinstance(model, Mapping)
+def _storages_of(tensors: Iterable[Tensor]) -> set[torch.UntypedStorage]:
+    """Return the memory of these tensors on this rank, as far as they are dense and not empty."""
+    parts = (part for part in map(local_tensor, tensors) if part.numel())
+    return {storage for storage in map(plain_storage, parts) if storage is not None}
 
 
 def _adapter_of(model: Any) -> str:

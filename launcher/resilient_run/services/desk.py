@@ -82,6 +82,7 @@ class _RunningService:
         self.is_shared = False  # other nodes use the same instance
         self.num_changes: Counter[int] = Counter()  # in progress, by the number of the instance
         self._callers: dict[Turn, tuple[_Caller, talk.AskTurn]] = {}
+        self._ended: set[Turn] = set()  # they wait for a probe
         self._lost_loads: set[Turn] = set()  # their ranks have not ended the conversation
 
     def _hooks_of(self, number: int, say: Callable[[str], None]) -> InstanceHooks:
@@ -104,7 +105,8 @@ class _RunningService:
             self._begin_turns()
 
         def is_loading() -> bool:
-            return self.turns.instances[number].loading is not None or self.num_changes[number] > 0
+            loading = self.turns.instances[number].loading
+            return bool(loading and loading not in self._ended) or self.num_changes[number] > 0
 
         return InstanceHooks(ready, lost, is_loading, say)
 
@@ -136,6 +138,7 @@ class _RunningService:
                 self._begin_turns()
                 message = await caller.receive()
             if isinstance(message, talk.TurnEnded) and self.turns.is_running(turn):
+                self._ended.add(turn)
                 await self._judge(caller, turn, message)
         finally:
             is_cut = self.turns.is_loading(turn) and not isinstance(message, talk.TurnWithdrawn)
@@ -144,6 +147,7 @@ class _RunningService:
                 cause = f", because its load has failed ({error})" * bool(error)
                 self._instance_of(turn).give_up(f"may have a part of a version{cause}")
             self._lost_loads.discard(turn)
+            self._ended.discard(turn)
             was_running = self.turns.is_running(turn)
             self.turns.end(turn)
             if was_running:

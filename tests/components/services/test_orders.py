@@ -51,6 +51,13 @@ class Bench:
         self.stack.enter_context(closing(self.desk)).start(str(self.directory))
         self.desk.enter(0, 1)
 
+    def start_listed(self) -> tuple[str, subprocess.Popen]:
+        with socket.create_server(("127.0.0.1", 0)) as trial:
+            port = trial.getsockname()[1]
+        process = subprocess.Popen(engine.COMMAND.format(port=port).split())
+        self.stack.callback(self.stack.enter_context(process).kill)
+        return f"http://127.0.0.1:{port}", process
+
     def rank(self, load=engine.load, loaded=None, timeout_s: float = 60.0) -> Service:
         self.book = OrderBook(self.desk.path, self.desk.settings)
         self.stack.callback(self.book.end_call)
@@ -224,11 +231,21 @@ def test_an_error_at_a_healthy_engine_reaches_the_script(bench, error, num_calls
     assert bench.desk.restarts == {"gen": 0}
 
 
+def test_the_order_of_a_listed_engine_that_dies_in_a_load_goes_to_another_one(bench):
+    def load(address, version):
+        if len(living) == 2:
+            (process := living.pop(address)).kill()
+            process.wait()
+        engine.load(address, version)
+
+    living = dict(bench.start_listed() for _ in range(2))
+    bench.open(",".join(living))
+    future = bench.rank(load, engine.loaded, 9999).order(engine.generate, bench.versions[1], [0])
+    assert bench.result(future) == bench.right(1, 0)
+
+
 def test_a_listed_engine_must_name_its_version(bench):
-    with socket.create_server(("127.0.0.1", 0)) as trial:
-        address = f"http://127.0.0.1:{(port := trial.getsockname()[1])}"
-    process = bench.stack.enter_context(subprocess.Popen(engine.COMMAND.format(port=port).split()))
-    bench.stack.callback(process.kill)
+    address, _ = bench.start_listed()
     bench.open(address)
     with pytest.raises(ConfigError, match="needs loaded="):
         bench.rank()

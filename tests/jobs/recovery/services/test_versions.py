@@ -24,10 +24,19 @@ def test_transformers_and_peft_load_a_version_from_fsdp(launch, kind):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["unequal", "drifting"])
-def test_ranks_with_different_tensors_are_refused(launch, kind):
+@pytest.mark.parametrize(
+    ("kind", "line"),
+    [("unequal", "given job.versions() different tensors"), ("copied", "instead of a copy")],
+)
+def test_different_tensors_and_copies_are_refused(launch, kind, line):
     run = launch(script=SCRIPT, arguments=(kind,), num_ranks=2).wait()
-    assert run.code == 2 and "given job.versions() different tensors" in run.stderr, run.text()
+    assert run.code == 2 and line in run.stderr, run.text()
+
+
+@pytest.mark.slow
+def test_the_files_of_a_replica_that_goes_wrong_get_another_name(launch):
+    run = launch(script=SCRIPT, arguments=("drifting",), num_ranks=2).wait()
+    assert run.code == 0, run.text()
 
 
 @pytest.mark.slow

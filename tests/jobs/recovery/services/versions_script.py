@@ -17,7 +17,9 @@ from resilient.services import publishing
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path)
-parser.add_argument("kind", choices=["mesh", "llama", "lora", "unequal", "drifting", "poisoned"])
+parser.add_argument(
+    "kind", choices=["mesh", "llama", "lora", "unequal", "drifting", "copied", "poisoned"]
+)
 ARGS = parser.parse_args()
 publishing.FILE_BYTES = 100
 KEEP, EVERY, NUM_STEPS = 2, 2, 9
@@ -48,9 +50,13 @@ def build(job):
         parallelize_module(model, job.mesh["tp"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
         fully_shard(model, mesh=job.data_mesh)
         return model, lambda one: one(torch.ones(2, 4))
+    model.register_buffer("mask", torch.tensor([-torch.inf]))
+    model.register_buffer("drift", torch.zeros(1))
     if ARGS.kind == "unequal":
         model.append(nn.BatchNorm1d(3))
-    return DDP(model), lambda one: one(torch.rand(2, 4) + job.rank)
+    return DDP(model, forward_sync_buffers=ARGS.kind != "drifting"), lambda one: one(
+        torch.rand(2, 4) + job.rank
+    )
 
 
 def read(path):
@@ -77,9 +83,11 @@ def read(path):
 def main(job):
     model, output_of = build(job)
     optimizer = torch.optim.SGD([one for one in model.parameters() if one.requires_grad], 0.5)
-    published, directory, drift, outputs = model, None, torch.zeros(1), {}
+    published, directory, outputs = model, None, {}
     if ARGS.kind == "drifting":  # each rank stands for a node
-        published, directory = {"drift": drift}, ARGS.out / f"versions-{job.rank}"
+        published, directory = model.state_dict(), ARGS.out / f"versions-{job.rank}"
+    if ARGS.kind == "copied":
+        published = {name: tensor.half() for name, tensor in model.state_dict().items()}
     versions = job.versions(published, keep=KEEP, every=EVERY, directory=directory)
     job.protect(model=model, optimizer=optimizer, outputs=outputs)
     while job.step < NUM_STEPS:
@@ -95,7 +103,11 @@ def main(job):
         if job.step >= KEEP * EVERY:
             with pytest.raises(resilient.ConfigError, match=f"with keep={KEEP + 1} "):
                 versions[job.step - KEEP * EVERY]
-        drift += job.rank * (job.step > 2 * EVERY)
+        if ARGS.kind == "drifting":
+            names = [None] * job.world_size
+            torch.distributed.all_gather_object(names, versions[job.step].name)
+            assert len(set(names)) == 1 + (job.step >= 3 * EVERY)
+            model.module.drift += job.rank * (job.step >= 2 * EVERY)
         optimizer.zero_grad()
         (output - 1).square().mean().backward()
         optimizer.step()
