@@ -59,6 +59,8 @@ from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.rendezvous.etcd import client
 from resilient_run.report.journal import FILE_NAME, read_journal
 from resilient_run.report.summary import summarize
+from resilient_run.services.desk import ServiceDesk
+from resilient_run.services.instance import InstanceLimits
 from resilient_run.workers.inheritance import Inheritance
 from resilient_run.workers.injected_faults import InjectedFaults
 from resilient_run.workers.process import ZygoteChannel
@@ -237,7 +239,8 @@ def run_agents(job: LargeJob, names: Sequence[str], parent: Connection) -> None:
 
     for name, (ours, _) in zip(names, pairs, strict=True):
         logs = DefaultLogsSpecs(log_dir=str(job.directory / name))
-        inherited = Inheritance(ZygoteChannel(pid, ours), InjectedFaults(()))
+        desk = ServiceDesk((), InstanceLimits(0, 0))
+        inherited = Inheritance(ZygoteChannel(pid, ours), InjectedFaults(()), desk)
         agent = ObservedAgent(replace(options, node=name, logs=logs), inherited)
         agent.health.look = lambda: asyncio.sleep(0, "")
         agent.settled = settled

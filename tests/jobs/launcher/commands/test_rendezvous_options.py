@@ -155,6 +155,7 @@ def test_one_node_meets_nobody(parse: Any) -> None:
 
 
 BASE = f"{C10D} --checkpoint-dir ck --checkpoint-every 2 --log-dir logs"
+BASE += " --service gen=true --service-port gen=2"
 OTHER_VALUES = {
     "N": "2", "STEPS": "2", "SECONDS": "7", "TIME": "7", "--spares": "0", "--node-rank": "1",
     "--nnodes": "2:3", "--rdzv-backend": "static", "--rdzv-endpoint": "127.0.0.2",
@@ -162,7 +163,8 @@ OTHER_VALUES = {
     "--replace": "no", "--slow-ranks": "off", "--start-method": "spawn", "--numa-binding": "node",
     "--signals-to-handle": "SIGTERM", "--local-addr": "127.0.0.1", "--inject": "kill:rank=0",
     "--health-check": "json:loads", "--long-check": "json:loads", "--logs-specs": "default",
-    "--arena": "no", "--on-nan": "skip",
+    "--arena": "no", "--on-nan": "skip", "--service": "reward=http://127.0.0.1:1",
+    "--service-gpus": "gen=0", "--service-port": "gen=1", "--service-probe": "gen=/ready",
 }  # fmt: skip
 """A value that differs from `BASE`, by the name or the placeholder of an option. Otherwise 1."""
 
@@ -178,6 +180,7 @@ def test_nodes_compare_the_options_of_the_job_and_no_others(
 ) -> None:
     """An option that changes what a leader decides by must not have the scope of a node."""
     monkeypatch.setattr(run, "_make_launch", lambda args: None)  # train.py is no module or command
+    monkeypatch.setattr("resilient_run.services.specs._reserve", lambda port: True)
     placeholder = option.usage.partition(" ")[2]
     value = placeholder and OTHER_VALUES.get(option.name, OTHER_VALUES.get(placeholder, "1"))
     theirs, mine = parse(BASE), parse(f"{BASE} {option.name} {value}")

@@ -89,9 +89,10 @@ def test_the_page_and_the_metrics_agree_with_the_journal(
 def test_the_metrics_show_how_a_rank_spends_its_steps() -> None:
     now = {"generation": 0, "states": {2: "training"}, "steps": {2: 7}, "last_step_s": {2: 0.1}}
     phases = {"data": 0.002, "compute": 0.05, "wait": 0.125}
-    now["services"] = {"reward": {"num_waits": 9, "num_errors": 2, "waited_s": 1.5}}
+    use = {"num_waits": 9, "num_errors": 2, "waited_s": 1.5, "num_restarts": 3}
+    now["services"] = {"reward": use}
     _, text = Metrics("job", "n0").render(None, {**now, "work": {2: phases}})
-    for name, value in (("waits", 9.0), ("errors", 2.0), ("seconds", 1.5)):
+    for name, value in (("waits", 9.0), ("errors", 2.0), ("seconds", 1.5), ("restarts", 3.0)):
         labels = 'job="job",node="n0",service="reward"'
         assert f"resilient_service_{name}_total{{{labels}}} {value}\n" in text.decode()
     for phase, seconds in phases.items():
