@@ -3,10 +3,8 @@
 
 SITE := $(shell $(PYTHON) -c "import sysconfig; print(sysconfig.get_path('platlib'))")
 OUT  := $(SITE)/gpu_emulator
-NCCL := $(SITE)/nvidia/nccl/lib
 INCLUDES := $(addprefix -isystem $(SITE)/,torch/include nvidia/cu13/include nvidia/nccl/include)
-# A file gets its name only when it is whole. Otherwise make would keep what a killed build has left,
-# and a build would break the programs that run meanwhile.
+# A file gets its name only when it is whole, because a build may be killed, or run beside a program.
 link = $(CXX) -std=c++20 -O1 -shared -fPIC -pthread $(INCLUDES) -o $@.part $(1) && mv $@.part $@
 
 $(SITE)/gpu_emulator.pth: __init__.py $(OUT)/kernels.so $(OUT)/runtime.so $(OUT)/nvml.so $(OUT)/nccl.so
@@ -17,13 +15,11 @@ $(SITE)/gpu_emulator.pth: __init__.py $(OUT)/kernels.so $(OUT)/runtime.so $(OUT)
 $(OUT)/runtime.so: runtime.cpp nccl.cpp launch.cpp clock.cpp emulator.h ../../../resilient/state/sums.cu | $(OUT)
 	@$(call link,runtime.cpp nccl.cpp launch.cpp clock.cpp -Xlinker -soname=libcuda.so.1)
 
-$(OUT)/nvml.so: $(OUT)/runtime.so
-	@$(call link,-Xlinker -soname=libnvidia-ml.so.1 -Xlinker --no-as-needed $<)
-
-# A program that opens NCCL by its name gets the real one. It must open this file instead, through
-# which it finds our functions first, and then the other functions of NCCL.
-$(OUT)/nccl.so: $(OUT)/runtime.so
-	@$(call link,-Xlinker --no-as-needed $< $(NCCL)/libnccl.so.2 -Xlinker -rpath=$(NCCL))
+# Both lead to our functions. A program that would open the real NCCL by name must open nccl.so.
+$(OUT)/nvml.so: MORE = -Xlinker -soname=libnvidia-ml.so.1
+$(OUT)/nccl.so: MORE = $(SITE)/nvidia/nccl/lib/libnccl.so.2 -Xlinker -rpath=$(SITE)/nvidia/nccl/lib
+$(OUT)/nvml.so $(OUT)/nccl.so: $(OUT)/runtime.so
+	@$(call link,-Xlinker --no-as-needed $< $(MORE))
 
 $(OUT)/kernels.so: kernels.cpp emulator.h $(SITE)/torch/version.py | $(OUT)
 	@$(call link,$< -L$(SITE)/torch/lib -ltorch_cpu -lc10 -lc10_cuda)
