@@ -100,7 +100,11 @@ def measure(job: Ours | Restarting, args: argparse.Namespace, kills: int) -> tup
             wait_for_step(job, running, SETTLED + number * part + draw.randrange(5, part - 5))
             time.sleep(draw.uniform(0, 0.3))
             pids = [engine.pid for engine in engines()] if number % 2 else job.ranks()
-            psutil.Process(sorted(pids)[draw.randrange(2)]).kill()
+            victim = psutil.Process(sorted(pids)[draw.randrange(2)])
+            # torchrun would leave the engine of a dead rank behind.
+            for process in victim, *([] if number % 2 else victim.children(recursive=True)):
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
         taken_s = wait_for_step(job, running, last) - began_s
         running.result()
         os.chdir(ROOT)

@@ -1,6 +1,6 @@
 """The training of examples/async_rl.py with plain torch, for torchrun. It restarts everything.
 
-Each rank starts an engine of its own, which dies with it. A checkpoint has the model, the optimizer
+Each rank starts an engine of its own, and ends it, too. A checkpoint has the model, the optimizer
 and the versions that are still needed. So a restart ends with the same bits, too.
 """
 
