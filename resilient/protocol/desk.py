@@ -89,7 +89,7 @@ FromDesk = TurnGiven | TurnRefused | TurnJudged
 
 
 class ServiceSetting(Struct, frozen=True):
-    """What a worker knows about a service of `--service`.
+    """Tells a worker where the instances of a service of `--service` listen.
 
     Attributes:
         addresses: of all instances, such as "http://127.0.0.1:8000".

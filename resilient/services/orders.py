@@ -53,7 +53,7 @@ _decode = msgspec.json.Decoder(talk.FromDesk).decode
 
 
 class _DeskLine:
-    """One conversation with the desk."""
+    """Sends and receives the messages of one conversation with the desk."""
 
     def __init__(self, path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX)

@@ -70,7 +70,7 @@ class InstanceHooks(NamedTuple):
 
 
 class ServiceInstance:
-    """One instance, through all of its processes.
+    """Starts and watches one instance of a service, and restarts it when it is lost.
 
     Attributes:
         is_used: this node uses the instance. Other nodes use the other listed ones.

@@ -23,7 +23,7 @@ _PORTS = range(20000, 32000)
 
 @dataclass(frozen=True)
 class InstanceSpec:
-    """One instance of a service.
+    """Describes the command, the address and the GPUs of one instance of a service.
 
     Attributes:
         number: counts the instances of the service on this node, from 0.
