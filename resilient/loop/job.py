@@ -287,7 +287,7 @@ class Job:
         Args:
             model: a module, which may use DDP, FSDP2 or tensor parallelism. Of a model of PEFT,
                 only the adapter is published, in the layout of PEFT. For another choice or other
-                names, pass a dict of tensors that the training changes in place.
+                names, pass a dict of protected parameters and buffers. A copy of one is refused.
             keep: number of versions that are kept. To train on rollouts that are k steps old, keep
                 k + 1.
             every: number of steps between two versions.
