@@ -43,6 +43,10 @@ if TYPE_CHECKING:
     from resilient_run.commands.launch.local import launch
     from resilient_run.commands.launch.on_ray import launch_on_ray
 
+# Nodes compare this number. The metadata of an editable installation would keep the old one after
+# a `git pull`.
+__version__ = "0.2.0"
+
 __all__ = [
     "CheckpointCorrupt",
     "CheckpointError",

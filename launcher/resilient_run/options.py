@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import importlib.metadata
-import importlib.util
 import math
 import os
 import re
@@ -25,6 +23,7 @@ from torch.distributed.argparse_util import check_env, env
 from torch.distributed.elastic.multiprocessing import LogsSpecs, Std
 from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
 
+from resilient import __version__
 from resilient.errors import ConfigError
 from resilient.protocol.anomalies import StepSpans, describe_steps, joined_steps
 from resilient.protocol.injections import KINDS
@@ -570,12 +569,8 @@ def read_values(args: Namespace) -> None:
 
 def job_spec(args: Namespace) -> dict[str, str]:
     """Return what must be the same on all nodes. Options without a value are left out."""
-    try:
-        release = importlib.metadata.version("resilient-run")
-    except importlib.metadata.PackageNotFoundError:
-        release = "a source tree"
     script = shlex.join([args.training_script, *args.training_script_args])
-    spec = {"the release of resilient": release, "the script and its arguments": script}
+    spec = {"the release of resilient": __version__, "the script and its arguments": script}
     for option in OPTIONS:
         value = getattr(args, option.attribute)
         if option.scope == JOB_EXCEPT_PATH and value:

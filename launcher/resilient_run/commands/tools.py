@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import importlib.metadata
 import json
 import os
 import sys
@@ -31,6 +30,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from resilient import __version__
 from resilient.errors import ConfigError
 from resilient.state.copies.checkpoint_files import (
     UNFINISHED,
@@ -78,7 +78,7 @@ def _parser() -> argparse.ArgumentParser:
         prog="resilient",
         description="Runs programs, checks scripts, and reports on the jobs of resilient-run.",
     )
-    parser.add_argument("--version", action="version", version=f"resilient {_version()}")
+    parser.add_argument("--version", action="version", version=f"resilient {__version__}")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
     adapt_command.add_commands(commands)
     check_command.add_commands(commands)
@@ -178,13 +178,6 @@ def _export(arguments: argparse.Namespace) -> int:
 
     print(export(arguments.checkpoint, arguments.out, arguments.object))
     return 0
-
-
-def _version() -> str:
-    try:
-        return importlib.metadata.version("resilient-run")
-    except importlib.metadata.PackageNotFoundError:
-        return "of a source tree that is not installed"
 
 
 if __name__ == "__main__":

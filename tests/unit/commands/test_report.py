@@ -73,7 +73,10 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         main(["--version"])
     assert ended.value.code == 0
-    assert capsys.readouterr().out.startswith("resilient ")
+    newest = re.findall(
+        r"^## (\S+)", (Path(__file__).parents[3] / "CHANGELOG.md").read_text(), re.M
+    )
+    assert capsys.readouterr().out == f"resilient {newest[0]}\n"
 
 
 def test_report_as_json(run_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:

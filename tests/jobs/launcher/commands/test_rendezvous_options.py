@@ -192,6 +192,16 @@ def test_nodes_compare_the_options_of_the_job_and_no_others(
         assert (mine.config, mine.limits) == (theirs.config, theirs.limits)
 
 
+@pytest.mark.parametrize("rendezvous", [C10D, ETCD], ids=["c10d", "etcd"])
+def test_nodes_compare_the_release_of_their_code_and_not_of_its_installation(
+    parse: Any, rendezvous: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mine = parse(rendezvous).rendezvous.spec
+    monkeypatch.setattr("resilient_run.options.__version__", "0.1.0")
+    with pytest.raises(ConfigError, match=r"the release of resilient '.+' \(theirs: '0.1.0'\)$"):
+        check_spec(parse(rendezvous).rendezvous.spec, mine)
+
+
 @pytest.mark.parametrize(
     ("theirs", "mine", "difference"),
     [
