@@ -29,6 +29,7 @@ from resilient.errors import (
     RendezvousTimeout,
     ResilientError,
     StaleGeneration,
+    UnsupportedFormat,
 )
 
 if TYPE_CHECKING:
@@ -67,6 +68,7 @@ __all__ = [
     "Service",
     "StaleGeneration",
     "State",
+    "UnsupportedFormat",
     "Versions",
     "WeightVersion",
     "launch",

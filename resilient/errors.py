@@ -2,6 +2,7 @@
 
     ResilientError                 has .generation, .rank and .step, if they are known
     ├ ConfigError(ValueError)        the user corrects the script or the command line (exit code 2)
+    │   └ UnsupportedFormat          the user installs another release
     ├ RendezvousError                the agent tries again
     │   ├ RendezvousTimeout
     │   ├ RendezvousClosed
@@ -45,6 +46,11 @@ class ResilientError(Exception):
 
 class ConfigError(ResilientError, ValueError):
     """A mistake in the script, the command line or the environment. The message says what to do."""
+
+
+class UnsupportedFormat(ConfigError):
+    """A file has a format version that this release cannot read. The file is not damaged, so the
+    job neither replaces it nor uses an older one."""
 
 
 class RendezvousError(ResilientError):

@@ -20,7 +20,7 @@ import numpy
 import torch
 from safetensors.torch import save_file
 
-from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
+from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError, UnsupportedFormat
 from resilient.protocol.startup import place_of_training
 from resilient.state.copies.checkpoint_files import (
     STEP_DIR,
@@ -70,7 +70,7 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
         else:
             path = _newest_in(path)
         name, state = read_object(path, name)
-    except CheckpointError as error:
+    except (CheckpointError, UnsupportedFormat) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from None
     _write(state, name, Path(out))
     return f"{out}: {len(_tensors_in(state, name))} tensors of {name!r} from {path}"

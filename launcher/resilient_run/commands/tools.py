@@ -155,6 +155,8 @@ def _checkpoints(arguments: argparse.Namespace) -> int:
         print(json.dumps([dataclasses.asdict(summary) for summary in found], indent=1))
     elif not arguments.verify:
         print("Only the sizes of the files were checked. --verify also checks their contents.")
+    if arguments.verify and not all(summary.is_supported for summary in found):
+        return 2
     is_damaged = any(summary.problem not in ("", UNFINISHED) for summary in found)
     return 1 if arguments.verify and is_damaged else 0
 

@@ -26,14 +26,20 @@ from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
-from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointUnreadable, ConfigError
+from resilient import migration
+from resilient.errors import (
+    CheckpointCorrupt,
+    CheckpointError,
+    CheckpointUnreadable,
+    ConfigError,
+    UnsupportedFormat,
+)
 from resilient.protocol.wire import checkpoint_name
 
 INDEX = "index.json"
 METADATA = "metadata"
 """The directory with the values that are not tensors. Other tools need not open its files."""
 
-FORMAT_VERSION = 6
 STEP_DIR = re.compile(r"step-(\d{8,})")
 UNFINISHED = "unfinished"
 MAX_WHOLE_BYTES = 2**30
@@ -59,6 +65,7 @@ class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
     """The content of `index.json`.
 
     Attributes:
+        version: the format in which the checkpoint was written; see migration.py.
         files: size and CRC-32 of each file, by its path in the checkpoint.
         num_sections: the number of sections after the step that the checkpoint includes.
     """
@@ -101,6 +108,7 @@ class CheckpointSummary:
         written_unix_s: the time at which the last file was added.
         num_bytes, num_ranks: None if the index cannot be read.
         problem: why a job cannot continue from the checkpoint. "": it can.
+        is_supported: this release reads the format of the checkpoint.
     """
 
     step: int
@@ -109,6 +117,7 @@ class CheckpointSummary:
     num_bytes: int | None
     num_ranks: int | None
     problem: str
+    is_supported: bool = True
 
 
 def step_dir(directory: str | os.PathLike[str], step: int) -> Path:
@@ -177,21 +186,21 @@ def summaries(
     for match in sorted(matches, key=lambda match: int(match[2]), reverse=True):
         path = Path(directory) / match[0]
         num_bytes = num_ranks = None
-        problem = UNFINISHED if match[1] else ""
+        problem, is_supported = UNFINISHED if match[1] else "", True
         try:
             if not problem:
-                index = read_json(path, INDEX, FileIndex)
+                index = _decode_index(path)
                 num_bytes = sum(size for size, _ in index.files.values())
                 num_ranks = index.world_size
                 check(path)
-        except CheckpointError as error:
-            problem = str(error)
+        except (CheckpointError, UnsupportedFormat) as error:
+            problem, is_supported = str(error), not isinstance(error, UnsupportedFormat)
         try:
             written_unix_s = path.stat().st_mtime
         except FileNotFoundError:
             continue  # a running job has just removed it
         yield CheckpointSummary(
-            int(match[2]), str(path), written_unix_s, num_bytes, num_ranks, problem
+            int(match[2]), str(path), written_unix_s, num_bytes, num_ranks, problem, is_supported
         )
 
 
@@ -201,13 +210,10 @@ def read_index(path: Path) -> FileIndex:
     Raises:
         CheckpointCorrupt: it is damaged, or does not describe a complete checkpoint.
         CheckpointUnreadable: the storage has failed.
+        UnsupportedFormat: this release cannot read the checkpoint.
     """
-    index: FileIndex = read_json(path, INDEX, FileIndex)
+    index = _decode_index(path)
     files = index.files
-    if index.version != FORMAT_VERSION:
-        raise CheckpointCorrupt(
-            f"it has format version {index.version}, but this release reads {FORMAT_VERSION}"
-        )
     if path != step_dir(path.parent, index.step):
         raise CheckpointCorrupt(f"{INDEX} is that of step {index.step}")
     check_names(files)
@@ -218,6 +224,13 @@ def read_index(path: Path) -> FileIndex:
             if name not in files:
                 raise CheckpointCorrupt(f"{name} is missing")
     return index
+
+
+def _decode_index(path: Path) -> FileIndex:
+    with reading(INDEX):
+        data = read_regular(path / INDEX)
+        migration.version_in(data)  # comes first, because another format may have another index
+        return msgspec.json.decode(data, type=FileIndex)
 
 
 def check_names(names: Iterable[str]) -> None:
@@ -312,7 +325,7 @@ def reading(name: str) -> Iterator[None]:
     """
     try:
         yield
-    except (CheckpointError, MemoryError):
+    except (CheckpointError, UnsupportedFormat, MemoryError):
         raise
     except Exception as error:
         first_line = str(error).partition("\n")[0]  # torch appends the frames of its C++ code

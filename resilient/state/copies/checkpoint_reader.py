@@ -20,7 +20,13 @@ from typing import Any
 
 import torch
 
-from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing
+from resilient import migration
+from resilient.errors import (
+    CheckpointCorrupt,
+    CheckpointError,
+    CheckpointMissing,
+    UnsupportedFormat,
+)
 from resilient.protocol.startup import CheckpointOptions
 from resilient.state.copies.checkpoint_files import (
     FileIndex,
@@ -94,7 +100,7 @@ def complete_versions(directory: str | os.PathLike[str]) -> Iterator[tuple[int, 
     the right sizes, newest first."""
     with suppress(CheckpointError):
         for step in steps_in(directory):
-            with suppress(CheckpointError):
+            with suppress(CheckpointError, UnsupportedFormat):
                 yield step, check_files(step_dir(directory, step)).num_sections
 
 
@@ -123,7 +129,9 @@ def check(path: Path, *, thorough: bool = True) -> FileIndex:
 def read_manifest(path: Path, index: FileIndex, shard: int) -> Manifest:
     """Return the verified manifest of a shard. Raises the same as `check_files`."""
     with reading(name := manifest_name(shard)):
-        manifest = decode_manifest(read_checked(path, index, name))
+        manifest = decode_manifest(
+            migration.manifest(read_checked(path, index, name), index.version)
+        )
     place = manifest.placement
     if (manifest.step, place.shard, place.num_shards) != (index.step, shard, index.num_shards):
         raise CheckpointCorrupt(f"{name} describes another step or another shard")
@@ -137,14 +145,16 @@ def read_metadata(path: Path, index: FileIndex, shard: int) -> Metadata:
     """Return the verified metadata of a shard. Raises the same as `check_files`."""
     with reading(name := metadata_name(shard)):
         data = read_checked(path, index, name, may_be_large=True)
-        metadata: Metadata = decode(unwrap(data), Metadata)
+        metadata: Metadata = decode(migration.metadata(unwrap(data), index.version), Metadata)
     return metadata
 
 
 def read_record(path: Path, index: FileIndex, rank: int) -> bytes | None:
     """Return the small state of a rank, or None if the checkpoint was written without it."""
-    name = record_name(rank)
-    return unwrap(read_checked(path, index, name)) if name in index.files else None
+    if (name := record_name(rank)) not in index.files:
+        return None
+    with reading(name):
+        return migration.record(unwrap(read_checked(path, index, name)), index.version)
 
 
 def read_tensors(
@@ -208,12 +218,15 @@ def _opened(directory: str | os.PathLike[str], step: int) -> Iterator[tuple[Path
         CheckpointMissing: there is no checkpoint of this step. Perhaps only this node lacks it.
         CheckpointCorrupt: the checkpoint is damaged.
         CheckpointUnreadable: the storage has failed.
+        UnsupportedFormat: this release cannot read the checkpoint.
     """
     path = step_dir(directory, step)
     try:
         if not os.path.lexists(path):
             raise CheckpointMissing("it is not there")
         yield path, read_index(path)
+    except UnsupportedFormat as error:
+        raise UnsupportedFormat(f"{path} cannot be loaded: {error}", step=step) from None
     except CheckpointError as error:
         what = "is skipped" if isinstance(error, CheckpointCorrupt) else "cannot be loaded"
         named = type(error)(f"checkpoint {path.name} {what}: {error}", step=step)

@@ -35,9 +35,9 @@ from pathlib import Path
 import msgspec
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing
+from resilient.migration import FORMAT_VERSION
 from resilient.protocol.wire import FROZEN
 from resilient.state.copies.checkpoint_files import (
-    FORMAT_VERSION,
     INDEX,
     METADATA,
     DiskRequest,
