@@ -56,7 +56,8 @@ of each that is inside on these nodes (on all, if none is named).
     links                        a test of the links pays off; "stayed": the last one has not helped
     slow w1 remedy=new_process   this rank is slow, and the leader has chosen this remedy
     slow w1 followed             this rank was slow on its former node, too
-    in-memory n0 36 32@0         steps of which the node has a checkpoint in memory, generations
+    in-memory n0 36 32@0         steps of which the node has a checkpoint in memory, generations;
+                                 it takes shard=, too
     persisted w3 step=40         the answer to persist, and to look; without step=: nothing there,
                                  or not the first shard. "refused": the storage has failed
     failed w0 none damaged=40    the checkpoint of this step is damaged; unreadable=: the storage
@@ -81,7 +82,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -326,10 +327,14 @@ def parse_report(word: str) -> WorkerReport:
 
 def _state_copies(line: Line, step: int) -> tuple[StateCopy, ...]:
     """The state of that step, unless the line says otherwise."""
+    return _of_shard(line, _copies(line, step))
+
+
+def _of_shard(line: Line, state_copies: Iterable[StateCopy]) -> tuple[StateCopy, ...]:
     shard, _, num_shards = line.options.get("shard", "0/1").partition("/")
     part = {"shard": int(shard), "num_shards": int(num_shards)}
     part["sharding_id"] = int("shard" in line.options)
-    return tuple(replace(state_copy, **part) for state_copy in _copies(line, step))
+    return tuple(replace(state_copy, **part) for state_copy in state_copies)
 
 
 def _copies(line: Line, step: int) -> tuple[StateCopy, ...]:
@@ -477,7 +482,7 @@ def _node(line: Line, state: JobState) -> ev.Event:
 def _in_memory(line: Line, state: JobState) -> ev.Event:
     found = (word.partition("@") for word in line.words[1:])
     held = (StateCopy(int(step), "memory", int(generation or 0)) for step, _, generation in found)
-    return ev.CheckpointsInMemory(line.words[0], tuple(held))
+    return ev.CheckpointsInMemory(line.words[0], _of_shard(line, held))
 
 
 def _tested(line: Line, state: JobState) -> ev.Event:

@@ -437,8 +437,8 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
     is_blind = needs_scan and _may_discard(state, found.resume_point)
     if needs_scan and (scanner := _scanner(state, chosen)) is not None:
         wait = (yield from _scan(state, now_s, scanner, by_s, is_blind)) or wait
-    if wait is None and (unread := _unread_nodes(state, found)):
-        yield from _get_readers(state, now_s, chosen, found, unread)
+    if wait is None and (actions := list(_get_readers(state, now_s, chosen, found, by_s))):
+        yield from actions
         return
     if (found.resume_point is None or is_blind) and not _may_appear(state, chosen, wait):
         if (action := _without_resume_point(state, found, is_blind)) is not None:
@@ -460,15 +460,15 @@ def _may_appear(state: JobState, chosen: Membership, wait: Wait | None) -> bool:
 # ---------------------------------------------------------------- the newest step
 
 
-def _unread_nodes(state: JobState, found: Found) -> list[str]:
-    """Return the nodes that need readers. Those whose members were late have had their time."""
-    return sorted(found.unread and find_state(state, best_members(state)).unread)
-
-
 def _get_readers(
-    state: JobState, now_s: float, chosen: Membership, found: Found, nodes: list[str]
+    state: JobState, now_s: float, chosen: Membership, found: Found, by_s: float
 ) -> Iterator[Action]:
-    """Yield the actions of a job whose newest step needs the memory of these nodes."""
+    """Yield the actions of a job whose newest step needs the memory of nodes without a member."""
+    if not (nodes := sorted(found.unread)):
+        return
+    if now_s >= by_s:
+        yield from _replace_late_readers(state, now_s, found, nodes)
+        return
     until_s = state.deadline_s if state.waits_for(WaitKind.READERS) else None
     if until_s is None:
         timeout_s = state.config.rendezvous_timeout_s  # if the job has an older step
@@ -480,6 +480,24 @@ def _get_readers(
     yield StartReaders(nodes)
     text = f"a new worker to read the state in the memory of {waits.describe_nodes(nodes)}"
     yield Wait(WaitKind.READERS, text, until_s)
+
+
+def _replace_late_readers(
+    state: JobState, now_s: float, found: Found, nodes: list[str]
+) -> Iterator[Action]:
+    """Yield the actions of a job that needs these nodes when the time for its workers is over.
+
+    Only a node on which a worker is still starting has had its time. The job may have counted on
+    such a node, and so it has started no reader on the others. A job without an older step gives up
+    no node as long as a worker can start there.
+    """
+    if found.resume_point is None:
+        starting = (w for w, known in _unranked(state) if known.status is Status.STARTING)
+        yield KillLate([worker for worker in starting if worker.node in found.unread])
+    elif all(starting_on(state, node) for node in nodes):
+        return
+    yield StartReaders(nodes)
+    yield _for_workers(now_s + worker_timeout_s(state))
 
 
 def _may_be_rewritten(state: JobState, found: Found) -> bool:
