@@ -371,6 +371,15 @@ def writes_a_record_once(right: Callable[..., None], turn: Any, event: Any) -> N
     turn.set(in_flight=False, queue=turn.state.queue[1:])
 
 
+@mistake((leader._Turn, "decide"), seed=2)
+def only_notes_a_time_limit(right: Callable[..., None], turn: Any, event: ev.Event) -> None:
+    """No decision follows the note that time has passed, so the old timer stays."""
+    if isinstance(event, ev.TimePassed) and turn.state.job.plan is not None:
+        turn.note([event])
+    else:
+        right(turn, event)
+
+
 def _forgets(**fields: Any) -> Callable[..., failover.Resumed]:
     """As `failover.resume`, of an archive that lacks these."""
 

@@ -35,6 +35,7 @@ from resilient_run.decisions.job import (
 from resilient_run.decisions.members import donors, waits
 from resilient_run.decisions.state import JobState
 from tests.simulation import story as stories
+from tests.simulation.checks.checkers import Checks
 from tests.simulation.checks.node_checks import NodeChecks
 from tests.simulation.checks.outcome_checks import OutcomeChecks
 from tests.simulation.mutants import resume_too_early
@@ -235,6 +236,12 @@ def a_leaving_node_has_the_last_copy(patch: pytest.MonkeyPatch) -> None:
     wrap(patch, JobState, "may_hold", may_hold)
 
 
+@story(Outcome.DONE)
+def a_node_returns_with_shards_and_a_stuck_worker(patch: pytest.MonkeyPatch) -> None:
+    """The job counts on this worker, and then ends before any reader has been started."""
+    patch.setattr(recovery, "_replace_late_readers", lambda *_: ())
+
+
 # ---------------------------------------------------------------- broken machines
 
 
@@ -357,6 +364,18 @@ def a_report_of_the_last_incarnation_is_in_the_backlog(patch: pytest.MonkeyPatch
 
     for change in (ch.NodeArrived, ch.NodeGone):
         patch.setitem(leader._HANDLERS, change, keeps_backlog(leader._HANDLERS[change]))
+
+
+@story(Outcome.DRAINED)
+def a_note_comes_just_after_a_time_limit(patch: pytest.MonkeyPatch) -> None:
+    """The check takes the time of the note for a timer, although the next decision replaces it."""
+
+    def on_decision(right: Any, checks: Checks, *arguments: Any) -> None:
+        agent, event, decision, now_s = arguments
+        settled = tuple((cause, its._replace(has_more=False)) for cause, its in decision.decisions)
+        right(checks, agent, event, decision._replace(decisions=settled), now_s)
+
+    wrap(patch, Checks, "on_leader_decision", on_decision)
 
 
 # ---------------------------------------------------------------- new leaders

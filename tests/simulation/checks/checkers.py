@@ -536,7 +536,7 @@ class Checks:
             "no spinning",
             f"leader {agent.name}: wake at {decision.wake_s}, it is {now_s}: {decision.reason}",
         )
-        for cause, inner in decision.decisions:
+        for index, (cause, inner) in enumerate(decision.decisions, 1):
             state = inner.state
             self._note_decision(decision.state.term, inner)
             self.anomaly_checks.on_decision(decision.state.term, cause, inner)
@@ -545,8 +545,10 @@ class Checks:
             if isinstance(cause, ev.WorkerSlow):
                 lags = self.cluster.processes[cause.worker].lags
                 self.ensure(lags, "slow ranks", f"{cause.worker} is not slow: {cause.note}")
+            # A note sets no timer if a further decision of the same step replaces its time.
+            is_replaced = inner.has_more and index < len(decision.decisions)
             self.ensure(
-                inner.wake_s is None or inner.wake_s > now_s,
+                is_replaced or inner.wake_s is None or inner.wake_s > now_s,
                 "no spinning",
                 f"coordinator: wake at {inner.wake_s}, it is {now_s}: {inner.reason}",
             )
