@@ -188,8 +188,8 @@ def train(
         children.check_guard()
         calls.append(None)
         arguments = _arguments_of(fn, args, kwargs)
-        _note_call(getattr(fn, "__name__", type(fn).__name__), arguments)
-        if _is_before_training() and _trainings.is_at_finished:
+        refusal = _note_call(fn, arguments)
+        if refusal is None and _is_before_training() and _trainings.is_at_finished:
             return _take_result()
         preamble.end()
         CODE.reach_train_function()
@@ -232,10 +232,13 @@ def train(
             except ConfigError as mistake:
                 # Raise it in a generation, so that the agent prints it once for all ranks.
                 _run(functools.partial(_raise_at, mistake, sys._getframe(1)), True, False, None)
+            if refusal is not None:
+                refuse = functools.partial(_raise_at, refusal, sys._getframe(1), is_on_all=False)
+                _run(refuse, init_process_group, exact, meshes)
             with deterministic_kernels() if exact else nullcontext():
                 worker = _run(function, init_process_group, exact, meshes, (fn, arguments))
                 if worker is not None:
-                    _trainings.end(result, worker.first_values)
+                    _trainings.end(result, worker.step, worker.first_values)
                     del worker
                     heap.return_freed_memory()
         except ConfigError as error:
@@ -304,9 +307,12 @@ def _warn_if_not_called(fn: Callable[..., Any], calls: list[None]) -> None:
         )
 
 
-def _raise_at(mistake: ConfigError, frame: types.FrameType, call: TrainCall) -> NoReturn:
+def _raise_at(
+    mistake: ConfigError, frame: types.FrameType, call: TrainCall, *, is_on_all: bool = True
+) -> NoReturn:
     """Raise the error as if it came from the current line of the frame."""
-    call.steps.votes.wait_for_all()  # a rank that still connects would print errors of torch
+    if is_on_all:
+        call.steps.votes.wait_for_all()  # a rank that still connects would print errors of torch
     raise mistake.with_traceback(types.TracebackType(None, frame, frame.f_lasti, frame.f_lineno))
 
 
@@ -402,14 +408,18 @@ def _is_before_training() -> bool:
     return bool(_waited) or startup.HANDOVER in os.environ
 
 
-def _note_call(name: str, arguments: dict[str, Any]) -> None:
-    """Find the training of a call, if this is a worker that is in no other training."""
+def _note_call(fn: Any, arguments: dict[str, Any]) -> ConfigError | None:
+    """Call `Trainings.begin`, if this is a worker that is in no other training."""
     if _process is None:
         is_free = _is_before_training()
     else:
         is_free = _process.worker is None and _process.pid == os.getpid()
-    if is_free and not startup.read_settings().adapts:  # else see `job_of_trainer`
-        _trainings.begin(Call.of(name, arguments), is_first_job=_process is None)
+    if not is_free or startup.read_settings().adapts:  # see `job_of_trainer`
+        return None
+    if isinstance(fn, functools.partial):
+        arguments = {**arguments, "partial": fn}
+    call = Call.of(getattr(fn, "__name__", type(fn).__name__), arguments)
+    return _trainings.begin(call, is_first_job=_process is None)
 
 
 def _connect_process() -> tuple[_Process | None, bool]:
@@ -472,11 +482,15 @@ def job_of_trainer(job: Any, call: Call, *, is_first: bool) -> Any:
         return job
     if not is_first:
         _process.worker.finish_early()
-        _trainings.end(None, None)
-    _trainings.begin(call, is_first_job=False)
+        _trainings.end(None, _process.worker.step, None)
+    refusal = _trainings.begin(call, is_first_job=False)
     if is_first and _trainings.num_passed:  # the program has left out the training of this job
         _process.worker.finish_early()
-    return Job(_process.worker.go_on()) if _trainings.num_passed else job
+    if _trainings.num_passed:
+        job = Job(_process.worker.go_on())
+    if refusal is not None:  # only a job that runs can report it
+        raise refusal
+    return job
 
 
 def _run(
@@ -726,6 +740,10 @@ class _Worker:
         self._unseeded = unseeded.find()
         self._was_profiling = is_profiling()
 
+    @property
+    def step(self) -> int:
+        return self._context.step
+
     def _new_context(self, exact: bool, parallel: Parallel | None) -> ProcessContext:
         client, settings = self._client, startup.read_settings()
         state = _state(client.page, exact, parallel, client)
@@ -808,7 +826,7 @@ class _Worker:
         client, (last, call) = self._client, self._entry
         assert call is not None
         client.is_interruptible = False
-        call.finish()
+        self._finish(call)
         if self._loop_changes is not None:
             self._loop_changes.end()  # the script has gone on after its loop, and does so again
         self._finished(last, call)
@@ -952,7 +970,7 @@ class _Worker:
                 self._call(call)
             start, last_call = self._entry  # the script may have gone on to further jobs
             assert last_call is not None
-            last_call.finish()
+            self._finish(last_call)
         except BaseException as error:
             self._leave_after(error, *self._entry)
         else:
@@ -1400,6 +1418,16 @@ class _Worker:
         """
         say(f"{why}: this process ends, and another one takes its rank")
         _end_at_once(DEVICE_LOST_EXIT_CODE)
+
+    def _finish(self, call: TrainCall) -> None:
+        """End the call, unless it has only found the result of a different one."""
+        point = call.generation_context.resume_point
+        is_idle = point.is_start and 0 < point.step == call.steps.step + call.steps.is_made
+        if is_idle and not self._rank and (refusal := _trainings.refusal_at(point.step)):
+            frames = (frame for frame, _ in traceback.walk_stack(None))
+            caller = next(filter(imports.is_of_script, frames), sys._getframe())
+            _raise_at(refusal, caller, call, is_on_all=False)
+        call.finish()
 
     def _finished(self, start: wire.Start, call: TrainCall) -> None:
         """Report that the train function has returned."""

@@ -13,6 +13,10 @@ value, and a change to an object of the script cannot be repeated. A process wit
 
 The calls belong to the trainings in their order. But many scripts leave out a training whose files
 exist. So a call that differs from the next training, and equals a later one, is this later one.
+
+**A call never gets the result of a different one.** It is refused if it equals no training, and the
+next one has a result file. Only the last training has none, and may continue with other arguments.
+If it has finished, too, rank 0 has noted its call, and refuses another one that makes no step.
 """
 
 from __future__ import annotations
@@ -22,7 +26,6 @@ import functools
 import io
 import itertools
 import os
-import sys
 from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -50,6 +53,8 @@ MAX_BYTES = 16 << 20
 """The limit for a return value. Each rank keeps a copy of it, even if no training follows."""
 
 _ITEM_BYTES = 16
+_RESULTS = "results"
+_LAST_CALL = f"{_RESULTS}/last-call"
 
 IN_TRAINER = "this result is the state of its trainer"
 """The reason for which a job with --adapt has no result files."""
@@ -67,6 +72,7 @@ class _ResultFile(msgspec.Struct, frozen=True):
         lack: why this file cannot stand for the training. The fields below are empty then.
         value: the return value as a node, whose tensors are in `tensors`.
         switched: the new values of the switches as a node; see `FirstValues.left_behind`.
+        start: the temporary directory of the job that has written the file.
     """
 
     call: Call
@@ -78,6 +84,16 @@ class _ResultFile(msgspec.Struct, frozen=True):
     tensors: dict[str, Any] = {}
     switched: Any = None
     generators: Generators = Generators()
+    start: str = ""
+
+
+class _LastCall(msgspec.Struct, frozen=True):
+    """The call with which a training has finished, its number of steps, and the `start` of its
+    result."""
+
+    call: Call
+    step: int
+    start: str
 
 
 class Behind(NamedTuple):
@@ -106,11 +122,14 @@ class Trainings:
         """Whether the next call of a train function belongs to an earlier job than this one."""
         return self.num_passed + 1 < startup.read_settings().training
 
-    def begin(self, call: Call, *, is_first_job: bool) -> None:
+    def begin(self, call: Call, *, is_first_job: bool) -> ConfigError | None:
         """Find the training of a call, and count all trainings before it as passed.
 
         Args:
             is_first_job: this process has not trained, so it cannot go beyond the current job.
+
+        Returns:
+            The error with which the job must end, if the call would get the result of another one.
         """
         self._between.close()
         self._call, settings = call, startup.read_settings()
@@ -119,27 +138,61 @@ class Trainings:
         number = self.num_passed + 1
         has_sequel = settings.checkpoints is not None and settings.checkpoints.has_sequel
         if is_first_job and not has_sequel and not self.is_at_finished:
-            return
-        known = _known_calls(number, preamble.read_rank(f"the script calls training {number}"))
-        if (expected := next(known, call)) == call:
-            return
-        numbers = range(number + 1, settings.training + 1 if is_first_job else sys.maxsize)
-        found = next((its for its, other in zip(numbers, known, strict=False) if other == call), 0)
-        if found:
-            self.num_passed = found - 1
-        else:
-            _tell(
-                f"this call of {call.name} does not train, and gets the result of the finished "
-                f"training {number}, although it differs in {call.difference_from(expected)}. If "
-                "that is wrong, choose another --checkpoint-dir"
+            return None
+        rank = preamble.read_rank(f"the script calls training {number}")
+        try:
+            stored = _read_result(number, rank)
+        except (OSError, CheckpointCorrupt):
+            return None
+        if not call.difference_from(stored.call):
+            return None
+        # Within one start, only the process can have changed a name, as with the time of day. A
+        # different number may be that of a random search.
+        is_same_start = preamble.is_late or stored.start == settings.job_directory != ""
+        only_numbers = is_same_start or settings.adapts
+        num_reachable = settings.training - self.num_passed if is_first_job else None
+        known = list(itertools.islice(_known_calls(number, rank), num_reachable))
+        for is_rough in False, only_numbers:
+            for num_left_out, other in enumerate(known):
+                if not call.difference_from(other, only_numbers=is_rough):
+                    self.num_passed += num_left_out
+                    if is_rough:
+                        _tell_difference(call, other, self.num_passed + 1)
+                    return None
+        # The arguments of the other ranks may follow from their place, which can change.
+        if rank == 0 or (stored.world_size == _world_size() and not is_same_start):
+            return _refusal(
+                call, number, call.difference_from(stored.call, only_numbers=only_numbers)
             )
+        if preamble.is_late:
+            _tell_difference(call, stored.call, number)
+        return None
+
+    def refusal_at(self, step: int) -> ConfigError | None:
+        """Return an error if this training has finished with another call, and at this step."""
+        number, settings = self.num_passed + 1, startup.read_settings()
+        try:
+            last: _LastCall = encoding.decode(_read_file(number, _LAST_CALL), _LastCall)
+        except (OSError, CheckpointCorrupt):
+            return None
+        only_numbers = last.start == settings.job_directory != "" or settings.adapts
+        path = self._call.difference_from(last.call, only_numbers=only_numbers)
+        return _refusal(self._call, number, path) if path and last.step == step else None
 
     # ------------------------------------------------------------ in a rank that has trained
 
-    def end(self, value: Any, first_values: FirstValues | None) -> None:
+    def end(self, value: Any, step: int, first_values: FirstValues | None) -> None:
         """Note the result of the training that has just returned, before the script changes it."""
         self.num_passed += 1
-        empty = _ResultFile(self._call, int(os.environ.get("WORLD_SIZE", "1")))
+        settings = startup.read_settings()
+        # A single training that returns nothing gives no answer. Its further start is an ordinary
+        # resume, for example to evaluate or to export the model.
+        is_answer = self.num_passed > 1 or (value is not None and len(self._call.arguments) > 1)
+        if is_answer and settings.checkpoints is not None and os.environ.get("RANK") == "0":
+            last = _LastCall(self._call, step, settings.job_directory)
+            with suppress(OSError):  # the result itself is on disk
+                _write_file(self.num_passed, _LAST_CALL, encoding.encode(last))
+        empty = _ResultFile(self._call, _world_size(), start=settings.job_directory)
         try:
             empty = msgspec.structs.replace(empty, returned=digests_of({"result": value}))
             self._last = _with_result(empty, value, first_values)
@@ -155,11 +208,7 @@ class Trainings:
         if rank == 0:
             self._compare_with_first_time(result)
         try:
-            path = _path_of(self.num_passed, rank)
-            path.parent.mkdir(parents=True, exist_ok=True)
-            unfinished = path.with_suffix(".unfinished")
-            unfinished.write_bytes(encoding.encode(result))
-            unfinished.replace(path)
+            _write_file(self.num_passed, f"{_RESULTS}/rank-{rank}", encoding.encode(result))
         except OSError as error:
             result = msgspec.structs.replace(result, lack=f"it cannot be written ({error})")
         if rank == 0 and result.lack and not self._has_named_lack:
@@ -168,7 +217,7 @@ class Trainings:
 
     def _compare_with_first_time(self, result: _ResultFile) -> None:
         with suppress(OSError, CheckpointCorrupt):
-            if path := first_difference(_read(self.num_passed, 0).returned, result.returned):
+            if path := first_difference(_read_result(self.num_passed, 0).returned, result.returned):
                 say(
                     f"training {self.num_passed} has run again without a step, and its {path} "
                     "differs from the first time. Give job.protect() what this value follows from"
@@ -192,7 +241,7 @@ class Trainings:
         number = self.num_passed + 1
         rank = preamble.read_rank(f"the script calls training {number}")
         try:
-            result = _read(number, rank)
+            result = _read_result(number, rank)
         except (OSError, CheckpointCorrupt) as error:
             return Behind(number, f"its file cannot be read ({error})")
         if result.lack:
@@ -213,7 +262,7 @@ class Trainings:
         RandomState().write(result.generators)
         self.num_passed = number
         with suppress(OSError):
-            self._watch_reads(_path_of(number, 0).stat().st_mtime)
+            self._watch_reads(_written_s(number, f"{_RESULTS}/rank-0"))
         return encoding.unpack(result.value, get)
 
     def _watch_reads(self, next_began_s: float) -> None:
@@ -237,9 +286,34 @@ class Trainings:
 def note_finish() -> None:
     """Note in its directory that a training after the first one has finished. Rank 0 does so."""
     settings = startup.read_settings()
-    if settings.training > 1 and (checkpoints := settings.checkpoints) is not None:
+    if settings.training > 1 and settings.checkpoints is not None:
         with suppress(OSError):  # only a script that leaves this training out needs the note
-            Path(checkpoints.directory, startup.FINISHED).touch()
+            _write_file(settings.training, startup.FINISHED, b"")
+
+
+def _world_size() -> int:
+    return int(os.environ.get("WORLD_SIZE", "1"))
+
+
+def _refusal(call: Call, number: int, path: str) -> ConfigError:
+    advice = "Make the same calls in each process of the job"
+    if (settings := startup.read_settings()).checkpoints is not None:
+        results = f"{startup.place_of_training(settings.results_directory, number)}/{_RESULTS}"
+        advice = (
+            "Make the old call, or choose another --checkpoint-dir for the new one. If the "
+            f"difference has no effect on the training, remove {results}"
+        )
+    return ConfigError(
+        f"this call of {call.name} differs in {path} from the one with which training {number} "
+        f"has finished, so the result of that training is not its own. {advice}"
+    )
+
+
+def _tell_difference(call: Call, stored: Call, number: int) -> None:
+    _tell(
+        f"this call of {call.name} gets the result of the finished training {number}, although it "
+        f"differs in {call.difference_from(stored)}"
+    )
 
 
 def _known_calls(number: int, rank: int) -> Iterator[Call]:
@@ -247,7 +321,7 @@ def _known_calls(number: int, rank: int) -> Iterator[Call]:
     result = None
     with suppress(OSError, CheckpointCorrupt):
         for its in itertools.count(number):
-            result = _read(its, rank)
+            result = _read_result(its, rank)
             yield result.call
     if result is not None:
         yield result.next_call
@@ -322,19 +396,41 @@ def _is_large(value: Any) -> bool:
     return num_bytes > MAX_BYTES
 
 
-def _path_of(number: int, rank: int) -> Path:
-    if not (directory := startup.read_settings().results_directory):
-        raise OSError("the job has no temporary directory")
-    return Path(startup.place_of_training(directory, number), "results", f"rank-{rank}")
-
-
-def _read(number: int, rank: int) -> _ResultFile:
+def _read_result(number: int, rank: int) -> _ResultFile:
     """Return the file of a rank. A rank that the training did not have gets that of its last."""
 
     def read(rank: int) -> _ResultFile:
-        found: _ResultFile = encoding.decode(_path_of(number, rank).read_bytes(), _ResultFile)
+        data = _read_file(number, f"{_RESULTS}/rank-{rank}")
+        found: _ResultFile = encoding.decode(data, _ResultFile)
         return found
 
     with suppress(FileNotFoundError):
         return read(rank)
     return read(min(rank, read(0).world_size - 1))
+
+
+# ---------------------------------------------------------------- the files of a training
+
+
+def _read_file(number: int, name: str) -> bytes:
+    return _path_of(number, name).read_bytes()
+
+
+def _write_file(number: int, name: str, data: bytes) -> None:
+    """Write a file as a whole, or not at all."""
+    path = _path_of(number, name)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    unfinished = path.with_suffix(".unfinished")
+    unfinished.write_bytes(data)
+    unfinished.replace(path)
+
+
+def _written_s(number: int, name: str) -> float:
+    """Return the time of day at which a file was written."""
+    return _path_of(number, name).stat().st_mtime
+
+
+def _path_of(number: int, name: str) -> Path:
+    if not (directory := startup.read_settings().results_directory):
+        raise OSError("the job has no temporary directory")
+    return Path(startup.place_of_training(directory, number), name)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import os
+import shutil
 import signal
 from collections import Counter
 from collections.abc import Callable
@@ -190,8 +192,93 @@ def test_a_script_may_leave_out_finished_trainings(launch, launcher, tmp_path):
         assert "differs" not in run(*options).stderr and results() == [4, 8, 12]
     (tmp_path / "lr-2").unlink()
     assert "differs" not in run().stderr and results() == [4, 8, 12]
-    (tmp_path / "lr-1").unlink()
-    assert "training 1, although it differs in config['tag']" in run(tag="other").stderr
+
+
+RATES = """
+import os, sys, time, torch, resilient
+from pathlib import Path
+@resilient.train
+def main(job, lr, num_steps, about):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))
+    torch.nn.init.zeros_(model.module.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=lr)
+    job.protect(model=model, optimizer=optimizer)
+    for step in range(job.step, num_steps):
+        optimizer.zero_grad()
+        model(-torch.ones(1, device=model.device)).backward()
+        optimizer.step()
+        job.commit()
+    return model.module.weight.item(), model.module if "model" in sys.argv else None
+about = {"rank": int(os.environ["RANK"]), "world_size": int(os.environ["WORLD_SIZE"])}
+about |= {"began": time.time(), "log": f"log-{os.getpid()}" if "pid" in sys.argv else "log"}
+for lr, num_steps in (its.split("x") for its in sys.argv[1].split()):
+    weight, _ = main(float(lr), int(num_steps), about)
+    print(f"{lr}x{num_steps}={weight:g}\\n", end="")
+"""
+
+
+@pytest.fixture
+def sweep(launch, launcher) -> Callable[..., Run]:
+    def run(calls: str, *arguments: str, options=(), num_ranks: int = 2) -> Run:
+        keywords = {"script": launcher.script(RATES), "arguments": (calls, *arguments)}
+        ended = launch("--checkpoint-dir=state", *options, num_ranks=num_ranks, **keywords).wait()
+        for line in ended.stdout.split():  # each step adds the rate to the weight
+            call, _, weight = line.partition("=")
+            assert float(weight) == math.prod(map(int, call.split("x"))), ended.text()
+        return ended
+
+    return run
+
+
+def assert_refused(run: Run, number: int) -> None:
+    line = f"differs in lr from the one with which training {number} has finished"
+    assert run.code == 2 and line in run.stderr and "Traceback" not in run.stderr, run.text()
+
+
+@pytest.mark.cpu_only
+def test_a_call_does_not_get_the_result_of_another_one(sweep):
+    assert sweep("1x4 2x4", num_ranks=1).code == 0
+    assert_refused(sweep("5x4 2x4", num_ranks=1), 1)
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+@pytest.mark.parametrize("hands_on", ["values", "model"])
+def test_a_refused_call_changes_no_training_of_a_sweep(sweep, tmp_path, hands_on):
+    def checkpoints() -> dict[Path, bytes]:
+        paths = tmp_path.glob("state/**/step-*/**/*")
+        return {its: its.read_bytes() for its in paths if its.is_file()}
+
+    assert sweep("1x4 2x4 3x4", hands_on).code == 0
+    before = checkpoints()
+    for number, calls in enumerate(["5x4 2x4 3x4", "1x4 5x4 3x4", "1x4 2x4 5x4"], 1):
+        assert_refused(sweep(calls, hands_on), number)
+    assert checkpoints() == before != {}
+    # The last training may become longer, with other ranks, and a further one may follow.
+    run = sweep("1x4 2x4 3x6 4x4", hands_on, num_ranks=3)
+    assert run.code == 0 and run.stdout.count("3x6=18") == 3, run.text()
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+def test_a_single_training_does_not_answer_another_call(sweep):
+    assert sweep("1x4").code == 0
+    assert_refused(sweep("2x4"), 1)
+    assert sweep("1x4").stdout == "1x4=4\n" * 2
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+@pytest.mark.parametrize("hands_on", ["values", "model"])
+def test_a_name_may_differ_in_a_recovery_and_with_consent(sweep, tmp_path, hands_on):
+    run = sweep("1x4 2x4", hands_on, "pid", options=["--inject=kill:rank=0,step=2,training=2"])
+    assert run.code == 0 and "although it differs in about['log']" in run.stderr, run.text()
+    for results in tmp_path / "state/results", tmp_path / "state/training-2/results":
+        run = sweep("1x4 2x4", hands_on)
+        assert run.code == 2 and f"remove {results}" in run.stderr, run.text()
+        shutil.rmtree(results)
+    run = sweep("1x4 2x4", hands_on)
+    assert run.code == 0 and run.stdout.count("2x4=8") == 2, run.text()
 
 
 @pytest.mark.slow
