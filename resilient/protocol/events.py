@@ -544,7 +544,7 @@ class ReleaseRequested(Message, frozen=True):
 
     name: str
     asker: str
-    command: int
+    command: int = 0
 
 
 class UpdateRequested(Message, frozen=True):
@@ -949,7 +949,7 @@ class AnswerRelease(Message, frozen=True):
 
     name: str
     asker: str
-    command: int
+    command: int = 0
     refusal: str = ""
 
 

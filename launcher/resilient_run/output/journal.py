@@ -87,7 +87,7 @@ class JournalWriter:
     def add_failover(
         self, now_s: float, inputs: FailoverInputs, term: int, state: JobState, predecessor: str
     ) -> None:
-        """Write what a new leader knows of the job when it takes over from another leader."""
+        """Write what a new leader has found, so that its decisions can be repeated."""
         self._write(Record(now_s, TookOver.of(term, inputs, predecessor), state.phase, ()))
 
     def add_step(self, now_s: float, seen: StepSeen) -> None:

@@ -7,6 +7,9 @@ two rules:
 * **A start continues the previous one with the same checkpoint directory if it resumes from a
   step.** A start that begins at step 0 is a new training.
 
+The oldest journals name neither their job nor their checkpoint directory. There the seed alone
+tells the start, and the previous start is found by the step that it has left on disk.
+
 The journals are looked for in the run directories beside the given one. Of a node that has never
 led, there is only the header to read. The times of all terms are converted to the monotonic clock
 of the newest one, through the wall clocks of their nodes. `Summarizer` names the gaps.
@@ -15,7 +18,7 @@ of the newest one, through the wall clocks of their nodes. `Summarizer` names th
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -33,8 +36,9 @@ from resilient_run.report.journal import (
     lines_of,
     parse_record,
     read_header,
+    read_journal,
 )
-from resilient_run.report.summary import Summarizer, Summary
+from resilient_run.report.summary import Summarizer, Summary, summarize
 
 # Quotes within a text are escaped, so no text of a job looks like one of these.
 _TAKES_OVER, _PUBLISHES, _ANNOUNCES = (
@@ -49,7 +53,7 @@ class _Term:
     Attributes:
         offset, end: its bytes in the journal, as far as they were written.
         began_unix_s: the time of its first record.
-        predecessor: the node from which it has taken over; None if it has begun its start.
+        predecessor: the node from which it has taken over; "" if there is none, or it is unknown.
         generation: that of the plan which it has taken over; -1 if there was none.
         seed: that of its first plan; 0 if it has none.
         first_step: the step of its first published plan; None if it has none.
@@ -60,7 +64,7 @@ class _Term:
     offset: int
     began_unix_s: float
     end: int = 0
-    predecessor: str | None = None
+    predecessor: str = ""
     generation: int = -1
     seed: int = 0
     first_step: int | None = None
@@ -121,13 +125,18 @@ class History:
         return True
 
     def _read_anew(self) -> None:
-        terms = _terms_of_training(self._path, self.header, self._ends_here)
+        starts = _starts_of_training(self._path, self.header, self._ends_here)
+        terms = [term for start in starts for term in start]
         self._summarizer, self._num_damaged = Summarizer(), 0
         self._newest = terms[-1] if terms else None
         self.paths = list(dict.fromkeys(term.path for term in terms))
-        for term, following in zip(terms, [*terms[1:], None], strict=False):
-            shift_s = _shift_s(term.header, terms[-1].header)
-            if term.predecessor is None or term is terms[0]:
+        for start in starts:
+            self._read_start(start, terms[-1].header)
+
+    def _read_start(self, terms: Sequence[_Term], newest: Header) -> None:
+        for term, following in zip(terms, [*terms[1:], None], strict=True):
+            shift_s = _shift_s(term.header, newest)
+            if term is terms[0]:
                 self._summarizer.begin_start(term.header.now_s + shift_s)
             self._summarizer.lease_s = term.header.config.lease_s
             self._offset = term.offset
@@ -139,7 +148,7 @@ class History:
     def _is_deposed(self, line: bytes, term: _Term, following: _Term) -> bool:
         """Return whether a leader has written this line after another one had taken over. It may
         have been cut off, and its decisions have had no effect."""
-        if following.predecessor is None or self._summarizer.generation < following.generation:
+        if self._summarizer.generation < following.generation:
             return False  # so a wrong clock cannot hide a plan
         record = parse_record(line)
         return record is not None and term.header.unix_s(record.now_s) > following.began_unix_s
@@ -174,22 +183,28 @@ def _shifted(record: Record, shift_s: float, earliest_s: float) -> Record:
 # ---------------------------------------------------------------- which terms belong together
 
 
-def _terms_of_training(path: str, header: Header, ends_here: bool) -> list[_Term]:
-    """Return the terms of the training of this journal in their order, up to its start."""
+def _starts_of_training(path: str, header: Header, ends_here: bool) -> list[list[_Term]]:
+    """Return the starts of the training of this journal up to its own one, each with its terms."""
     own = _terms_in(path, header)
     terms = [*own, *_terms_beside(path, header)]
-    of_job = own or [term for term in terms if term.header.job == header.job and not ends_here]
+    follows = bool(header.job) and not ends_here
+    of_job = own or [term for term in terms if follows and term.header.job == header.job]
     if not of_job:
         return []
     newest = max(of_job, key=lambda term: term.began_unix_s)
-    found = _of_same_start(newest, terms)
+    starts = [_of_same_start(newest, terms)]
     if ends_here:
-        del found[found.index(newest) + 1 :]
-    rest = [term for term in terms if term not in found]
-    while before := _term_before(found[0], rest):
-        found[:0] = earlier = _of_same_start(before, rest)
-        rest = [term for term in rest if term not in earlier]
-    return found
+        del starts[0][starts[0].index(newest) + 1 :]
+    while True:
+        first = starts[0][0]
+        terms = [its for its in terms if its not in starts[0]]
+        earlier = [its for its in terms if its.began_unix_s < first.began_unix_s]
+        if before := _leader_before(first, earlier):
+            starts[0][:0] = _of_same_start(before, terms)
+        elif before := _start_before(starts[0], earlier):
+            starts.insert(0, _of_same_start(before, terms))
+        else:
+            return starts
 
 
 def _of_same_start(one: _Term, terms: Sequence[_Term]) -> list[_Term]:
@@ -202,25 +217,45 @@ def _of_same_start(one: _Term, terms: Sequence[_Term]) -> list[_Term]:
     return sorted(same, key=lambda term: (term.generation, term.began_unix_s))
 
 
-def _term_before(first: _Term, others: Sequence[_Term]) -> _Term | None:
-    """Return a term that the first known one continues, although it has another seed."""
-    header = first.header
-    earlier = [term for term in others if term.began_unix_s < first.began_unix_s]
-    if first.predecessor is None and first.first_step and header.checkpoints:
-        trained = (term for term in earlier if term.first_step is not None)
-        found = [term for term in trained if term.header.checkpoints == header.checkpoints]
-    elif first.predecessor and first.generation < 0:  # no plan has passed the seed on
-        leader = header.job, first.predecessor
-        found = [term for term in earlier if (term.header.job, term.header.node) == leader]
-    else:
+def _newest(terms: Iterable[_Term]) -> _Term | None:
+    return max(terms, key=lambda term: term.began_unix_s, default=None)
+
+
+def _leader_before(first: _Term, earlier: Sequence[_Term]) -> _Term | None:
+    """Return the term of the predecessor, if no plan has passed its seed on."""
+    if not first.predecessor or first.generation >= 0:
         return None
-    return max(found, key=lambda term: term.began_unix_s, default=None)
+    leader = first.header.job, first.predecessor
+    return _newest(term for term in earlier if (term.header.job, term.header.node) == leader)
+
+
+def _start_before(start: Sequence[_Term], earlier: Sequence[_Term]) -> _Term | None:
+    """Return a term of the start from whose checkpoint this one has resumed."""
+    header = start[0].header
+    step = next((term.first_step for term in start if term.first_step is not None), None)
+    if not step or start[0].generation >= 0:  # then the journal of its first plan is missing
+        return None
+    trained = [term for term in earlier if term.first_step is not None]
+    named = (term for term in trained if term.header.checkpoints == header.checkpoints != "")
+    return _newest(named) or _unnamed_start_before(step, trained)
+
+
+def _unnamed_start_before(step: int, earlier: Sequence[_Term]) -> _Term | None:
+    """Return the newest term without a job id that has left this step on disk.
+
+    If several starts have made the step, they are different trainings, and the result is None.
+    """
+    found = []
+    for term in earlier:
+        with suppress(ConfigError):
+            if not term.header.job and summarize(read_journal(term.path)).persisted_step == step:
+                found.append(term)
+    makers = {term.seed for term in found if term.first_step != step}
+    return _newest(found) if len(makers) <= 1 else None
 
 
 def _terms_beside(path: str, header: Header) -> Iterator[_Term]:
-    """Yield the terms in the other run directories that have this job id or these checkpoints."""
-    if not header.job:
-        return
+    """Yield the terms in the other run directories that may belong to the same training."""
     own = os.path.dirname(os.path.realpath(path))
     with suppress(OSError):
         # In a directory that everybody can write to, another user could leave a false history.
@@ -232,9 +267,15 @@ def _terms_beside(path: str, header: Header) -> Iterator[_Term]:
         for other in journals_in(others, owners):
             with suppress(ConfigError):
                 theirs = read_header(other)
-                shares_checkpoints = header.checkpoints and theirs.checkpoints == header.checkpoints
-                if theirs.job == header.job or shares_checkpoints:
+                if _may_belong_to(theirs, header):
                     yield from _terms_in(other, theirs)
+
+
+def _may_belong_to(other: Header, header: Header) -> bool:
+    if not other.job:
+        return other.script == header.script
+    shares_checkpoints = bool(header.checkpoints) and other.checkpoints == header.checkpoints
+    return other.job == header.job or shares_checkpoints
 
 
 def _terms_in(path: str, header: Header) -> list[_Term]:
@@ -266,8 +307,9 @@ def _new_term(path: str, header: Header, offset: int, record: Record) -> _Term:
     """Return what the first record of a term says about it."""
     term = _Term(path, header, offset, header.unix_s(record.now_s))
     if isinstance(record.event, TookOver):
-        term.predecessor = record.event.predecessor
-        if (published := record.event.inputs.published) is not None:
+        inputs = record.event.inputs
+        term.predecessor = record.event.predecessor if inputs.has_predecessor else ""
+        if (published := inputs.published) is not None:
             term.generation = published.plan.generation
             term.note_plan(published.plan, is_published=True)
     return term

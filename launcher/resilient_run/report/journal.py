@@ -6,6 +6,9 @@ faults and their root cause. So no reader has to derive them from the events.
 
 The agent appends each line with one write, and can be killed at any byte. So only the last line can
 be incomplete, and it is ignored. The report says how many other lines are damaged.
+
+The journals of earlier releases stay readable. So a new field of an event or an effect needs a
+default, and no name may change.
 """
 
 from __future__ import annotations
@@ -63,7 +66,8 @@ class Header(Struct, frozen=True):
 
 
 class TookOver(Message, frozen=True):
-    """A new leader continues the work of another one. Its first state follows from `inputs`.
+    """The first state of a leader follows from `inputs`. It continues the work of another leader
+    only if `inputs.has_predecessor`.
 
     Attributes:
         reported: the inputs without the last plan.
@@ -313,6 +317,7 @@ def parse_header(line: bytes, path: str) -> Header:
 def parse_record(line: bytes) -> Record | None:
     """Return a line of the journal as a record, or None if the line is damaged."""
     try:
-        return _record.decode(line)
+        # The oldest journals have a further remedy. Its outcome is among the effects of its record.
+        return _record.decode(line.replace(b'"remedy":"readmit"', b'"remedy":null'))
     except (msgspec.DecodeError, *UNREADABLE):
         return None

@@ -631,7 +631,7 @@ class Summarizer:
     def _note(self, event: ev.Message, record: Record) -> None:
         """Note what an event says about the job, apart from its steps."""
         match event:
-            case TookOver():
+            case TookOver() if event.inputs.has_predecessor:
                 self._take_over(event, record.now_s)
             case InBucket():
                 self.bucket_step = event.step
@@ -699,7 +699,8 @@ class Summarizer:
             self._reopen()
             self._forget_end()
         plan = inputs.published.plan if inputs.published else None
-        if self.generation < (plan.generation if plan else 0):
+        # Before the first plan, any record of this start has told of a node.
+        if self.generation < plan.generation if plan else not self.present:
             who = f"node {event.predecessor}" if event.predecessor else "the node"
             lost = ". So incidents before this time may be missing, or wrong"
             self.gaps.append((f"the journal of {who} that led until ", now_s, lost))

@@ -197,6 +197,26 @@ def test_a_follower_finds_the_history_and_only_new_lines_are_decoded(
     assert (reader.read().num_steps, len(decoded)) == (85, 1)
 
 
+@pytest.mark.parametrize("has_journal", [True, False])
+def test_a_leader_that_is_lost_before_the_first_plan_does_not_cut_the_history(
+    tmp_path: Path, has_journal: bool
+) -> None:
+    stop(start(tmp_path, "first", 1000.0, step=0), 30.0, step=50)
+    if has_journal:  # it has waited for a second node
+        lost = Job(journal_of(tmp_path, "lost"), min_nodes=2, max_nodes=2)
+        name(lost, 1090.0, node="b", job="last", checkpoints="c")
+    last = start(tmp_path, "last", 1100.0, step=50)
+    inputs = failover.FailoverInputs(None, (ev.NodeJoined("a", 1),), managed=True)
+    header, _, records = last.path.read_bytes().partition(b"\n")
+    last.path.write_bytes(header + b"\n")
+    append(last, 0.0, TookOver.of(2, inputs, "b"))
+    last.path.write_bytes(last.path.read_bytes() + records)
+    summary = History(str(last.path)).read()
+    (row,) = incident_rows(summary_text(summary))
+    assert row.cost == "72.00 s" and "signal 15" in row.cause
+    assert ["of node b that led" in text for text in summary.missing] == [True] * (not has_journal)
+
+
 def test_a_kill_during_a_check_is_an_incident(tmp_path: Path) -> None:
     killed = start(tmp_path, "killed", 1000.0, step=0)
     error = ErrorInfo("", "", first_result=FirstResult(9, (1, 1, 1), 0))

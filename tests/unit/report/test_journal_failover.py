@@ -100,6 +100,8 @@ def test_the_report_of_a_new_leader_has_only_its_own_steps_but_knows_the_pace() 
 def test_who_begins_a_job_takes_nothing_over() -> None:
     joined = ev.NodeJoined("n1", 2, 9)
     beginning = failover.FailoverInputs(None, (joined,))
-    assert beginning.is_beginning
-    assert not told().is_beginning
-    assert failover.resume(Config(), beginning, 0.0).state == failover.JobState(Config())
+    warned = msgspec.structs.replace(beginning, backlog=(ev.HealthNoted("n1", "a", "warn", "b"),))
+    for inputs in beginning, warned:
+        assert inputs.is_beginning and not inputs.has_predecessor
+        assert failover.resume(Config(), inputs, 0.0).state == failover.JobState(Config())
+    assert told().has_predecessor and not told().is_beginning

@@ -93,11 +93,19 @@ class FailoverInputs(Struct, frozen=True):
     announced: tuple[Update, ...] = ()
 
     @property
+    def has_predecessor(self) -> bool:
+        """Whether an earlier leader has left a plan or an order. Otherwise this one begins the job.
+
+        What the nodes report shows no leader: they send health warnings before there is one, and
+        bring their workers along from the previous training.
+        """
+        has_ordered = self.ended is not None or self.newest_worker >= 0 or self.managed
+        return self.published is not None or has_ordered
+
+    @property
     def is_beginning(self) -> bool:
-        """Whether nothing has happened in the job yet, so that the state is that of a new job."""
-        nothing = self.published is None and self.ended is None and not self.backlog
-        rest = self.newest_worker < 0 and not self.managed
-        return nothing and rest and not any(joined.workers for joined in self.inventories)
+        """Whether `resume` returns the state of a new job."""
+        return not self.has_predecessor and not any(joined.workers for joined in self.inventories)
 
     @property
     def usual_step_s(self) -> float | None:

@@ -398,7 +398,12 @@ def test_a_finished_worker_waits_while_another_fails(launch, unbroken):
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, slow(signal.SIGINT)])
 def test_asked_to_stop_and_started_again(launch, launcher, unbroken, tmp_path, signum):
+    """A health check warns at each start, before there is a leader."""
+    check = tmp_path / "fans.sh"
+    check.write_text("#!/bin/sh\necho the fans are slow\nexit 1\n")
+    check.chmod(0o755)
     options = (f"--checkpoint-dir={tmp_path / 'c'}", "--checkpoint-every=1000")
+    options += (f"--health-check={check}",)
     first = at_gate(launch, *options)
     first.signal(signum)
     first.wait_until(lambda: first.process.events("DrainRequested"), "the agent is asked to stop")
@@ -415,6 +420,7 @@ def test_asked_to_stop_and_started_again(launch, launcher, unbroken, tmp_path, s
     text = summary_text(History(find_journal(str(gather_journals(launcher.base)))).read())
     assert text.startswith("done: 20 steps in ") and "missing" not in text, text
     assert causes_in(text) == [f"{step}: the job has stopped: asked to stop by signal {signum}"]
+    assert "the fans are slow" in text
     assert_same_state(run, unbroken())
 
 

@@ -58,7 +58,7 @@ def test_a_recovery_in_a_later_training_keeps_the_survivors(launch, assert_like_
     assert [plan.resume_point.step for plan in run.plans()] == [0, 0, 3, 0, 5]
     assert [len(its) for its in processes_of(run.out)] == [2, 2]
     assert all(line.endswith("True") for its in lines_of(run.out, "pids") for line in its)
-    assert "resilient: " not in run.stderr, run.text()
+    assert "resilient: " not in run.stderr and "missing:" not in run.stderr, run.text()
 
 
 @pytest.mark.slow
