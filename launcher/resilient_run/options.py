@@ -17,6 +17,7 @@ import textwrap
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any, NamedTuple
 
 from torch.distributed.argparse_util import check_env, env
@@ -33,6 +34,7 @@ from resilient.torch_private.elastic import logs_specs_class
 from resilient_run import rendezvous_options
 from resilient_run.decisions.cluster.hang_detector import Limits
 from resilient_run.decisions.cluster.node_state import NodeConfig
+from resilient_run.durations import seconds_in
 from resilient_run.health.custom_checks import LONG_TIMEOUT_S
 from resilient_run.network import addresses
 from resilient_run.network.endpoints import split_host_port
@@ -93,7 +95,7 @@ class Options:
     instances: tuple[InstanceSpec, ...] = ()
     service_timeout: float = 60.0
     checkpoint_dir: str = ""
-    checkpoint_every: int = 0
+    checkpoint_every: int | timedelta | None = None
     checkpoint_keep: int = 2
     checkpoint_keep_every: int = 0
     checkpoint_copy_to: str = ""
@@ -130,9 +132,11 @@ class Options:
         """The options for the checkpoints on disk. They mean nothing without a directory."""
         back = (self.roll_back, self.skip_steps) if self.roll_back else self.resume_from
         command = repr((self.launch.target, self.launch.arguments, back))
+        every = self.checkpoint_every
+        every_s = every.total_seconds() if isinstance(every, timedelta) else 0.0
         return CheckpointOptions(
             os.path.abspath(self.checkpoint_dir),
-            self.checkpoint_every,
+            every if isinstance(every, int) else 0,
             self.checkpoint_keep,
             self.checkpoint_keep_every,
             self.resume_from,
@@ -141,6 +145,7 @@ class Options:
             self.skip_steps or (),
             bool(self.checkpoint_copy_to),
             self.has_sequel,
+            every_s=None if every is None else every_s,
         )
 
     @property
@@ -177,6 +182,15 @@ def _hang_timeout(text: str) -> float | str:
     with contextlib.suppress(ValueError):
         return text if text in ("auto", "off") else _positive(float(text))
     raise ValueError("must be a positive number, auto or off")
+
+
+def _steps_or_time(text: str) -> int | timedelta:
+    with contextlib.suppress(ValueError):
+        if int(text) >= 0:
+            return int(text)
+    if (seconds := seconds_in(text)) is None:
+        raise ValueError("must be a number of steps, or a time such as 90s, 10m or 2h")
+    return timedelta(seconds=seconds) or 0
 
 
 def _node_range(text: str) -> str:
@@ -307,9 +321,12 @@ class Option(NamedTuple):
 
     def value_in(self, args: Namespace) -> Any:
         """Return the checked and converted value. A mistake raises a ConfigError."""
-        value = getattr(args, self.attribute)
+        value = self._converted(getattr(args, self.attribute))
         if value and self.needs_checkpoint_dir and not args.checkpoint_dir:
             raise ConfigError(f"{self.name} needs --checkpoint-dir")
+        return value
+
+    def _converted(self, value: Any) -> Any:
         if self.minimum is not None and value is not None and not value >= self.minimum:
             rule = f"be at least {self.minimum}" if self.minimum else "not be negative"
             raise ConfigError(f"{self.name} must {rule}")
@@ -443,12 +460,14 @@ TABLE = {
     Option("--checkpoint-dir DIR", JOB_EXCEPT_PATH, "Write checkpoints to this directory, and "
            "continue from the newest one there. All nodes must share it.",
            default="", is_common=True),
-    Option("--checkpoint-every STEPS", JOB, "The steps between two checkpoints. By default there "
-           "is only one at the end.",
-           default=0, minimum=0, needs_checkpoint_dir=True, is_common=True),
+    Option("--checkpoint-every INTERVAL", JOB, "The steps between two checkpoints, or a time such "
+           "as 90s, 10m or 2h. With 0, the job writes one only at a stop and at its end. By "
+           "default the interval follows from their cost, and is 5 to 30 minutes.",
+           read=_steps_or_time, needs_checkpoint_dir=True, is_common=True),
     Option("--checkpoint-keep N", JOB, "Keep the N newest checkpoints.", default=2, minimum=1),
-    Option("--checkpoint-keep-every STEPS", JOB, "Also keep each checkpoint whose step is "
-           "divisible by this multiple of --checkpoint-every.", default=0, minimum=0),
+    Option("--checkpoint-keep-every STEPS", JOB, "Also write and keep each step that is divisible "
+           "by this number. If --checkpoint-every counts steps, it must be a multiple of them.",
+           default=0, minimum=0, needs_checkpoint_dir=True),
     Option("--checkpoint-copy-to URL", JOB, "Also copy the checkpoints to object storage, such as "
            "s3://bucket/run, and continue from there if the directory has no newer one.",
            default="", needs_checkpoint_dir=True),
@@ -538,8 +557,8 @@ the script is decorated with @resilient.train, the job continues when ranks fail
 with the Trainer of Hugging Face or Lightning needs only --adapt. For a program that starts torchrun
 itself, use `resilient adapt -- COMMAND`.
 
-Train on four GPUs, and write a checkpoint every 100 steps:
-  resilient-run --standalone --nproc-per-node 4 --checkpoint-dir DIR --checkpoint-every 100 train.py
+Train on four GPUs, and write checkpoints:
+  resilient-run --standalone --nproc-per-node 4 --checkpoint-dir DIR train.py
 
 Kill rank 2 at step 40, to see whether the script survives it:
   resilient-run --standalone --nproc-per-node 4 --inject kill:rank=2,step=40 train.py
@@ -585,11 +604,13 @@ def _shown(value: Any) -> str:
 
 
 def _check_checkpoints(args: Namespace) -> None:
-    every = args.checkpoint_every
-    if args.checkpoint_keep_every and (not every or args.checkpoint_keep_every % every):
+    every, keep_every = args.checkpoint_every, args.checkpoint_keep_every
+    counts_steps = isinstance(every, int)
+    if keep_every and counts_steps and (not every or keep_every % every):
         raise ConfigError("--checkpoint-keep-every must be a multiple of --checkpoint-every")
-    if args.verify_every and every % args.verify_every:  # a checkpoint must hold a verified step
-        raise ConfigError("--checkpoint-every must be a multiple of --verify-every")
+    name, num_steps = ("every", every) if counts_steps else ("keep-every", keep_every)
+    if args.verify_every and num_steps % args.verify_every:  # a checkpoint has a verified step
+        raise ConfigError(f"--checkpoint-{name} must be a multiple of --verify-every")
     if re.search("//[^/]*:[^/]*@", args.checkpoint_copy_to):
         raise ConfigError(
             "--checkpoint-copy-to: all users of this machine can see the password in this URL. Use "

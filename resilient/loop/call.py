@@ -39,10 +39,10 @@ from resilient.gradients.pipeline import Pipeline
 from resilient.loop import choices, epochs, sections
 from resilient.loop.anomalies import Anomalies
 from resilient.loop.batch_hooks import BatchHooks
+from resilient.loop.between_steps.monitors import Monitors
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.diloco import DiLoCo, Rounds
 from resilient.loop.framework_loop import FrameworkLoop
-from resilient.loop.monitors import Monitors
 from resilient.loop.result import Result
 from resilient.loop.steps import Steps
 from resilient.protocol import events as ev

@@ -45,7 +45,9 @@ _PATIENCE_S = 1.0
 _MAX_PATIENCE_S = 8.0
 _LINGER_S = 0.1
 """The time that other ranks get to end a vote that has ended here. They need no host for this."""
-_PAUSE = 2
+_REQUEST, _FLAG = 1, 2
+"""Only one rank makes requests, so the lowest bit of the sum is apart from the flags."""
+_PAUSE = 4
 """The flag of a rank that wants to pause. It is the largest one, so the sum shows if all do."""
 
 
@@ -71,6 +73,8 @@ class Votes:
         flag: returns whether this rank raises its flag in the vote before the optimizer.
         was_flagged: some rank has done so in the step before the newest such vote. All ranks have
             read that verdict, so they agree.
+        request: is called before each such vote. It learns whether the one before had a request,
+            and returns whether this rank makes one. Only rank 0 may do so.
         cause_of_abort: the error to report, if this rank has aborted the generation for it.
 
     Args:
@@ -88,6 +92,7 @@ class Votes:
         self.verdict: Verdict | None = None
         self.flag: Callable[[], bool] | None = None
         self.was_flagged = False
+        self.request: Callable[[bool], bool] | None = None
         self.cause_of_abort: ConfigError | None = None
         self._context, self._device, self._before_step_vote = context, device, before_step_vote
         self._generation, self._rank = generation_context.generation, generation_context.rank
@@ -108,6 +113,7 @@ class Votes:
         self._unread.clear()
         self._on_host.close()
         self._on_device = self.verdict = None  # they have memory on the GPU
+        self.request = None
         nccl.coverage.reset()
 
     # ------------------------------------------------------------ the two votes of a step
@@ -125,7 +131,9 @@ class Votes:
             self._before_step_vote(is_gated and words is not None)
             self.settle()
             self._read_cast()
-            self.was_flagged = self._flags is not None and flags_in(self._flags) > 0
+            flags = 0 if self._flags is None else flags_in(self._flags)
+            self.was_flagged = flags >= _FLAG
+            requests = self.request is not None and self.request(bool(flags & _REQUEST))
             client = self._context.client
             if may_pause and self.are_on_device and client.paused_generation == self._generation:
                 self._flags = self._vote(VotePlace.OPTIMIZER, False, _PAUSE)
@@ -133,7 +141,9 @@ class Votes:
                     client.abort(self._generation)
                     self._context.check(self._generation)
             else:
-                self._flags = self._vote(VotePlace.OPTIMIZER, is_gated, self.flag and self.flag())
+                own = _FLAG * bool(self.flag and self.flag()) + _REQUEST * requests
+                is_read = self.flag is not None or self.request is not None
+                self._flags = self._vote(VotePlace.OPTIMIZER, is_gated, own if is_read else None)
             self._has_voted_in_step = True
 
     @contextmanager
@@ -170,7 +180,7 @@ class Votes:
         if not self._has_voters():
             return None
         if self._on_device is None:
-            return torch.tensor(self._vote_on_host(place, bool(flag)), device="cpu")
+            return torch.tensor(self._vote_on_host(place, flag or 0), device="cpu")
         self._context.check(self._generation)
         total = None
         if flag is not None:
@@ -269,20 +279,20 @@ class Votes:
         except Exception:
             with suppress(Interrupted, RuntimeError):
                 if self._has_voters():
-                    self._cast(place, flag=True, after_device=True)
+                    self._cast(place, flag=_FLAG, after_device=True)
             raise
 
-    def _vote_on_host(self, place: VotePlace, flag: bool = False) -> bool:
-        """Vote over gloo, and return whether any rank has raised its flag."""
+    def _vote_on_host(self, place: VotePlace, flag: int = 0) -> int:
+        """Vote over gloo, and return the flags that any rank has raised."""
         self._context.check(self._generation)
         self._cast(place, flag=flag, after_device=True)
-        has_flag = self._read_cast()
+        flags = self._read_cast()
         self._places.clear()
         if self._needs_confirmation:
             nccl.coverage.extend(self.verdict)
-        return has_flag
+        return flags
 
-    def _cast(self, place: VotePlace, *, flag: bool = False, after_device: bool = False) -> None:
+    def _cast(self, place: VotePlace, *, flag: int = 0, after_device: bool = False) -> None:
         """Vote over gloo without waiting for other ranks.
 
         Args:
@@ -295,18 +305,19 @@ class Votes:
                 torch.accelerator.synchronize(self._device)
             self._context.check(self._generation)
         is_alive = self._on_device is None or not after_device or self._on_device.may_give_token()
-        self._unread.append(self._on_host.start([name, -name, not is_alive, flag]))
+        words = [name, -name, not is_alive, flag & _FLAG, flag & _REQUEST]
+        self._unread.append(self._on_host.start(words))
 
-    def _read_cast(self) -> bool:
-        """Wait for the votes over gloo, and return whether the last one has a flag. A bad one
-        stays, because the script may catch the error."""
-        has_flag = 0
+    def _read_cast(self) -> int:
+        """Wait for the votes over gloo, and return the flags of the last one. A bad one stays,
+        because the script may catch the error."""
+        flag = request = 0
         for wait in self._unread:
-            largest, minus_smallest, is_spoiled, has_flag = wait()
+            largest, minus_smallest, is_spoiled, flag, request = wait()
             if is_spoiled or largest != -minus_smallest:
                 self.leave()
         self._unread.clear()
-        return bool(has_flag)
+        return flag | request
 
     # ------------------------------------------------------------ votes that fail
 

@@ -616,7 +616,7 @@ def _state(
     settings, checkpoints = startup.read_settings(), None
     if client is not None and settings.memory_path:
         every = AUTOMATIC if settings.memory_every is None else settings.memory_every
-        persists = bool(settings.checkpoints and settings.checkpoints.every)
+        persists = bool(settings.checkpoints and settings.checkpoints.is_regular)
         try:
             memory = NodeMemory(os.open(settings.memory_path, os.O_RDWR | os.O_CLOEXEC))
             checkpoints = MemoryCheckpoints(
@@ -1486,8 +1486,11 @@ class _Worker:
             self._client.page.set_persisted(-1)
         if point.kind is ResumeKind.INITIAL and start.rank == 0:
             starts.check_beginning(checkpoints)
-        elif point.kind is ResumeKind.MEMORY and checkpoints.every:
-            due = point.step - point.step % checkpoints.every
+        elif point.kind is ResumeKind.MEMORY and checkpoints.is_regular:
+            copies = self._context.protected.context.memory_checkpoints
+            turn = None if copies is None else copies.memory.disk_turn
+            timed = turn.step if turn is not None and turn.step <= point.step else 0
+            due = max(checkpoints.newest_regular(point.step), timed)
             if due > (self._persisted_step() or 0) and predecessor is not None:
                 self._write_records(due, predecessor.all_kept(due))
                 stored = self._context.protected.rank_state.stored(due, start.local_rank)

@@ -3,6 +3,8 @@
 A *setback* is a fault after which the job repeats steps from a memory checkpoint. A fault that a
 replica or an arena covers is none. The leader counts the setbacks in each plan, so a new leader
 knows them. The ranks choose their interval from them, and `resilient plan` uses the same functions.
+
+The interval of the checkpoints on disk follows from the same rule, within bounds.
 """
 
 from __future__ import annotations
@@ -26,6 +28,12 @@ FREE_SHARE = 0.001
 
 MIN_INTERVAL = 4
 """A copy disturbs three steps, and its cost shows only in a comparison with a fourth one."""
+
+MIN_DISK_INTERVAL_S, MAX_DISK_INTERVAL_S = 300.0, 1800.0
+"""The bounds of the time between two checkpoints on disk. A short job writes only its last step."""
+
+MAX_DISK_SHARE = 0.005
+"""The share of the time that they may take. They come up to twice as often if steps are long."""
 
 MAX_REMEMBERED = 8
 """Older setbacks are forgotten, so that a long calm time does not hide a new cause of faults."""
@@ -101,5 +109,29 @@ def steps_between_copies(copy_s: float, step_s: float, between_s: float) -> int:
         step_s: the time of a step.
         between_s: the mean time between two setbacks.
     """
-    interval_s = min(copy_s / FREE_SHARE, best_interval(between_s, copy_s))
-    return max(math.ceil(interval_s / step_s), MIN_INTERVAL)
+    return max(math.ceil(_worthwhile_s(copy_s, between_s) / step_s), MIN_INTERVAL)
+
+
+def _worthwhile_s(cost_s: float, between_s: float) -> float:
+    return min(cost_s / FREE_SHARE, best_interval(between_s, cost_s))
+
+
+def disk_interval_s(cost_s: float, world_size: int, between_s: float = 0.0) -> float:
+    """Return the time between two checkpoints on disk, as if each fault needed one.
+
+    Args:
+        cost_s: the time that the last one took, or 0 before the first one.
+        between_s: the value of `--time-between-faults`, or 0.
+    """
+    worthwhile_s = _worthwhile_s(cost_s, between_s or GPU_MTTF_S / world_size)
+    return min(max(worthwhile_s, cost_s / MAX_DISK_SHARE, MIN_DISK_INTERVAL_S), MAX_DISK_INTERVAL_S)
+
+
+def is_time_for_disk(age_s: float, ahead_s: float, interval_s: float) -> bool:
+    """Return whether this is the last chance to begin a checkpoint within the interval.
+
+    Args:
+        age_s: the time since the newest checkpoint began.
+        ahead_s: the expected time until a checkpoint could begin if this chance passes.
+    """
+    return age_s + ahead_s > interval_s

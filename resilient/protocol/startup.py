@@ -38,7 +38,9 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
     """Options for checkpoints on disk.
 
     Attributes:
-        every: number of steps between two checkpoints. 0: only at the request of the agent.
+        every: number of steps between two checkpoints. 0: steps do not decide.
+        every_s: the time between two checkpoints. 0: time does not decide. None: the time follows
+            from their cost.
         keep, keep_every: which checkpoints stay, see `checkpoint_writer.prune`.
         resume_from: the step of `--resume-from`, or 0.
         command: identifies the script, its arguments and how far it goes back.
@@ -57,6 +59,17 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
     skip_steps: StepSpans = ()
     has_bucket: bool = False
     has_sequel: bool = False
+    every_s: float | None = 0.0
+
+    @property
+    def is_regular(self) -> bool:
+        """Whether the job also writes checkpoints without a request of the agent."""
+        return self.every > 0 or self.every_s != 0
+
+    def newest_regular(self, step: int) -> int:
+        """Return the newest step up to this one that is written for its number, or 0."""
+        every = self.every or self.keep_every
+        return every and step - step % every
 
     @property
     def marker(self) -> Path:

@@ -183,7 +183,7 @@ NO_PATCHES = {
     "steps.py: torch.save.__module__",
     *("by_value.py: pickler.reducer_override", "vllm_server.py: self._client.group_port"),
     *("call.py: steps.votes.flag", "huggingface.py: self._loader.to_device"),
-    "steps.py: self._protected.context.settle",
+    *("steps.py: self._protected.context.settle", "disk_trigger.py: steps.votes.request"),
     "internals.py: _listeners[id(owner)]",
     "record_writer.py: weakref.finalize(self, _unregister, words).atexit",
     "protect.py: self.rank_state.verdict",

@@ -18,10 +18,11 @@ from typing import NamedTuple
 from resilient.errors import ConfigError
 from resilient.protocol.model import FaultKind
 from resilient.protocol.setbacks import GPU_MTTF_S
+from resilient_run.durations import seconds_in
 from resilient_run.report.cost_model import Forecast, Inputs, estimates, forecast
 from resilient_run.report.journal import find_journal, read_journal
 from resilient_run.report.summary import Generation, Summary, summarize
-from resilient_run.report.text import UNITS_S, counted, short_time
+from resilient_run.report.text import counted, short_time
 
 MIN_FAULTS = 10
 """With fewer faults, the rate in a journal is uncertain by more than a factor of two."""
@@ -39,7 +40,7 @@ class _Kind(NamedTuple):
 
 _COUNT = _Kind({"": 1}, 1, 100_000, "a whole number from 1 to 100000")
 _NUMBER = _COUNT._replace(low=0, words="a whole number from 0 to 100000")
-_TIME = _Kind(UNITS_S, 0, 1e12, "a time such as 30s, 5m, 2h or 7d")
+_TIME = _Kind({}, 0, 1e12, "a time such as 30s, 5m, 2h or 7d")
 _PERIOD = _TIME._replace(low=1e-6, words="a time above zero, such as 30s, 5m, 2h or 7d")
 _SHARE = _Kind({"%": 0.01}, 0, 1, "a share from 0% to 100%")
 _SIZE = _Kind({"MB": 1e6, "GB": 1e9}, 0, 1e13, "a size such as 94MB or 12GB")
@@ -121,7 +122,7 @@ def _plan(arguments: argparse.Namespace) -> int:
     options = (
         f"--nnodes {ours.min_nodes}:{job.nodes} --nproc-per-node {job.gpus_per_node} "
         f"--rdzv-conf join_timeout={wait_s} "
-        f"--checkpoint-dir checkpoints --checkpoint-every {ours.interval_steps}"
+        f"--checkpoint-dir checkpoints --checkpoint-every {short_time(ours.interval_s)}"
     )
     if arguments.plot:
         _plot(arguments.plot, job)
@@ -171,10 +172,11 @@ def _number(name: str, text: str) -> float:
     kind = _INPUTS[name][0]
     is_whole = kind in (_COUNT, _NUMBER)
     found = re.fullmatch(r"(\d+)()" if is_whole else r"(\d*\.?\d+)(\D*)", text)
+    number = seconds_in(text) if kind in (_TIME, _PERIOD) else None
     if found and found[2] in kind.factors:
         number = float(found[1]) * kind.factors[found[2]]
-        if kind.low <= number <= kind.high:
-            return int(number) if is_whole else number
+    if number is not None and kind.low <= number <= kind.high:
+        return int(number) if is_whole else number
     raise ConfigError(f"{_option(name)} {text!r}: must be {kind.words}")
 
 

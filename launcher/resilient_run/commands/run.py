@@ -327,6 +327,7 @@ def _make_config(
     if hang_timeout_s is not None:
         times = {**times, "last_source_timeout_s": hang_timeout_s}
         start_timeout_s = start_timeout_s or max(hang_timeout_s, START_S)
+    writes_regularly = bool(args.checkpoint_dir) and args.checkpoint_every != 0
     config = Config(
         min_world_size=args.min_world_size,
         num_spares=args.spares,
@@ -338,7 +339,7 @@ def _make_config(
         rendezvous_timeout_s=args.rendezvous_timeout,
         grace_s=args.shutdown_timeout or 0.001,  # as with torchrun, 0 kills the workers at once
         persists=bool(args.checkpoint_dir),
-        makes_copies=args.memory_checkpoint_every != 0 or args.checkpoint_every > 0,
+        makes_copies=args.memory_checkpoint_every != 0 or writes_regularly,
         last_write_timeout_s=args.last_write_timeout,
         node_test_timeout_s=args.node_test_timeout,
         outage_timeout_s=args.outage_timeout,

@@ -19,6 +19,7 @@ import select
 import socket
 import sys
 import threading
+import time
 from contextlib import suppress
 
 import torch
@@ -143,6 +144,7 @@ class SlotWriter:
 
         if problem := checkpoint_writer.try_write(request, content.part, published, is_stale):
             self._say(problem)
+        self._memory.set_write_ns(time.monotonic_ns() - content.began_ns)
 
 
 if __name__ == "__main__":

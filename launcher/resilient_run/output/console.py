@@ -118,6 +118,7 @@ class Console:
         self._told: set[FaultKind | Worker | None] = set()  # what was named since the last plan
         self._has_told_set_up, self._told_network = is_program, False
         self._told_advice = {""}
+        self._has_started = False  # a rank has begun to train
         self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
         self._last_error = "", ""  # the message and the line that were printed last
         self._awaited_outage = ""  # the kind of error of the last line about the current outage
@@ -138,6 +139,8 @@ class Console:
         after = decision.state
         if isinstance(event, ev.WorkerExited) and event.note and after.phase is not Phase.CLOSED:
             self.say(f"{_who(before.plan, event.worker)}: {event.note.splitlines()[0]}")
+        if isinstance(event, ev.WorkerRestored):
+            self._tell_start(after, event)
         self._tell_faults(before, decision, _step_of(event, max(after.committed_step, step)))
         self._tell_data(before, event, decision)
         self._tell_hang(before, decision)
@@ -154,6 +157,11 @@ class Console:
                 self._tell_published(effect.plan, before, after.committed_step)
             elif not (isinstance(effect, ev.Persist) and after.ending and after.ending.problem):
                 self._tell_effect(before.plan, effect, decision.reason.removeprefix(told))
+
+    def _tell_start(self, state: JobState, restored: ev.WorkerRestored) -> None:
+        if not (self._has_started or state.config.persists or restored.has_own_checkpoints):
+            self.say("a stop will save nothing, because the job has no --checkpoint-dir")
+        self._has_started = True
 
     def _tell_outage(self, state: JobState) -> None:
         """Print what the job waits for. Further attempts get no line unless the error changes."""
@@ -305,6 +313,7 @@ class Console:
     def tell_plan(self, plan: NodePlan) -> None:
         """Print that this node enters a generation, if another node has decided it."""
         self._summarizer, self._told = Summarizer(), set()  # the new leader tells the rest
+        self._has_started = True
         what = f"continue from step {plan.resume_point.step}" if plan.generation else "start"
         self.say(f"{plan.world_size} ranks on {plan.num_nodes} nodes {what}")
 

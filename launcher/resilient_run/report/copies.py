@@ -14,7 +14,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.protocol.model import Plan, SourceName, StateCopy
-from resilient.protocol.setbacks import CopyInterval
+from resilient.protocol.setbacks import CopyInterval, disk_interval_s
+from resilient.protocol.startup import CheckpointOptions
 from resilient_run.report.text import counted, short_time
 
 
@@ -27,6 +28,8 @@ class NodeCopies(Struct, frozen=True):
         has_unsealed: one of its arenas has no seal at the moment.
         interval: see `NodeMemory.interval`.
         shortage: the line that names the things without memory and their cost, or "".
+        disk_options: its options for the checkpoints on disk. None: it has no directory.
+        disk_cost_s: the time that its last checkpoint on disk took, or 0.
     """
 
     generation: int
@@ -36,6 +39,8 @@ class NodeCopies(Struct, frozen=True):
     bucket_step: int = 0
     interval: CopyInterval | None = None
     shortage: str = ""
+    disk_options: CheckpointOptions | None = None
+    disk_cost_s: float = 0.0
 
 
 class JobCopies(Struct, frozen=True):
@@ -47,6 +52,7 @@ class JobCopies(Struct, frozen=True):
         silent: the nodes that have not answered. If there are any, nothing else is known.
         interval: a text with the interval that the ranks have chosen, and its reasons; or "".
         shortage: the line of the first node that lacks memory, with the number of others, or "".
+        disk_interval: a text that says when the job writes checkpoints to disk, or "".
     """
 
     copies: dict[str, int] = {}
@@ -54,6 +60,7 @@ class JobCopies(Struct, frozen=True):
     silent: list[str] = []
     interval: str = ""
     shortage: str = ""
+    disk_interval: str = ""
 
 
 class _Held(NamedTuple):
@@ -84,9 +91,14 @@ def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopie
     copies = {place: step for place, step in (steps | stored).items() if step >= 0}
     if len(live) < plan.world_size or _step_left(live) < 0:  # the job starts, or recovers
         return JobCopies(copies)
-    interval = _interval_text(plan, known[plan.runs[0].node].interval)
-    setbacks = _setbacks(plan, live, arenas, memory, stored)
-    return JobCopies(copies, setbacks, interval=interval, shortage=_shortage_text(known))
+    first = known[plan.runs[0].node]
+    return JobCopies(
+        copies,
+        _setbacks(plan, live, arenas, memory, stored),
+        interval=_interval_text(plan, first.interval),
+        shortage=_shortage_text(known),
+        disk_interval=_disk_text(plan, first),
+    )
 
 
 def _shortage_text(nodes: Mapping[str, NodeCopies]) -> str:
@@ -108,6 +120,21 @@ def _interval_text(plan: Plan, interval: CopyInterval | None) -> str:
         f"{step}, and a fault is expected to need it every {between} "
         f"({'--time-between-faults' if setbacks.given_s else origin})"
     )
+
+
+def _disk_text(plan: Plan, node: NodeCopies) -> str:
+    """Return the interval by which rank 0 decides, which runs on this node."""
+    if (options := node.disk_options) is None:
+        return ""
+    if not options.is_regular:
+        return "a checkpoint on disk only at a stop and at the end (--checkpoint-every)"
+    if options.every_s is not None:
+        every = counted(options.every, "step") if options.every else short_time(options.every_s)
+        return f"a checkpoint on disk every {every} (--checkpoint-every)"
+    cost_s, between_s = node.disk_cost_s, plan.resume_point.setbacks.given_s
+    every = short_time(disk_interval_s(cost_s, plan.world_size, between_s))
+    why = f"the last one took {short_time(cost_s)}" if cost_s else "its cost is not known yet"
+    return f"a checkpoint on disk every {every}: {why}"
 
 
 def _in(nodes: Mapping[str, NodeCopies], source: SourceName) -> list[_Held]:

@@ -25,7 +25,12 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from resilient.protocol.setbacks import best_interval, expected_between_s, steps_between_copies
+from resilient.protocol.setbacks import (
+    MAX_DISK_INTERVAL_S,
+    best_interval,
+    expected_between_s,
+    steps_between_copies,
+)
 
 MONTH_S = 30 * 86400
 
@@ -188,6 +193,8 @@ def _with_standby(job: Inputs, standby: int, is_resilient: bool) -> Forecast:
         stop_s *= 1 + job.node_losses * sum(shares[standby:]) if load else 1
     wanted_s = (not is_resilient and job.interval) or best_interval(disk_mttf_s, job.save)
     num_steps = max(1, round(wanted_s / job.step))
+    if is_resilient:
+        num_steps = max(1, min(num_steps, int(MAX_DISK_INTERVAL_S / job.step)))
     ratio = speed * goodput(disk_mttf_s, job.restart, num_steps * job.step, job.save)
     copy_steps, healthy = 0, 1 / (1 + job.save / (num_steps * job.step))
     if is_resilient:

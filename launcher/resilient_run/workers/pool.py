@@ -1067,7 +1067,13 @@ class WorkerPool:
         on_disk = max(self.newest_checkpoint or 0, self._persisted_by_ended)
         has_unsealed = not all(record.is_sealed for record in records)
         found = NodeCopies(generation, labels, on_disk, has_unsealed)
-        return replace(found, interval=self._memory.interval, shortage=self._budget.shortage)
+        return replace(
+            found,
+            interval=self._memory.interval,
+            shortage=self._budget.shortage,
+            disk_options=self.options.checkpoints if self.options.checkpoint_dir else None,
+            disk_cost_s=self._memory.disk_cost_ns / 1e9,
+        )
 
     def pids(self) -> list[int]:
         """Return the pids of all workers of this node. Can be called from any thread."""

@@ -81,8 +81,10 @@ def store_processes(pid: int) -> dict[int, int]:
 
 
 def without_state(stderr: str) -> str:
-    """Remove the lines that a busy test machine can cause: health warnings and long waits."""
-    causes = "resilient-run: warn: host.", "resilient-run: still waiting after 30 s"
+    """Remove the lines that a busy test machine can cause: health warnings and long waits. Also
+    remove the warning that each job without a checkpoint directory prints."""
+    starts = "warn: host.", "still waiting after 30 s", "a stop will save nothing"
+    causes = tuple(f"resilient-run: {start}" for start in starts)
     lines = stderr.splitlines(keepends=True)
     return "".join(line for line in lines if not line.startswith(causes))
 

@@ -135,6 +135,7 @@ def test_the_model_agrees_with_a_simulation(plan, nodes, replica_nodes):
     expected = simulate(nodes, theirs["standby_nodes"], nodes, 300, theirs["interval_s"], 30)
     assert theirs["goodput"] == pytest.approx(expected, abs=0.003)
     expected = simulate(nodes, ours["standby_nodes"], replica_nodes, 60, 5, 0)
+    expected *= 1800 / (1800 + 30)  # it saves every half hour, although it never needs the disk
     assert ours["goodput"] == pytest.approx(expected, abs=0.003)
 
 

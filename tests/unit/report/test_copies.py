@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.setbacks import CopyInterval
+from resilient.protocol.startup import CheckpointOptions
 from resilient_run.report.copies import JobCopies, NodeCopies, job_copies
 
 RUNS = tuple(RankRun(node, 0, 0, 1) for node in "abcd")
@@ -85,3 +86,16 @@ def test_the_job_tells_its_interval_and_the_reasons() -> None:
         "a memory checkpoint every 20 steps: it costs 0.05s, a step takes 2.5s, and a fault is "
         "expected to need it every 7.9h (from a published rate and 0 recent setbacks)"
     )
+
+
+def test_the_job_tells_when_it_writes_to_disk() -> None:
+    def told(options: CheckpointOptions | None) -> str:
+        nodes = nodes_with(range(4))
+        nodes["a"] = replace(nodes["a"], disk_options=options, disk_cost_s=40.0)
+        return job_copies(PLAN, nodes).disk_interval.removeprefix("a checkpoint on disk ")
+
+    assert told(None) == ""
+    assert told(CheckpointOptions("d", 0, every_s=None)) == "every 30m: the last one took 40s"
+    assert told(CheckpointOptions("d", 0, every_s=600)) == "every 10m (--checkpoint-every)"
+    assert told(CheckpointOptions("d", 50)) == "every 50 steps (--checkpoint-every)"
+    assert told(CheckpointOptions("d", 0)).startswith("only at a stop and at the end")

@@ -206,6 +206,11 @@ def test_nodes_compare_the_release_of_their_code_and_not_of_its_installation(
     ("theirs", "mine", "difference"),
     [
         ("", "--checkpoint-dir a", "--checkpoint-dir 'a directory' (theirs: not given)"),
+        (
+            "--checkpoint-dir ck --checkpoint-every 600",
+            "--checkpoint-dir ck --checkpoint-every 600s",
+            "--checkpoint-every '0:10:00' (theirs: '600')",
+        ),
         ("", "--memory-checkpoint-every 0", "--memory-checkpoint-every '0' (theirs: not given)"),
         ("", "--rdzv-conf lease=5", "--rdzv-conf lease '5' (theirs: '10')"),
         ("", "--rdzv-conf timeout=5", "--rdzv-conf join_timeout '5' (theirs: '600')"),

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 from resilient.checks.verifier import Verifier
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
+from resilient.loop.between_steps.disk_trigger import DiskTrigger
 from resilient.loop.context import ProcessContext
 from resilient.loop.epochs import AlreadyReturned
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol.check_records import CUT
 from resilient.state.small_state.rank_state import is_comparison_due
-from resilient.stderr import say
 
 if TYPE_CHECKING:
     from resilient.checks.recorder import Recorder
@@ -34,26 +34,24 @@ class Monitors:
         self._verifier: Verifier | None = None
         self._recorder: Recorder | None = None
         self._compared_step = max(1, generation_context.resume_point.step)
-        self._considered_step = self._written_step = -1  # for a checkpoint on disk
-        # A fault may have cancelled the newest checkpoint that was due.
-        self._may_lack_checkpoint = generation_context.generation > 0
-        self._is_overdue = False  # the newest checkpoint lacks a section
+        self._disk = DiskTrigger(context, generation_context, steps)
 
     def attach(self) -> None:
         """Add the monitors to the steps, after the state was restored."""
         steps = self._steps
         steps.between_steps += [self.run_tasks, self._compare_small_state]
         self._protected.memory.begin_training()
+        self._disk.attach()
         steps.after_commit.append(self._protected.memory.keep_budget)
         if every := self._protected.context.verify_every:
             self._verifier = Verifier(every, self._generation_context.resume_point)
             steps.between_steps.append(self._verify_if_due)
         else:
-            steps.between_steps += [self._checkpoint_on_disk, self._protected.memory.checkpoint]
+            steps.between_steps += [self._disk.write_if_due, self._protected.memory.checkpoint]
             steps.between_steps.append(self._copy_before_wrong_step)
             steps.after_commit.append(self._protected.memory.note_commit)
             steps.before_last_step.append(self._copy_before_last_step)
-            steps.sections.after_section.append(self._write_again)
+            steps.sections.after_section.append(self._disk.write_again)
         steps.after_batches += [self.verify, self.run_tasks]
         if self._generation_context.resume_point.probation is not None:
             steps.before_commit.append(self._end_probation)
@@ -100,75 +98,24 @@ class Monitors:
 
         steps.between_steps.append(between_steps)
 
-    def _checkpoint_on_disk(self) -> None:
-        """Begin to write the step to disk if it is time, or if the newest checkpoint that was due
-        is missing. Collective."""
-        checkpoints, step = self._context.checkpoints, self._context.step
-        if checkpoints is None or not checkpoints.every or step == self._considered_step:
-            return
-        if self._protected.context.withholds(step):
-            return  # `_may_lack_checkpoint` makes up for it
-        self._considered_step, newest_due = step, step - step % checkpoints.every
-        is_regular = step == newest_due and self._steps.has_committed
-        is_due = is_regular or self._is_overdue
-        self._may_lack_checkpoint &= newest_due > 0
-        if not is_due and not self._may_lack_checkpoint:
-            return
-        survey = self._protected.disk.survey(step, lists=not is_due)
-        if survey.is_busy or survey.is_lost:
-            self._may_lack_checkpoint |= survey.is_lost
-            if is_regular and survey.is_busy and self._generation_context.rank == 0:
-                say(f"checkpoint of step {step} is skipped: the one before is still being written")
-            return
-        self._may_lack_checkpoint = self._is_overdue = False
-        if is_due or survey.newest_step < newest_due:
-            self._persist(step)
-
     def _copy_before_last_step(self) -> None:
         """Copy the committed step to the memory of the node, or else to disk. Collective.
 
         The next step is committed only after the code that follows the batches. Without a copy, a
         stop during an evaluation would lose all steps since the newest checkpoint.
         """
-        protected, step = self._protected, self._context.step
+        protected = self._protected
         self._steps.settle()
         self._compare_digests()
         protected.memory.checkpoint_if_ready()
-        has_copy = protected.memory.is_on or protected.live.keeps_copy
-        if has_copy or self._context.checkpoints is None or step in (0, self._written_step):
-            return
-        survey = protected.disk.survey(step, lists=True)
-        if not (survey.is_busy or survey.is_lost) and survey.newest_step < step:
-            self._persist(step, waits=True)  # or a checkpoint of the next step would be skipped
+        if not (protected.memory.is_on or protected.live.keeps_copy):
+            self._disk.write_and_wait()
 
     def _copy_before_wrong_step(self) -> None:
         """Copy the last good step, if the next one was wrong before. Collective."""
         if self._context.step == self._generation_context.resume_point.precautions.wrong_step:
             self._protected.memory.checkpoint_now()
             self._copy_before_last_step()
-
-    def _write_again(self) -> None:
-        """Replace the checkpoint of this step, because it lacks a section that runs only once. If
-        it is still being written, the training does not wait, and a later step is written."""
-        if (step := self._context.step) == self._written_step:
-            survey = self._protected.disk.survey(step, lists=False)
-            if survey.is_busy or survey.is_lost:
-                self._is_overdue = True
-            else:
-                self._persist(step)
-
-    def _persist(self, step: int, *, waits: bool = False) -> None:
-        if self._protected.context.withholds(step):
-            return
-        checkpoints, self._written_step = self._context.checkpoints, step
-        if checkpoints is not None and self._context.client.may_persist:
-            self._protected.disk.persist(
-                step,
-                checkpoints.directory,
-                keep=checkpoints.keep,
-                keep_every=checkpoints.keep_every,
-                waits=waits,
-            )
 
     def run_tasks(self) -> None:
         """Run the due tasks of `job.every`. They may save the model, so verify the state first."""
@@ -182,9 +129,8 @@ class Monitors:
 
     def _compare_small_state(self) -> None:
         """Compare the ranks if it is time, or if a checkpoint would take them for replicas."""
-        step, checkpoints = self._context.step, self._context.checkpoints
-        is_saved = bool(checkpoints and checkpoints.every and step % checkpoints.every == 0)
-        is_saved |= self._protected.memory.is_due(step)
+        step = self._context.step
+        is_saved = self._disk.may_write(step) or self._protected.memory.is_due(step)
         if is_comparison_due(step):
             self._compare_ranks()
         elif is_saved or step <= self._protected.replicas.suspect_step:
@@ -220,7 +166,7 @@ class Monitors:
         self._compare_tensors(verifier)
         is_first, verifier.last_due_step = verifier.last_due_step is None, step
         if step and step % verifier.every == 0:
-            self._checkpoint_on_disk()
+            self._disk.write_if_due()
             self._protected.memory.checkpoint_now()
         elif is_first:  # this reserves the memory
             self._protected.memory.checkpoint()

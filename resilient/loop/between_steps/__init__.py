@@ -1,0 +1,1 @@
+"""The work of the runtime on committed steps. Begin to read at monitors.py."""

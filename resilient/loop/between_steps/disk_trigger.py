@@ -1,0 +1,230 @@
+"""Decides which steps are written to disk while the job trains.
+
+A step is written if it is a multiple of `--checkpoint-every` or of `--checkpoint-keep-every`, which
+each rank can tell by itself, or if it is time. Clocks differ, so **only rank 0 looks at the time.**
+It asks for a checkpoint with a bit in the vote of a step. All ranks have read this bit before their
+next vote, and write the step of that vote. So a healthy step has no further collective or wait.
+
+The time counts from the beginning of the newest checkpoint. Each node notes this moment in its
+memory, which outlives the ranks. After a recovery, the ranks exchange these notes, and decide
+together. They also do so at each check of `--verify-every`, because only its steps may be written.
+
+protocol/setbacks.py has the pure rules: `disk_interval_s` and `is_time_for_disk`.
+"""
+
+from __future__ import annotations
+
+import time
+
+from resilient.devices.generation import GenerationContext
+from resilient.loop.context import ProcessContext
+from resilient.loop.steps import Steps
+from resilient.protocol.node_memory.images import DiskTurn
+from resilient.protocol.setbacks import disk_interval_s, is_time_for_disk
+from resilient.state.committed_step.disk import WRITE_TIMEOUT_S, DiskSurvey
+from resilient.stderr import say
+
+_POLL_S = 0.1
+
+
+class DiskTrigger:
+    """The checkpoints on disk in one call of the train function."""
+
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
+    ) -> None:
+        self._context, self._generation_context, self._steps = context, generation_context, steps
+        self._protected, self._options = context.protected, context.checkpoints
+        self._considered_step = self._written_step = -1
+        # A fault may have cancelled the newest checkpoint that was due.
+        self._may_lack_checkpoint = generation_context.generation > 0
+        self._is_overdue = False  # the newest checkpoint lacks a section, or it is time
+        self._timer: _Timer | None = None  # None: only steps count
+
+    def attach(self) -> None:
+        """Begin to look at the time, after the state was restored."""
+        options, steps = self._options, self._steps
+        if options is None or options.every_s == 0:
+            return
+        self._timer = _Timer(self._context, self._generation_context, options.every_s)
+        if self._protected.context.verify_every:
+            return
+        if self._generation_context.world_size > 1:
+            steps.votes.request = self._at_vote
+        else:
+            steps.before_commit.append(self._without_vote)
+
+    def _at_vote(self, was_requested: bool) -> bool:
+        """Take the request of the vote before, and return whether this rank makes one now."""
+        assert self._timer is not None
+        if was_requested:
+            self._is_overdue = True
+            # If this rank dies after its vote, its successor must add its small state to the step.
+            self._timer.announce(self._context.step + 1)
+        return self._generation_context.rank == 0 and self._timer.asks(
+            num_ahead=2, is_granted=self._is_overdue
+        )
+
+    def _without_vote(self) -> None:
+        assert self._timer is not None
+        self._is_overdue |= self._timer.asks(num_ahead=1, is_granted=self._is_overdue)
+
+    def may_write(self, step: int) -> bool:
+        """Return whether `write_if_due` may write this step. It is the same on all ranks."""
+        if self._options is None:
+            return False
+        verify_every = self._protected.context.verify_every
+        is_checked = self._timer is not None and verify_every > 0 and step % verify_every == 0
+        is_regular = step > 0 and step == self._options.newest_regular(step)
+        return is_regular or is_checked or self._is_overdue
+
+    def write_if_due(self) -> None:
+        """Begin to write the step to disk if it is time, or if the newest checkpoint that was due
+        is missing. Collective."""
+        step = self._context.step
+        if self._options is None or step == self._considered_step:
+            return
+        if self._protected.context.withholds(step):
+            return  # `_may_lack_checkpoint` makes up for it
+        self._considered_step, newest_due = step, self._options.newest_regular(step)
+        is_regular = 0 < step == newest_due and self._steps.has_committed
+        if self._timer is not None:
+            newest_due = max(newest_due, self._newest_timed(self._timer, step))
+        is_due = is_regular or self._is_overdue
+        self._may_lack_checkpoint &= newest_due > 0
+        if not is_due and not self._may_lack_checkpoint:
+            return
+        survey = self._survey(step, is_due=is_due, is_regular=is_regular)
+        if survey.is_busy or survey.is_lost:
+            self._may_lack_checkpoint |= survey.is_lost
+            return
+        self._may_lack_checkpoint = self._is_overdue = False
+        if is_due or survey.newest_step < newest_due:
+            self._persist(step)
+
+    def _newest_timed(self, timer: _Timer, step: int) -> int:
+        """Return the newest step that the time has made due. Collective after a recovery."""
+        is_verified = self._protected.context.verify_every > 0
+        if (is_verified or not timer.has_agreed) and timer.agree(looks_ahead=is_verified):
+            self._may_lack_checkpoint = True
+            timer.announce(step)
+        return min(timer.turn.step, step)
+
+    def _survey(self, step: int, *, is_due: bool, is_regular: bool) -> DiskSurvey:
+        """Find out whether a checkpoint can begin. Collective."""
+        survey = self._protected.disk.survey(step, lists=not is_due)
+        # The user cannot foresee a timed checkpoint, so it must not displace a step that is kept.
+        waits = is_regular and self._timer is not None
+        for _ in range(int(WRITE_TIMEOUT_S / _POLL_S) if waits else 0):
+            if not survey.is_busy:
+                break
+            self._protected.context.progress()
+            time.sleep(_POLL_S)
+            self._steps.check()
+            survey = self._protected.disk.survey(step, lists=False)
+        if is_regular and survey.is_busy and self._generation_context.rank == 0:
+            say(f"checkpoint of step {step} is skipped: the one before is still being written")
+        return survey
+
+    def write_and_wait(self) -> None:
+        """Write the committed step before the training goes on, unless it is there. Collective."""
+        step = self._context.step
+        if self._options is None or step in (0, self._written_step):
+            return
+        survey = self._protected.disk.survey(step, lists=True)
+        if not (survey.is_busy or survey.is_lost) and survey.newest_step < step:
+            self._persist(step, waits=True)  # or a checkpoint of the next step would be skipped
+
+    def write_again(self) -> None:
+        """Replace the checkpoint of this step, because it lacks a section that runs only once. If
+        it is still being written, the training does not wait, and a later step is written."""
+        if (step := self._context.step) == self._written_step:
+            survey = self._protected.disk.survey(step, lists=False)
+            if survey.is_busy or survey.is_lost:
+                self._is_overdue = bool(self._options and self._options.is_regular)
+            else:
+                self._persist(step)
+
+    def _persist(self, step: int, *, waits: bool = False) -> None:
+        if self._protected.context.withholds(step):
+            return
+        options, self._written_step, began_ns = self._options, step, time.monotonic_ns()
+        if options is not None and self._context.client.may_persist:
+            self._protected.disk.persist(
+                step,
+                options.directory,
+                keep=options.keep,
+                keep_every=options.keep_every,
+                waits=waits,
+            )
+        if self._timer is not None:
+            self._timer.note(DiskTurn(step, began_ns, time.monotonic_ns() - began_ns))
+
+
+class _Timer:
+    """Knows the age and the cost of the newest checkpoint on disk.
+
+    Attributes:
+        turn: its step is the same on all ranks, once they have agreed.
+        has_agreed: no rank knows of a newer checkpoint than this one.
+
+    Args:
+        given_s: the time of `--checkpoint-every`. None: the interval follows from the cost.
+    """
+
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, given_s: float | None
+    ) -> None:
+        self._ranks, self._given_s = context.protected.context, given_s
+        checkpoints = self._ranks.memory_checkpoints
+        self._memory = None if checkpoints is None else checkpoints.memory
+        self._voted_ns = time.monotonic_ns()
+        self._between_s = generation_context.resume_point.setbacks.given_s
+        self.has_agreed = generation_context.generation == 0
+        known = None if self.has_agreed or self._memory is None else self._memory.disk_turn
+        self.note(known or DiskTurn(0, self._voted_ns, 0))
+
+    def note(self, turn: DiskTurn) -> None:
+        self.turn = turn
+        if self._memory is not None:
+            self._memory.set_disk_turn(turn)
+
+    def announce(self, step: int) -> None:
+        """Note that this step is to be written next."""
+        self.note(self.turn._replace(step=step))
+
+    @property
+    def _cost_ns(self) -> int:
+        return max(self.turn.cost_ns, 0 if self._memory is None else self._memory.disk_cost_ns)
+
+    def _interval_s(self, cost_ns: int) -> float:
+        world_size = self._ranks.world_size
+        return self._given_s or disk_interval_s(cost_ns / 1e9, world_size, self._between_s)
+
+    def asks(self, *, num_ahead: int, is_granted: bool) -> bool:
+        """Return whether this rank asks for a checkpoint. Call this once in each step.
+
+        Args:
+            num_ahead: if it does not, the next chance for a checkpoint is so many steps away.
+            is_granted: a checkpoint begins at the end of this step already.
+        """
+        now_ns = time.monotonic_ns()
+        step_s, self._voted_ns = (now_ns - self._voted_ns) / 1e9, now_ns
+        age_s = 0.0 if is_granted else (now_ns - self.turn.began_ns) / 1e9
+        if not is_time_for_disk(age_s, num_ahead * step_s, self._interval_s(self._cost_ns)):
+            return False
+        return self._memory is None or not self._memory.submitted()
+
+    def agree(self, *, looks_ahead: bool) -> bool:
+        """Return whether it is time by the notes of all nodes. Collective.
+
+        Args:
+            looks_ahead: the next chance is the next check of `--verify-every`. It is taken to be as
+                far away as the newest checkpoint, which was made at an earlier check.
+        """
+        now_ns = time.monotonic_ns()
+        own = self.turn.step, now_ns - self.turn.began_ns, self._cost_ns
+        step, age_ns, cost_ns = self._ranks.reduce(own)
+        self.note(DiskTurn(step, now_ns - age_ns, cost_ns))
+        self.has_agreed, age_s = True, age_ns / 1e9
+        return is_time_for_disk(age_s, age_s * looks_ahead, self._interval_s(cost_ns))

@@ -1,0 +1,23 @@
+"""Times in options have one grammar."""
+
+from __future__ import annotations
+
+import pytest
+
+from resilient_run.durations import seconds_in
+
+TIMES = {
+    "90s": 90, "10m": 600, "2h": 7200, "1min": 60, "500ms": 0.5, "7d": 604_800, "1h30m": 5400,
+    "1.5h": 5400, ".5s": 0.5, " 10 min ": 600, "30sec": 30, "0s": 0,
+}  # fmt: skip
+
+
+def test_a_time_is_the_sum_of_its_terms() -> None:
+    assert {text: seconds_in(text) for text in TIMES} == TIMES
+
+
+@pytest.mark.parametrize(
+    "text", ["", "10", "m", "-5m", "10M", "1h30", "5 mins?", "1e3s", "infs", "1,5h", "9" * 30 + "d"]
+)
+def test_anything_else_is_no_time(text: str) -> None:
+    assert seconds_in(text) is None
