@@ -41,6 +41,7 @@ from tests.simulation.checks.outcome_checks import OutcomeChecks
 from tests.simulation.mutants import resume_too_early
 from tests.simulation.test_cluster import broken
 from tests.simulation.world.agent import SimulatedAgent
+from tests.simulation.world.disk import SimulatedDisk
 from tests.simulation.world.processes import Process
 
 MAX_TIMINGS = 100
@@ -92,6 +93,12 @@ def a_donor_reads_an_arena_with_wrong_checksums(patch: pytest.MonkeyPatch) -> No
     """The next plans count on the same arena, and the job blames its script."""
     patch.setattr(coordinator, "_doubt_arenas", lambda draft: None)
     patch.setattr(machines, "_may_be_of_age", lambda *_: False)  # a third attempt would hide it
+
+
+@story(Outcome.DONE)
+def a_calm_job_has_many_writers(patch: pytest.MonkeyPatch) -> None:
+    """Each of 24 writers fails in one of ten attempts, so the disk refuses nearly all attempts."""
+    patch.setattr(SimulatedDisk, "error_rate", lambda disk, copies: 0.1)
 
 
 @story(Outcome.DONE)

@@ -130,6 +130,15 @@ class SimulatedDisk:
         )
         return self.is_full
 
+    def error_rate(self, copies: list[SimulatedCopy]) -> float:
+        """Return the probability that the writer of these shards of the last step gets an error.
+
+        A calm job must be done, so the rate of its whole attempt does not grow with its writers.
+        """
+        if self._cluster.settings.has_one_fault:
+            return 0.0
+        return 0.1 * (len(copies) / copies[0].num_shards if self._cluster.settings.is_calm else 1)
+
     def write_shards(
         self, order: ev.Persist, copies: list[SimulatedCopy], publish: Callable[[int], None]
     ) -> None:

@@ -569,14 +569,12 @@ class Process:
             self.persisted = order.step
             answer(order.step)
 
-        share_of_errors = 0.0 if self.cluster.settings.has_one_fault else 0.1
-
         def done() -> None:
             if len(shards) < len(order.shards):
                 answer(None, "no copy")
             elif shards and (poison := self.refuses(shards[0])):
                 answer(None, str(poison), poison)
-            elif shards and (disk.refuses_last_write() or rng.random() < share_of_errors):
+            elif shards and (disk.refuses_last_write() or rng.random() < disk.error_rate(shards)):
                 answer(None, "disk full")
             else:
                 if 0 not in order.shards:
