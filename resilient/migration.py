@@ -1,18 +1,38 @@
 """Turns what an earlier release has stored into the form of today. No other module knows old forms.
 
-`FORMAT_VERSION` covers everything in a checkpoint. Each function takes the bytes of a file and the
-version with which they were written, and returns the bytes that this release would have written.
-Nothing here touches a file or imports torch.
+`FORMAT_VERSION` covers everything in a checkpoint directory: the files of a checkpoint with the
+state of each object of this package, the results of trainings, and the requests for a roll-back.
+Copies in memory never reach another release, so they have no version.
+
+Most functions take the bytes of a file and its version, and return the bytes that this release
+would have written. They use plain lists and dicts, and spell out each name, because the classes and
+constants of today will change again. Some facts of format 5 make sense only together with the
+objects of the script. The last section has these, and a restore calls it.
+
+Nothing here touches a file or imports torch. CONTRIBUTING.md says how to change a stored form.
 """
 
 from __future__ import annotations
 
+import hashlib
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
 import msgspec
+from msgspec.msgpack import decode, encode
 
 from resilient.errors import UnsupportedFormat
 
+if TYPE_CHECKING:
+    from resilient.state.manifest import Mesh, StateDivision
+    from resilient.state.objects.registry import ProtectedObjects
+    from resilient.state.parts import Part
+
 FORMAT_VERSION = 7
 OLDEST_VERSION = 5
+
+_DICT = 2  # the tag of a dict in a node; see state/encoding.py
 
 
 class _Versioned(msgspec.Struct):
@@ -46,6 +66,9 @@ def check_version(version: int) -> None:
     )
 
 
+# ---------------------------------------------------------------- files
+
+
 def manifest(data: bytes, version: int) -> bytes:
     """Migrate the JSON of a `Manifest`."""
     if version >= 6:
@@ -58,9 +81,211 @@ def manifest(data: bytes, version: int) -> bytes:
 
 def metadata(data: bytes, version: int) -> bytes:
     """Migrate the MessagePack of a `Metadata`."""
-    return data
+    if version == FORMAT_VERSION:
+        return data
+    value = decode(data)
+    if version < 6:
+        _metadata_to_6(value)
+    value["record"] = value["record"] and record(value["record"], version)
+    return encode(value)
 
 
 def record(data: bytes, version: int) -> bytes:
     """Migrate the MessagePack of a `RankRecord`."""
-    return data
+    if version >= 6:
+        return data
+    value = decode(data)
+    _record_to_6(value)
+    return encode(value)
+
+
+def _items(node: Any) -> dict[Any, Any]:
+    """Return the nodes in the node of a dict by key, and nothing for any other node."""
+    if type(node) is list and node[0] == _DICT:
+        pairs = zip(node[1::2], node[2::2], strict=True)
+        return {key: value for key, value in pairs if type(key) is str}
+    return node if type(node) is dict else {}
+
+
+def _node_of(items: Mapping[str, Any]) -> list[Any]:
+    return [_DICT, *(node for pair in items.items() for node in pair)]
+
+
+def _with_items(node: Any, **items: Any) -> Any:
+    """Return the node of a dict with further plain values, or with other ones."""
+    merged = _items(node) | items
+    return merged if type(node) is dict else _node_of(merged)
+
+
+def has_built_loader(node: Any) -> bool:
+    """Return whether a node is the state of a loader that the job has built, and not kept.
+
+    Format 5 has only such loaders, also where a framework would now keep its own.
+    """
+    return {"num_taken", "global_batch_size", "accumulate"} <= _items(node).keys()
+
+
+# ---------------------------------------------------------------- from format 5 to 6
+
+_HOLDERS = {"sums": {"sums.loss", "sums.operations"}, "means": {"means.sums", "means.options"}}
+"""The object of each adapter that also had the attributes of the script, with its own fields."""
+
+
+def _metadata_to_6(value: dict[str, Any]) -> None:
+    objects = value["objects"]
+    for name, node in list(objects.items()):
+        if has_built_loader(node):
+            objects[name], objects[f"{name}/writes"] = _loader_to_6(node), None
+    if "job.writes" in objects:
+        objects["job.writes"] = _with_items(objects["job.writes"], late=0)
+    if "job.first_call" in objects:
+        objects["job.first_passes"] = None
+    if holder := _attribute_holder(decode(value["record"])[1] if value["record"] else {}):
+        objects["attributes"] = objects["internals"] = None
+        value["fields"] = {_moved(key, holder): node for key, node in value["fields"].items()}
+
+
+def _loader_to_6(node: Any) -> Any:
+    new: dict[str, Any] = {"first_substitute": None, "first_num_later": 0, "substitute": None}
+    if sampler := _items(node).get("sampler"):
+        # All ranks drew their order with the generators of rank 0. Today they do so only after a
+        # change of the size, which the last flag stands for.
+        attributes, start = decode(sampler)
+        new["sampler"] = encode([attributes, start and [*start, False], True])
+        new["sampler_replicas"] = ""
+    return _with_items(node, **new)
+
+
+def _record_to_6(value: list[Any]) -> None:
+    values, differing, earlier, epoch_start, of_loaders = (value[i] for i in (1, 3, 5, 7, 10))
+    for name, data in of_loaders.items():
+        workers, ahead = decode(data)
+        if workers and workers[1]:
+            workers[1] = {number: [generators, {}] for number, generators in workers[1].items()}
+        of_loaders[name] = encode([[workers, ahead, None, []], None, None])
+    if holder := _attribute_holder(values):
+        value[1] = _values_to_6(values, holder)
+        value[3] = [_moved(key, holder) for key in differing]
+        value[5] = {_moved(key, holder): checksums for key, checksums in earlier.items()}
+        if epoch_start:
+            epoch_start[2] = _values_to_6(epoch_start[2], holder)
+
+
+def _attribute_holder(values: Mapping[str, bytes]) -> str:
+    """Return the key of `_HOLDERS` that a record has, or "" for a loop of the script."""
+    return next((name for name, keys in _HOLDERS.items() if keys <= values.keys()), "")
+
+
+def _moved(key: str, holder: str) -> str:
+    """Return the new key of a field such as "sums.MyCallback0.count", and any other key itself."""
+    return re.sub(rf"^{holder}\.(?=\w+\d\.)", "attributes.", key)
+
+
+def _values_to_6(values: Mapping[str, bytes], holder: str) -> dict[str, bytes]:
+    """Move the attributes of the trainer, its callbacks and a `LightningModule` to one object."""
+    new = {_moved(key, holder): data for key, data in values.items()}
+    for key, data in values.items() if holder == "means" else ():
+        if data and re.fullmatch(r"model\.(?!training$|requires_grad$|metric_state$)\w+", key):
+            node, tensors = decode(data)
+            if "" in (by_submodule := dict(_items(node))):
+                # The record lacks the class of the module. "" stands for the first owner.
+                new[key.replace("model", "attributes.", 1)] = encode(
+                    [by_submodule.pop(""), tensors]
+                )
+                new[key] = encode([_node_of(by_submodule), tensors])
+    return new
+
+
+# ---------------------------------------------------------------- format 5, with the objects
+
+
+def read_loaders(objects: Mapping[str, Any]) -> list[int]:
+    """Return the loaders whose persistent data workers have drawn their seed, by their places among
+    all loaders of the job. Later formats have `FirstPasses`, and give an empty list.
+
+    Args:
+        objects: `Metadata.objects` of a checkpoint.
+    """
+    numbers: list[int] = _items(objects.get("job.epochs")).get("read_loaders", [])[1:]
+    return numbers
+
+
+def digest_in_5(data: bytes) -> int:
+    """Return the hash that format 5 has in place of `digest_of`."""
+    return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little", signed=True)
+
+
+def sharding_id_in_5(division: StateDivision, mesh: Mesh, facts: bytes) -> int:
+    """Return the `Placement.sharding_id` that format 5 has for a state with one component.
+
+    Args:
+        facts: `Layouts.tables` on a mesh, and else the encoded `declared_digest_in_5` of all ranks.
+    """
+    return digest_in_5(encode([division, mesh, digest_in_5(facts)])) % (2**63 - 1) + 1
+
+
+def declared_digest_in_5(registry: ProtectedObjects, numbers: list[int]) -> int:
+    """Return the hash of the shards that a framework has made on this rank.
+
+    Args:
+        numbers: the `Shard.number` of each shard.
+    """
+    engines, forms = _engines_in(registry), list[Any]()
+    for key in registry.parameters:
+        name, _, path = key.partition(".")
+        if name not in engines:
+            forms.append((key, registry.entries[key].shape, registry.entries[key].axes))
+        elif path == "weights.0":
+            forms += ((k, (*t.shape,), ()) for k, t in _scalars_of(name, engines[name]).items())
+    layouts = [shard.layout for shard in registry.shards.values()]
+    return digest_in_5(encode([numbers, (layouts, forms)]))
+
+
+def part(saved: Part, registry: ProtectedObjects) -> Part:
+    """Return a part with the state that only the objects of the script can convert.
+
+    This may write to the objects. The restore that follows writes all of them again.
+    """
+    first_call = _items(saved.metadata.objects.get("job.first_call"))
+    for name in (optimizer.name for optimizer in registry.optimizers):
+        # An optimizer with its own `state_dict()` was stored with this method.
+        if saved.metadata.objects.get(name) is not None and f"{name}.class" in first_call:
+            saved = registry.load_optimizer(name, saved)
+    for name, shard in _engines_in(registry).items():
+        if f"{name}.weights.0" not in saved.tensors and name in saved.metadata.objects:
+            saved = _with_weights(saved, registry, name, shard)
+    return saved
+
+
+def _engines_in(registry: ProtectedObjects) -> dict[str, Any]:
+    shards = registry.shards.items()
+    return {k: v for k, v in shards if type(v).__module__ == "resilient.frameworks.deepspeed"}
+
+
+def _scalars_of(name: str, shard: Any) -> dict[str, Any]:
+    """Return the only weights of an engine of DeepSpeed that were stored beside the master weights:
+    the trained ones with one element."""
+    trained = {id(param) for group in shard.groups for param in group}
+    return {
+        f"{name}.{path}": getattr(param, "ds_tensor", param).detach()
+        for path, param in shard.parts()["module"].named_parameters()
+        if id(param) in trained and getattr(param, "ds_numel", param.numel()) == 1
+    }
+
+
+def _with_weights(saved: Part, registry: ProtectedObjects, name: str, shard: Any) -> Part:
+    """Return a part in which an engine has its share of the weights, and not only the scalars."""
+    (optimizer,) = (one for one in registry.optimizers if one.name == f"{name}/optimizer")
+    shares = {f"{name}.{path}": share.detach() for path, share in shard.tensors().items()}
+    for share, master in zip(shares.values(), optimizer.names, strict=True):
+        share.copy_(saved.tensors[master])
+    for key, scalar in (scalars := _scalars_of(name, shard)).items():
+        scalar.copy_(saved.tensors[key])  # it has the memory of a share
+    saved = saved.select(lambda key: key not in scalars)
+    entries = saved.manifest.entries | {key: registry.entries[key] for key in shares}
+    objects = saved.metadata.objects | {f"{name}/internals": None}
+    return saved._replace(
+        manifest=msgspec.structs.replace(saved.manifest, entries=entries),
+        metadata=msgspec.structs.replace(saved.metadata, objects=objects),
+        tensors=saved.tensors | {key: share.to("cpu", copy=True) for key, share in shares.items()},
+    )

@@ -61,7 +61,8 @@ SAMPLES = "samples"
 """The key of `checksum_of_samples` in the identity. Its value is None if the ranks differ."""
 
 SHARING = "sampler_replicas"
-"""A key of the identity, which has a value if the sampler has other replicas than the job."""
+"""A key of the identity, which has a value if the sampler has other replicas than the job. In a
+saved state, "" means that this is not known."""
 
 
 class _Random(NamedTuple):

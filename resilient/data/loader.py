@@ -659,7 +659,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             self._note_changes([f"the loader's {its}" for its in changes])
         self._num_taken, self.is_at_end = state["num_taken"], False
         self._first_substitute, self._substitute = state["first_substitute"], state["substitute"]
-        self._first_num_later = state.get("first_num_later", 0)
+        self._first_num_later = state["first_num_later"]
         # The saved positions of iterable data count batches, so other batches begin without them.
         if not changes or (has_same_data and isinstance(self.source, Indexed)):
             self.source.load_state_dict(state)
@@ -696,7 +696,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
 def _changes(saved: Mapping[str, Any], identity: Mapping[str, Any]) -> list[str]:
     """Return in words how the identity of a loader differs from the saved one."""
-    changes = differences(saved, {key: its for key, its in identity.items() if key != SAMPLES})
+    ignored = (SAMPLES, SHARING) if saved.get(SHARING) == "" else (SAMPLES,)
+    changes = differences(saved, {k: value for k, value in identity.items() if k not in ignored})
     is_compared = saved.get(SAMPLES) is not None and saved["num_samples"] == identity["num_samples"]
     return changes + [_OTHER_SAMPLES] * (is_compared and saved[SAMPLES] != identity.get(SAMPLES))
 

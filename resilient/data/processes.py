@@ -507,6 +507,7 @@ class FirstPasses(Fields):
         self._keys = weakref.WeakKeyDictionary[Any, str]()
         self._begun, self._counts = weakref.WeakSet[Any](), Counter[str]()
         self._drawn: set[str] = set()
+        self._noted: set[str] = set()  # see `note_drawn`
         self._patches = contextlib.ExitStack()
         patch(DataLoader, "__init__", around(self._create), until=self._patches)
         around_new_iterators(self._begin, self._patches)
@@ -520,6 +521,12 @@ class FirstPasses(Fields):
         kind = f"{type(loader).__name__}({type(loader.dataset).__name__}{more})"
         self._counts[kind] += 1
         return f"{kind} {self._counts[kind]}"
+
+    def note_drawn(self, loader: DataLoader) -> None:
+        """Count the first pass over a new loader as made, whichever values a restore writes."""
+        if self._keys.get(loader, _LATE) != _LATE:
+            self._noted.add(self._keys[loader])
+            self._drawn |= self._noted
 
     def is_first(self, loader: DataLoader) -> bool:
         """Return whether this is the first pass over a loader, also before a fault."""
@@ -566,7 +573,7 @@ class FirstPasses(Fields):
         return dict.fromkeys(sorted(self._drawn | late), True)
 
     def write(self, values: dict[str, Any]) -> None:
-        self._drawn = set(values)
+        self._drawn = self._noted.union(values)
 
     def close(self, *, is_interrupted: bool) -> None:
         """End the patches. A loader that outlives an interrupted call begins as a new one does."""

@@ -81,6 +81,9 @@ def _parts_of(engine: Any) -> list[Any]:
 class EngineShard(Shard):
     """The state of an engine on this rank.
 
+    Attributes:
+        groups: the trained parameters of each partitioned group.
+
     Args:
         wrappers: the optimizers of Accelerate on which a scheduler was built.
     """
@@ -93,17 +96,17 @@ class EngineShard(Shard):
             masters: list[list[Tensor]] = [[] for _ in zero.optimizer.param_groups]
             for index, flat in enumerate(zero.fp32_partitioned_groups_flat):
                 masters[zero.sub_group_to_group_id[index]].append(flat)
-            self._groups = zero.fp16_groups
+            self.groups = zero.fp16_groups
             if not engine.has_moe_layers:  # an expert is divided among fewer ranks
                 _clear_padding(engine)
         else:
             masters = [[flat] for flat in zero.single_partition_of_fp32_groups]
-            self._groups = zero.round_robin_bit16_groups
+            self.groups = zero.round_robin_bit16_groups
         # A flat partition has the same size whatever the order of its parameters is.
         names = {id(param): name for name, param in engine.module.named_parameters()}
-        order = [[names.get(id(param)) for param in group] for group in self._groups]
+        order = [[names.get(id(param)) for param in group] for group in self.groups]
         self.layout = f"ZeRO {int(engine.zero_optimization_stage())} {order}"
-        trained = {id(param) for group in self._groups for param in group}
+        trained = {id(param) for group in self.groups for param in group}
         self._frozen = nn.ParameterList()  # the partitions, which the module of ZeRO 3 hides
         for param in engine.module.parameters() if self._divides_weights else ():
             if id(param) not in trained:
@@ -139,7 +142,7 @@ class EngineShard(Shard):
     def derived(self) -> Iterable[Tensor]:
         if self._divides_weights:
             return list(self._engine.module.parameters())
-        return [param for group in self._groups for param in group]
+        return [param for group in self.groups for param in group]
 
     def restored(self) -> None:
         zero = self._zero

@@ -22,6 +22,7 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from resilient import migration
 from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader
@@ -149,7 +150,7 @@ class TrainCall:
     def first_world_size(self) -> int:
         context, first = self.context, self.context.first_call
         if not first.world_size:
-            first.world_size = self._saved_objects.get(first_call.NAME, {}).get("world_size", 0)
+            first.world_size = self.saved_objects.get(first_call.NAME, {}).get("world_size", 0)
         return first.world_size or context.first_world_size
 
     def seed_generators(self, unseeded: Collection[str], seed_of_start: int) -> None:
@@ -164,7 +165,7 @@ class TrainCall:
             seed_of_start = TRIAL_SEED
             unseeded = unseeded if self.generation_context.generation else Generators._fields
         if not first.seed:
-            first.seed = self._saved_objects.get(first_call.NAME, {}).get("seed") or seed_of_start
+            first.seed = self.saved_objects.get(first_call.NAME, {}).get("seed") or seed_of_start
         seed_rank(first.seed, self.generation_context.rank, unseeded)
 
     @property
@@ -177,11 +178,11 @@ class TrainCall:
         has_group = dist.is_initialized() and backend_of(dist.group.WORLD, "cpu") is not None
         if self.is_rehearsal or (self.generation_context.world_size > 1 and not has_group):
             return None
-        context, on_disk = self.context, self._saved_objects
+        context, on_disk = self.context, self.saved_objects
         return choices.choose_once(context, self.generation_context, on_disk, name, choose)
 
     @functools.cached_property
-    def _saved_objects(self) -> dict[str, Any]:
+    def saved_objects(self) -> dict[str, Any]:
         """The metadata of the newest checkpoint up to the resume point, or {}. Scripts need some of
         its values before `protect` restores them."""
         checkpoints, step = self.context.checkpoints, self.generation_context.resume_point.step
@@ -276,7 +277,7 @@ class TrainCall:
             generation_context.is_first_of_replica,
             context.exact,
             context.first_world_size,
-            self._saved_objects,
+            self.saved_objects,
             lambda: context.streams.claim(hooks.name),
             context.protected.changes.note if generation_context.resume_point.is_start else None,
             is_shared=generation_context.replica[1] < generation_context.world_size,
@@ -287,6 +288,8 @@ class TrainCall:
         if isinstance(loader, JobLoader):
             for adapter in adapters.active():
                 adapter.add_loader(loader, hooks)
+            if len(self._batch_hooks) in migration.read_loaders(self.saved_objects):
+                self._first_passes.note_drawn(loader)
         else:
             adapters.accept_kept_loaders()
         self._batch_hooks.append(hooks)

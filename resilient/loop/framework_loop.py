@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
+from resilient import migration
 from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
 from resilient.data.kept import is_standard, plain_sampler_of
@@ -93,6 +94,8 @@ class FrameworkLoop:
     def rebuilds(self, loader: Any, *, is_same: bool = False) -> bool:
         if self._rebuild is not None:
             return self._rebuild
+        if migration.has_built_loader(self._call.saved_objects.get("loader")):
+            return True  # a kept loader could not continue from this position
         is_whole = type(plain_sampler_of(loader)) in (RandomSampler, SequentialSampler)
         if is_whole and 1 in (self.world_size, self.first_world_size):
             return True

@@ -124,4 +124,4 @@ class KnownWrites(Replicated):
         return {"early": self.early, "before_batches": self.before_batches, "late": self.late}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.learn(**state)
+        self.learn(state["early"], state["before_batches"], state["late"])

@@ -13,6 +13,7 @@ from functools import partial
 
 import msgspec
 
+from resilient import migration
 from resilient.errors import CheckpointError, ConfigError
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
@@ -218,7 +219,7 @@ class Resumption:
         """Return a part of another script with the objects that this script protects."""
         if not (part := read()).manifest.placement.is_main:
             return part
-        part, changes = registry.fit_objects(part)
+        part, changes = registry.fit_objects(migration.part(part, registry))
         self._changes.note(changes)
         return part
 

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
+from resilient import migration
 from resilient.code import comparison
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.mesh.axes import Axes
@@ -224,7 +225,10 @@ class Restoration:
         unfit = set(shard_checks.undivided_declared(registry, self.layouts.entries))
         self.shard_map = self.layouts.shard_map(self._place.mesh, unfit)
         # The holders of a common component may have turned out to differ; see replicas.py.
-        if (joined := self.shard_map.without_common()).sharding_id == self._old_id:
+        joined = self.shard_map.without_common()
+        if self._old_id not in (None, self.shard_map.sharding_id, joined.sharding_id):
+            self._migrate_id(joined, self.layouts.tables)
+        if joined.sharding_id == self._old_id:
             self.shard_map = joined
 
     def _divide_as_declared(self) -> None:
@@ -234,12 +238,24 @@ class Restoration:
         numbers = [-1 - rank if its.number is None else its.number for its in declared]
         entries = ((key, registry.entries[key]) for key in registry.parameters)
         form = [its.layout for its in declared], [(k, its.shape, its.axes) for k, its in entries]
-        own = [digest_of(encode([numbers, form]))]
-        digests = [its for (its,) in (gather_words(own, self._group) if self._has_peers else [own])]
+        digests = self._gather_word(digest_of(encode([numbers, form])))
         pieces, digest = pieces_of(digests), digest_of(encode(digests))
         self.shard_map = ShardMap.of(self._place.mesh, StateDivision.FIXED, pieces, digest)
         if self._old_id not in (None, self.shard_map.sharding_id):
-            raise ConfigError(OTHER_DIVISION)
+            digests = self._gather_word(migration.declared_digest_in_5(registry, numbers))
+            self._migrate_id(self.shard_map, encode(digests))
+            if not self.is_divided_alike:
+                raise ConfigError(OTHER_DIVISION)
+
+    def _gather_word(self, own: int) -> list[int]:
+        return [word for (word,) in gather_words([own], self._group)] if self._has_peers else [own]
+
+    def _migrate_id(self, shard_map: ShardMap, facts: bytes) -> None:
+        """Take the old state for one with these shards, if an earlier release has divided it so."""
+        main, *further = shard_map.components
+        known = migration.sharding_id_in_5(main.division, shard_map.mesh, facts)
+        if self._old_id == known and not further:
+            self._old_id = shard_map.sharding_id
 
     @property
     def placements(self) -> tuple[Placement, ...]:

@@ -65,7 +65,7 @@ class Layouts(NamedTuple):
         tensors: the sharding of each tensor, by name.
         entries: each describes the whole tensor.
         aliases: see `Manifest`.
-        digest: is equal if all holders have the same tensors and the same boxes.
+        tables: these bytes are equal if all holders have the same tensors and the same boxes.
         orders: the orders of each holder; see `exchange`.
         outsiders: for each tensor on a smaller mesh, the holders that have it without an element.
     """
@@ -73,7 +73,7 @@ class Layouts(NamedTuple):
     tensors: dict[str, TensorLayout]
     entries: dict[str, Entry]
     aliases: dict[str, str]
-    digest: int = 0
+    tables: bytes = b""
     orders: Mapping[int, tuple[int, ...]] = {}
     outsiders: Mapping[str, frozenset[int]] = {}
 
@@ -107,7 +107,8 @@ class Layouts(NamedTuple):
                 found[key] = _pieces_in(holders, outside, len(ranks))
             is_fit = entry.kind == "parameters" and name not in unfit
             tensors[name] = TensorHolders(found[key], entry.num_bytes if is_fit else 0)
-        return on_mesh(mesh, tensors, [self.orders[rank] for rank in ranks], self.digest)
+        orders = [self.orders[rank] for rank in ranks]
+        return on_mesh(mesh, tensors, orders, digest_of(self.tables))
 
 
 def _pieces_in(holders: Holders, outsiders: Container[int], size: int) -> Pieces:
@@ -152,7 +153,7 @@ def exchange(manifests: Mapping[int, Manifest], group: Any, orders: Sequence[int
         _merge(found),
         {name: its[0][0] for name, its in found.items()},
         {alias: name for alias, name in aliases.items() if alias not in found},
-        digest_of(encode(tables)),
+        encode(tables),
         of_holders,
         outsiders,
     )

@@ -593,8 +593,11 @@ class Attributes(AttributeWatch, Fields):
         return {f"{path}.{name}": value for (path, name), value in values.items()}
 
     def _attributes_in(self, fields: Mapping[str, Any]) -> dict[_Key, Any]:
-        """Return the inverse of `_fields_of`."""
-        return {key.rpartition(".")[::2]: value for key, value in fields.items()}
+        """Return the inverse of `_fields_of`. A field without a path belongs to the first owner."""
+        first = next(iter(self.owners), "")
+        keys = (key.rpartition(".")[::2] for key in fields)
+        pairs = zip(keys, fields.values(), strict=True)
+        return {(path or first, name): value for (path, name), value in pairs}
 
     def take_news(self, *, is_commit: bool) -> dict[str, str]:
         """Return the reason for each path that a line must name, and forget them."""

@@ -475,6 +475,17 @@ class ProtectedObjects:
         changes += [f"{name} is not protected any more" for name in sorted(gone)]
         return part.together_with(added), changes
 
+    def load_optimizer(self, name: str, part: Part) -> Part:
+        """Pass an object of a part to `load_state_dict()` of the optimizer with the same name.
+        Return the part with this optimizer in place of the object."""
+        self.objects[name].load_state_dict(self._unpack(part.snapshot(), name))
+        loaded = self.read_tensors()
+        loaded.parameters, loaded.buffers, weights = {}, {}, part.snapshot().parameters
+        added = as_part(loaded, part.manifest).select(lambda key: object_of(key) == name)
+        return part.select(lambda key: key in weights or object_of(key) != name).together_with(
+            added
+        )
+
     def has_own_name(self, key: str) -> bool:
         """Return whether a parameter has a name in its object, and not only a position."""
         return isinstance(self.objects.get(object_of(key)), (nn.Module, Protectable))
