@@ -2,7 +2,8 @@
 
 `FORMAT_VERSION` covers everything in a checkpoint directory: the files of a checkpoint with the
 state of each object of this package, the results of trainings, and the requests for a roll-back.
-Copies in memory never reach another release, so they have no version.
+The journal and the machine file have versions of their own. Copies in memory never reach another
+release, so they have none.
 
 Most functions take the bytes of a file and its version, and return the bytes that this release
 would have written. They use plain lists and dicts, and spell out each name, because the classes and
@@ -17,10 +18,12 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.msgpack import decode, encode
+from msgspec.structs import asdict
 
 from resilient.errors import UnsupportedFormat
 
@@ -51,18 +54,25 @@ def version_in(data: bytes) -> int:
     return version
 
 
-def check_version(version: int) -> None:
-    """Raise UnsupportedFormat if this release cannot read a format version."""
-    if OLDEST_VERSION <= version <= FORMAT_VERSION:
+def check_version(
+    version: int, oldest: int = OLDEST_VERSION, newest: int = FORMAT_VERSION, what: str = "it"
+) -> None:
+    """Raise UnsupportedFormat if this release cannot read a format version.
+
+    Args:
+        oldest, newest: the versions that it reads, for a file outside of a checkpoint directory.
+        what: the name of the file in the message.
+    """
+    if oldest <= version <= newest:
         return
+    known = f"version {newest}" if oldest == newest else f"versions {oldest} to {newest}"
     way_out = (
         "upgrade resilient to the release that wrote it, or to a later one"
-        if version > FORMAT_VERSION
+        if version > newest
         else "use the release of resilient that wrote it"
     )
     raise UnsupportedFormat(
-        f"it has format version {version}, and this release reads versions {OLDEST_VERSION} to "
-        f"{FORMAT_VERSION}: {way_out}"
+        f"{what} has format version {version}, and this release reads {known}: {way_out}"
     )
 
 
@@ -86,6 +96,8 @@ def metadata(data: bytes, version: int) -> bytes:
     value = decode(data)
     if version < 6:
         _metadata_to_6(value)
+    if version < 7:
+        _metadata_to_7(value)
     value["record"] = value["record"] and record(value["record"], version)
     return encode(value)
 
@@ -97,6 +109,48 @@ def record(data: bytes, version: int) -> bytes:
     value = decode(data)
     _record_to_6(value)
     return encode(value)
+
+
+def result(data: bytes, name: str) -> bytes:
+    """Migrate the MessagePack of a file in `results`. The files of format 6 have no version.
+
+    Raises:
+        UnsupportedFormat: this release cannot read the file with this name.
+    """
+    with suppress(msgspec.DecodeError):  # the reader notices the damage
+        check_version(decode(data, type=_Versioned).version, what=name)
+    return data
+
+
+def request(data: bytes, name: str) -> bytes:
+    """Migrate the JSON of a request for a roll-back. Before format 7, it had no version.
+
+    Raises:
+        UnsupportedFormat: this release cannot read the file with this name.
+    """
+    with suppress(msgspec.DecodeError):
+        check_version(msgspec.json.decode(data, type=_Versioned).version, what=name)
+    return data
+
+
+def with_version(struct: msgspec.Struct) -> dict[str, Any]:
+    """Return the content of a file for `result` or `request`."""
+    tag = struct.__struct_config__.tag
+    return {"version": FORMAT_VERSION, **({"type": tag} if tag else {}), **asdict(struct)}
+
+
+def journal_line(line: bytes) -> bytes:
+    """Migrate a line of a journal that cannot be decoded. Version 4 has had two forms."""
+    value = msgspec.json.decode(line)
+    for message in (value["event"], *value["effects"]):
+        if message["type"] in ("ReleaseRequested", "AnswerRelease"):
+            message.setdefault("command", 0)
+        elif message["type"] == "WorkerSlow" and message.get("remedy") == "readmit":
+            message["remedy"] = None
+        elif message["type"] == "WorkMeasured":
+            for work in message["ranks"]:
+                work.setdefault("step_s", work["data_s"] + work["compute_s"] + work["wait_s"])
+    return msgspec.json.encode(value)
 
 
 def _items(node: Any) -> dict[Any, Any]:
@@ -123,6 +177,15 @@ def has_built_loader(node: Any) -> bool:
     Format 5 has only such loaders, also where a framework would now keep its own.
     """
     return {"num_taken", "global_batch_size", "accumulate"} <= _items(node).keys()
+
+
+# ---------------------------------------------------------------- from format 6 to 7
+
+
+def _metadata_to_7(value: dict[str, Any]) -> None:
+    objects = value["objects"]
+    if "job.epochs" in objects:
+        objects["job.epochs"] = _with_items(objects["job.epochs"], is_over=False)
 
 
 # ---------------------------------------------------------------- from format 5 to 6

@@ -150,11 +150,6 @@ class KeptFrameworkLoader(KeptLoader):
         return super().state_dict() | first
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        if "first_state" not in state:
-            raise ConfigError(
-                "the saved position is that of a rebuilt loader: use the same kind of loader as "
-                f"before, or pass {self._REBUILD}"
-            )
         super().load_state_dict(state)
         self._num_to_skip, self._first_state = state["num_to_skip"], state["first_state"]
 

@@ -627,6 +627,11 @@ class KeptLoader(StandIn, Replicated):
         Raises:
             ConfigError: it is another state.
         """
+        if "num_taken" in state:
+            raise ConfigError(
+                "the saved position is that of a rebuilt loader: use the same kind of loader as "
+                f"before, or pass {self._REBUILD}"
+            )
         if "firsts" not in state:
             raise ConfigError(
                 "this state does not belong to a loader that job.loader() has kept. Pass the same "

@@ -37,7 +37,14 @@ from resilient.devices import groups, nccl, timeouts
 from resilient.devices.device import free_memory, harm_of, needed_bytes, wait_for_memory
 from resilient.devices.generation import GenerationContext
 from resilient.devices.streams import side_streams
-from resilient.errors import CheckpointError, ConfigError, DeviceFault, Interrupted, ResilientError
+from resilient.errors import (
+    CheckpointError,
+    ConfigError,
+    DeviceFault,
+    Interrupted,
+    ResilientError,
+    UnsupportedFormat,
+)
 from resilient.host_memory import private_bytes
 from resilient.loop import sections
 from resilient.loop.batch_hooks import bad_batch_of
@@ -419,7 +426,10 @@ def _note_call(fn: Any, arguments: dict[str, Any]) -> ConfigError | None:
     if isinstance(fn, functools.partial):
         arguments = {**arguments, "partial": fn}
     call = Call.of(getattr(fn, "__name__", type(fn).__name__), arguments)
-    return _trainings.begin(call, is_first_job=_process is None)
+    try:
+        return _trainings.begin(call, is_first_job=_process is None)
+    except UnsupportedFormat as error:
+        return error
 
 
 def _connect_process() -> tuple[_Process | None, bool]:

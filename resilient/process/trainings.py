@@ -36,6 +36,7 @@ import msgspec
 import numpy
 import torch
 
+from resilient import migration
 from resilient.devices import groups
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.patches import around, patch
@@ -172,7 +173,7 @@ class Trainings:
         """Return an error if this training has finished with another call, and at this step."""
         number, settings = self.num_passed + 1, startup.read_settings()
         try:
-            last: _LastCall = encoding.decode(_read_file(number, _LAST_CALL), _LastCall)
+            last: _LastCall = _load(number, _LAST_CALL, _LastCall)
         except (OSError, CheckpointCorrupt):
             return None
         only_numbers = last.start == settings.job_directory != "" or settings.adapts
@@ -191,7 +192,7 @@ class Trainings:
         if is_answer and settings.checkpoints is not None and os.environ.get("RANK") == "0":
             last = _LastCall(self._call, step, settings.job_directory)
             with suppress(OSError):  # the result itself is on disk
-                _write_file(self.num_passed, _LAST_CALL, encoding.encode(last))
+                _store(self.num_passed, _LAST_CALL, last)
         empty = _ResultFile(self._call, _world_size(), start=settings.job_directory)
         try:
             empty = msgspec.structs.replace(empty, returned=digests_of({"result": value}))
@@ -208,7 +209,7 @@ class Trainings:
         if rank == 0:
             self._compare_with_first_time(result)
         try:
-            _write_file(self.num_passed, f"{_RESULTS}/rank-{rank}", encoding.encode(result))
+            _store(self.num_passed, f"{_RESULTS}/rank-{rank}", result)
         except OSError as error:
             result = msgspec.structs.replace(result, lack=f"it cannot be written ({error})")
         if rank == 0 and result.lack and not self._has_named_lack:
@@ -400,13 +401,21 @@ def _read_result(number: int, rank: int) -> _ResultFile:
     """Return the file of a rank. A rank that the training did not have gets that of its last."""
 
     def read(rank: int) -> _ResultFile:
-        data = _read_file(number, f"{_RESULTS}/rank-{rank}")
-        found: _ResultFile = encoding.decode(data, _ResultFile)
+        found: _ResultFile = _load(number, f"{_RESULTS}/rank-{rank}", _ResultFile)
         return found
 
     with suppress(FileNotFoundError):
         return read(rank)
     return read(min(rank, read(0).world_size - 1))
+
+
+def _load(number: int, name: str, kind: type) -> Any:
+    data = migration.result(_read_file(number, name), f"the file {name} of training {number}")
+    return encoding.decode(data, kind)
+
+
+def _store(number: int, name: str, content: msgspec.Struct) -> None:
+    _write_file(number, name, encoding.encode(migration.with_version(content)))
 
 
 # ---------------------------------------------------------------- the files of a training

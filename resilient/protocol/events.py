@@ -544,7 +544,7 @@ class ReleaseRequested(Message, frozen=True):
 
     name: str
     asker: str
-    command: int = 0
+    command: int
 
 
 class UpdateRequested(Message, frozen=True):
@@ -949,7 +949,7 @@ class AnswerRelease(Message, frozen=True):
 
     name: str
     asker: str
-    command: int = 0
+    command: int
     refusal: str = ""
 
 

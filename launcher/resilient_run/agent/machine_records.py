@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
+from resilient.errors import UnsupportedFormat
 from resilient.protocol import events as ev
 from resilient.protocol.model import Machine
 from resilient_run.health import machine_file
@@ -38,7 +39,7 @@ class MachineRecords:
             return Machine(name)
         try:
             return (await within(TIMEOUT_S, self._read())).get(name, Machine(name))
-        except (OSError, asyncio.TimeoutError) as error:
+        except (OSError, UnsupportedFormat, asyncio.TimeoutError) as error:
             self._say(f"the machine file {self._path} cannot be read: {str(error) or 'no answer'}")
             return Machine(name)
 
@@ -58,7 +59,7 @@ class MachineRecords:
             self._changes = []
             try:
                 await asyncio.wrap_future(in_thread(machine_file.update, self._path, changes))
-            except OSError as error:
+            except (OSError, UnsupportedFormat) as error:
                 self._changes[:0] = changes  # they are written with the next ones
                 if not self._has_failed:
                     self._say(f"the machine file {self._path} cannot be written: {error}")

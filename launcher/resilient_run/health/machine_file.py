@@ -25,6 +25,7 @@ from datetime import date
 
 from msgspec.structs import replace
 
+from resilient import migration
 from resilient.errors import ConfigError
 from resilient.protocol import events as ev
 from resilient.protocol.model import Machine
@@ -37,6 +38,9 @@ avoids, so a repaired one would otherwise stay listed for ever."""
 MAX_EVIDENCE_BYTES = 600
 """Slurm takes the rest of a line with more than 1,023 bytes for the name of a node."""
 HEADER = "# The machines that resilient-run has excluded. Delete the line of a repaired machine."
+VERSION = 1
+"""A file without a line for its version has version 1."""
+_VERSION = re.compile(r"# format version (\d{1,9})")
 NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,252}"
 _RECORD = re.compile(
     rf"(?P<unlisted># )?(?P<name>{NAME})  # (?P<day>\d{{4}}-\d\d-\d\d) "
@@ -54,6 +58,7 @@ def read(path: str) -> dict[str, Machine]:
 
     Raises:
         OSError: the file cannot be read.
+        UnsupportedFormat: a later release has written it.
     """
     try:
         with open(path, encoding="utf-8", errors="replace") as file:
@@ -79,7 +84,7 @@ def update(path: str, changes: Iterable[ev.MachineChange]) -> None:
     """Apply these changes to what the file has now. This waits while another job writes it.
 
     Raises:
-        OSError: the file cannot be written. It is then as it was.
+        OSError, UnsupportedFormat: the file cannot be written. It is then as it was.
     """
     path = os.path.realpath(path)
     with _locked(path) as (text, mode):
@@ -87,7 +92,8 @@ def update(path: str, changes: Iterable[ev.MachineChange]) -> None:
         for change in changes:
             _apply(records, change)
         in_order = sorted(records.values(), key=lambda its: (not its[0].evidence, its[0].name))
-        lines = [HEADER, *other_lines, *(_line(*record) for record in in_order)]
+        lines = [HEADER, f"# format version {VERSION}", *other_lines]
+        lines += (_line(*record) for record in in_order)
         directory, name = os.path.split(path)
         fd, new = tempfile.mkstemp(dir=directory, prefix=f".{name}.")
         try:
@@ -149,6 +155,9 @@ def _parse(text: str) -> tuple[Records, list[str]]:
     records: Records = {}
     other_lines = []
     for line in map(str.strip, text.splitlines()):
+        if version := _VERSION.fullmatch(line):
+            migration.check_version(int(version[1]), VERSION, VERSION, "the machine file")
+            continue
         found = _RECORD.fullmatch(line)
         try:
             day = date.fromisoformat(found["day"] if found else "")

@@ -16,7 +16,7 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import BinaryIO
 
@@ -24,7 +24,8 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from resilient.errors import ConfigError
+from resilient import migration
+from resilient.errors import ConfigError, UnsupportedFormat
 from resilient.protocol.events import Effect, Event, Message
 from resilient.protocol.model import Config, Fault, Outcome, Phase, Wait
 from resilient_run.decisions.cluster.log import Published
@@ -305,19 +306,21 @@ def parse_header(line: bytes, path: str) -> Header:
     """Return the first line of a journal. Raise ConfigError if it is not one of this version."""
     try:
         version = msgspec.json.decode(line, type=_Versioned).version
-        if version == VERSION:
-            return msgspec.json.decode(line, type=Header)
+        migration.check_version(version, VERSION, VERSION, f"the journal {path!r}")
+        return msgspec.json.decode(line, type=Header)
+    except UnsupportedFormat:
+        raise
     except (msgspec.DecodeError, *UNREADABLE) as error:
         raise ConfigError(
             f"{path!r} is not a journal: its first line is damaged: {error}"
         ) from None
-    raise ConfigError(f"{path!r} is a journal of version {version}; this release reads {VERSION}")
 
 
 def parse_record(line: bytes) -> Record | None:
     """Return a line of the journal as a record, or None if the line is damaged."""
+    with suppress(msgspec.DecodeError, *UNREADABLE):
+        return _record.decode(line)
     try:
-        # The oldest journals have a further remedy. Its outcome is among the effects of its record.
-        return _record.decode(line.replace(b'"remedy":"readmit"', b'"remedy":null'))
+        return _record.decode(migration.journal_line(line))
     except (msgspec.DecodeError, *UNREADABLE):
         return None

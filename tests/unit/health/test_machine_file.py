@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from resilient.errors import UnsupportedFormat
 from resilient.protocol import events as ev
 from resilient.protocol.model import Machine
 from resilient_run.commands.tools import main
@@ -76,7 +77,7 @@ def test_old_records_end_but_what_a_person_has_written_stays(path: Path) -> None
 def test_no_text_of_another_node_becomes_a_name_for_slurm(path: Path) -> None:
     update(path, ev.ListMachine("a", "x\nb\n" + "ä" * 2000), ev.ListMachine("c\n$(d)", "bad"))
     lines = path.read_bytes().splitlines()
-    assert [line.partition(b"#")[0].strip() for line in lines] == [b"", b"a"]
+    assert [line.partition(b"#")[0].strip() for line in lines] == [b"", b"", b"a"]
     assert max(map(len, lines)) < 1023
 
 
@@ -89,3 +90,12 @@ def test_a_write_that_fails_leaves_the_file_as_it_was(path: Path, monkeypatch) -
     with pytest.raises(OSError, match="full"):
         update(path, ev.ClearMachine("a"))
     assert machine_file.read(str(path)) == before and list(path.parent.iterdir()) == [path]
+
+
+def test_a_file_of_a_later_release_is_neither_read_nor_changed(path):
+    path.write_text(text := "# format version 2\na  # in another form\n")
+    with pytest.raises(UnsupportedFormat, match="upgrade resilient"):
+        machine_file.listed(str(path))
+    with pytest.raises(UnsupportedFormat):
+        update(path, ev.ListMachine("b", "bad"))
+    assert path.read_text() == text

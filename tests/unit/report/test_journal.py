@@ -11,7 +11,7 @@ import pytest
 from resilient.errors import ConfigError
 from resilient.protocol import events as ev
 from resilient.protocol.model import FaultKind, Phase
-from resilient_run.report.journal import find_journal, read_journal
+from resilient_run.report.journal import find_journal, parse_record, read_journal
 from resilient_run.report.summary import summarize
 from resilient_run.report.text import summary_text
 from tests.unit.report.journals import HEADER, Job, line
@@ -147,3 +147,10 @@ def test_nothing_to_find(tmp_path: Path) -> None:
         find_journal(str(tmp_path))
     with pytest.raises(ConfigError, match="no directory"):
         find_journal(str(tmp_path / "absent"))
+
+
+def test_lines_in_the_oldest_form_of_this_version():
+    lines = (Path(__file__).parent / "testdata/oldest_lines.jsonl").read_bytes().splitlines()
+    drain, work = map(parse_record, lines)
+    assert (drain.event.name, drain.effects[0].asker) == ("n1", "n0")
+    assert work.event.ranks[0].step_s == 1.75

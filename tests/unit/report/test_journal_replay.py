@@ -260,7 +260,7 @@ def test_torn_and_unreadable_lines(journal: Path, capsys: pytest.CaptureFixture[
     ("header", "says"),
     [
         ({"script": ""}, "is not a journal"),
-        ({"version": 99}, "is a journal of version 99"),
+        ({"version": 99}, "has format version 99"),
         ({"version": VERSION}, "missing required field `config`"),
         ({"version": VERSION, "config": {"num_spares": "many"}}, "is damaged"),
         (replace(HEADER, config=Config(num_spares=-1)), "must not be negative"),
