@@ -15,6 +15,8 @@ from pathlib import Path
 from resilient_run.options import TABLE, Option
 
 ROOT = Path(__file__).resolve().parents[2]
+NAMES = ROOT / "docs/site/documented-names.txt"
+"""Each name that was ever documented. One that is gone needs an upgrade step in CHANGELOG.md."""
 
 OPTIONS_INTRODUCTION = """\
 <!-- `python docs/site/reference.py` writes this page from launcher/resilient_run/options.py. -->
@@ -246,9 +248,26 @@ def api_page() -> Iterator[str]:
     yield from blocks("", errors)
 
 
-def pages() -> dict[Path, str]:
-    """Return the path and the text of each page."""
+def names_in(api: str, options: str, monitoring: str) -> set[str]:
+    """Return the public names, the options and the metrics that these pages describe."""
+    further = api.partition("## Further names")[2]
     return {
+        *re.findall(r"(?:\n\n|\n\* )`(\w+\.[\w.]+)[(`]", api),
+        *re.findall(r"^\* `([\w.]+)", further, re.M),
+        *re.findall(r"^\| \**`(--[\w-]+)", options, re.M),
+        *re.findall(r"^\| `(resilient_\w+)", monitoring, re.M),
+    }
+
+
+def documented_names() -> set[str]:
+    texts = ("\n\n".join(page) for page in (api_page(), options_page()))
+    return names_in(*texts, (ROOT / "docs/operate/monitoring.md").read_text())
+
+
+def pages() -> dict[Path, str]:
+    """Return the path and the text of each page, and of the list of names."""
+    names = sorted(documented_names().union(NAMES.read_text().split()))
+    return {NAMES: "\n".join(names) + "\n"} | {
         ROOT / "docs/reference" / name: "\n\n".join(page) + "\n"
         for name, page in (("options.md", options_page()), ("api.md", api_page()))
     }

@@ -32,7 +32,6 @@ class KeptFrameworkLoader(KeptLoader):
     """
 
     _REBUILD = "rebuild=True to job.adapt()"
-    _ALLOW_SAME = "rebuild=False"
     _WAY_ON = "To go on anyway, resume from a checkpoint of the trainer with a new --checkpoint-dir"
 
     def __init__(self, context: LoaderContext, iterable: Any, **options: Any) -> None:

@@ -32,6 +32,7 @@ from resilient.data.contents import describe_samples
 from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, PassIterator, check_numbers
 from resilient.data.lookahead import NOT_PREPARED, as_lists, check_lookahead, num_in_sight
 from resilient.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads, Way
+from resilient.data.same_samples.probe import has_same_samples
 from resilient.data.splitting import takes
 from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
@@ -42,6 +43,7 @@ from resilient.state.settings import differences
 from resilient.state.small_state.rng import Generators, RandomState
 from resilient.stderr import say
 from resilient.torch_private.data_loader import failed_indices
+from resilient.torch_private.process_groups import is_group_fake
 
 NUM_SHARED = 2
 """If all ranks have the same batches in so many first steps, this is no chance."""
@@ -147,7 +149,6 @@ class KeptLoader(StandIn, Replicated):
 
     # The advice in the lines, which differs for `job.adapt`.
     _REBUILD = "rebuild=True to job.loader()"
-    _ALLOW_SAME = "num_replicas=1"
     _WAY_ON = (
         "To begin this epoch again with the trained model, start the job with the loader under a "
         "new name in job.protect()"
@@ -162,8 +163,13 @@ class KeptLoader(StandIn, Replicated):
         lookahead: int | None = None,
         num_replicas: int | None = None,
         state_every: int = 100,
+        allows_same: bool = False,
     ) -> None:
-        """Create a loader for one rank. `Job.loader` describes the arguments and the errors."""
+        """Create a loader for one rank. `Job.loader` describes the arguments and the errors.
+
+        Args:
+            allows_same: all ranks may get the same samples.
+        """
         check_numbers(accumulate=accumulate, num_replicas=num_replicas, state_every=state_every)
         check_lookahead(lookahead)
         self.step_due, self.is_at_end, self.first_world_size = True, False, context.replica[1]
@@ -180,7 +186,7 @@ class KeptLoader(StandIn, Replicated):
         self._is_divided = (num_replicas or context.replica[1]) > 1
         # These four values are equal on all ranks; see `_compare_ranks`.
         self._compared_epoch, self._firsts, self._is_even = -1, b"", context.world_size == 1
-        self._num_shared = 0 if self._is_divided else NUM_SHARED
+        self._num_shared = 0 if self._is_divided and not allows_same else NUM_SHARED
         self._compared_step, self._began_s, self._has_warned = -1, time.monotonic(), False
         self.iterable = iterable
 
@@ -368,7 +374,7 @@ class KeptLoader(StandIn, Replicated):
         must know the checksum of its first batch; see `_restore_log`.
 
         Raises:
-            ConfigError: a stream gives all ranks the same share.
+            ConfigError: all ranks get the same batches.
         """
         log, step = self._reader.passes[-1], self._hooks.step
         is_due = self._compared_epoch != log.epoch or self._num_shared < NUM_SHARED
@@ -395,20 +401,32 @@ class KeptLoader(StandIn, Replicated):
         elif self._num_shared < NUM_SHARED:
             # Batches that never change belong to a benchmark.
             if self._num_shared + 1 == NUM_SHARED and log.reads.newest != log.first:
-                self._refuse_same_share()
+                self._refuse_same("batches")
             self._num_shared += 1
 
-    def _refuse_same_share(self) -> None:
+    def _refuse_same_samples(self) -> None:
+        """Raise ConfigError if the ranks would get the same samples in any order. Collective."""
+
+        def are_equal(word: int) -> bool:
+            (highest,), (lowest,) = self._extremes(word)
+            return highest == lowest
+
+        def check() -> None:
+            self._hooks.progress()
+            self._hooks.check_interrupted()
+
+        if has_same_samples(self.iterable, are_equal, check):
+            self._refuse_same("samples")
+
+    def _refuse_same(self, what: str) -> None:
         if any(getattr(part, "num_replicas", 0) == 1 for part in self._parts):
             return
-        line = (
-            f"{self._name} gives all ranks the same batches. If its data divides itself by rank, "
-            "create it in the train function, where the process group exists. Otherwise pass "
-            f"{self._REBUILD}, which then divides it, or {self._ALLOW_SAME} to keep it so"
+        raise ConfigError(
+            f"{self._name} gives all ranks the same {what}, because the job keeps it as it is. "
+            f"Pass {self._REBUILD}, which divides the data of a DataLoader. Or divide it by rank "
+            "in the train function, as with a DistributedSampler. If the ranks should all read the "
+            "same data, pass rebuild=False"
         )
-        if any(isinstance(part, IterableDataset) for part in self._parts):
-            raise ConfigError(line)
-        self._say(line)
 
     def _name_long_pass(self) -> None:
         reader = self._reader
@@ -439,7 +457,7 @@ class KeptLoader(StandIn, Replicated):
             is_over: no further batch will be read.
 
         Raises:
-            ConfigError: the position is lost, or belongs to other options.
+            ConfigError: the position is lost or belongs to other options, or the data is undivided.
         """
         hooks, iterable, self._name = self._hooks, self.iterable, name
         reader = self._reader = LoaderReader(
@@ -452,6 +470,8 @@ class KeptLoader(StandIn, Replicated):
         libraries.check_sets(name, self._parts, *place, self._is_divided)
         if hooks.step and self._saved_identity:
             self._restore_log()
+        elif self._num_shared < NUM_SHARED and hooks.has_peers and not is_group_fake():
+            self._refuse_same_samples()
         if (trained := reader.trained) is not None:
             way, log = reader.possible(hooks.way), reader.passes[trained]
             if log.epoch == hooks.epoch:

@@ -57,7 +57,7 @@ class Variables:
 
     def __init__(self, loader: Any) -> None:
         self.parts = parts_in(loader)
-        values = [value for part in self.parts.values() for value in _attributes(part).values()]
+        values = [value for part in self.parts.values() for value in attributes_in(part).values()]
         self.has_iterator = any(issubclass(type(value), Iterator) for value in [loader, *values])
         # A thread that is at work already may change any variable at any time.
         self.is_busy = any(isinstance(value, (threading.Thread, queue.Queue)) for value in values)
@@ -94,7 +94,7 @@ class Variables:
     def first_generators(self) -> Values:
         """Return the first states of the generators, which the set-up may leave to chance."""
         owners = self._owners.items()
-        found = {f"{path}.{k}": v for path, part in owners for k, v in _attributes(part).items()}
+        found = {f"{path}.{k}": v for path, part in owners for k, v in attributes_in(part).items()}
         keys = {id(value): key for key, value in found.items() if is_generator(value)}
         return {key: self._first[key] for key in keys.values() if key in self._first}
 
@@ -116,7 +116,7 @@ class Variables:
         path, _, name = key.rpartition(".")
         if (part := self._owners.get(path)) is None:
             return
-        value = fill(_attributes(part).get(name), Converter().from_plain(load(data), key))
+        value = fill(attributes_in(part).get(name), Converter().from_plain(load(data), key))
         if type(part) is CellType or name in properties_of(part):
             setattr(part, name, value)
             return
@@ -160,10 +160,11 @@ def _inner(value: Any) -> dict[Any, Any]:
         return {"func": value.func, **dict(enumerate(value.args)), **value.keywords}
     if kind is MethodType:
         return {"self": value.__self__}
-    return _attributes(value) if kind is CellType or is_part(value) else {}
+    return attributes_in(value) if kind is CellType or is_part(value) else {}
 
 
-def _attributes(part: Any) -> dict[str, Any]:
+def attributes_in(part: Any) -> dict[str, Any]:
+    """Return the variables of a part, by name."""
     if type(part) is not CellType:
         return dict(vars(part))  # a thread may add an attribute
     with suppress(ValueError):  # the variable has no value yet
@@ -172,7 +173,7 @@ def _attributes(part: Any) -> dict[str, Any]:
 
 
 def _with_properties(part: Any) -> dict[str, Any]:
-    return _attributes(part) | {name: getattr(part, name) for name in properties_of(part)}
+    return attributes_in(part) | {name: getattr(part, name) for name in properties_of(part)}
 
 
 def _is_small(value: Any) -> bool:
@@ -214,7 +215,7 @@ class VariableWatch:
         self._read_marks()
 
     def _read_values(self) -> list[Any]:
-        holders: list[Any] = [*map(vars, self._objects), *map(_attributes, self._cells)]
+        holders: list[Any] = [*map(vars, self._objects), *map(attributes_in, self._cells)]
         return list(chain.from_iterable(map(dict.values, holders)))
 
     def _read_marks(self) -> None:
@@ -222,7 +223,7 @@ class VariableWatch:
         found = {
             f"{path}.{name}": value
             for path, part in self.parts.items()
-            for name, value in _attributes(part).items()
+            for name, value in attributes_in(part).items()
             if name not in _OF_EACH_MODULE and id(value) not in self._ignored
         }
         self.marks = {key: _mark_of(value) for key, value in found.items()}
@@ -248,7 +249,7 @@ class VariableWatch:
 
     def get(self, key: str) -> Any:
         part, name = self.place_of(key)
-        return _ABSENT if part is None else _attributes(part).get(name, _ABSENT)
+        return _ABSENT if part is None else attributes_in(part).get(name, _ABSENT)
 
     def put(self, key: str, value: Any) -> None:
         part, name = self.place_of(key)
@@ -351,7 +352,7 @@ class Writes(Fields):
         self.name = name
         self.expect_first_batch()
         watch = self.watch = VariableWatch(pipeline, frozenset(protected))
-        held = (value for part in watch.parts.values() for value in _attributes(part).values())
+        held = (value for part in watch.parts.values() for value in attributes_in(part).values())
         self.shows_protected = any(id(one) in protected and not is_generator(one) for one in held)
         self._names = dict.fromkeys(protected, "") | {id(v): k for k, v in watch.parts.items()}
         self._first_marks, self._first = watch.marks, dict[str, tuple[Any, bytes]]()

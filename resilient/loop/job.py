@@ -184,7 +184,8 @@ class Job:
                 It may be in a prefetcher, which makes one batch of each of its batches. This
                 follows from the next three arguments and from `exact=True`. A plain DataLoader
                 with a plain `DistributedSampler` is rebuilt unless you pass False, or the ranks of
-                one replica would need equal numbers from their data workers.
+                one replica would need equal numbers from their data workers. A kept loader that
+                gives all ranks the same samples is refused, unless you pass False.
             max_batch_size: number of samples that fit into the memory of the GPU. If ranks are
                 lost, the other ranks then get more batches for each optimizer step, instead of
                 larger ones. Write `if loader.step_due:` before `optimizer.step()`.
@@ -215,6 +216,7 @@ class Job:
             ConfigError: an argument is not supported.
         """
         call, has_arguments = self._call, batch_size is not ... or shuffle or bool(options)
+        allows_same = rebuild is False
         if rebuild is None:
             replica = call.generation_context.replica
             is_shared = replica[1] < self.world_size  # a built loader seeds its data workers then
@@ -230,6 +232,7 @@ class Job:
                 lookahead=lookahead,
                 num_replicas=num_replicas,
                 state_every=state_every,
+                allows_same=allows_same,
             )
         return call.loader(
             JobLoader,

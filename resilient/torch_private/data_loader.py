@@ -351,3 +351,11 @@ class CarefulLoader(DataLoader):
             iterator._shutdown = True  # its destructor would use attributes that it may lack
             raise
         return iterator
+
+
+def act_as_first_data_worker(loader: DataLoader[Any]) -> None:
+    """Show the data set of a loader what its first data worker would. Call this only in a fork."""
+    values = {"id": 0, "num_workers": loader.num_workers, "seed": 0, "dataset": loader.dataset}
+    _utils.worker._worker_info = _utils.worker.WorkerInfo(**values)  # type: ignore[arg-type]
+    if loader.worker_init_fn is not None:
+        loader.worker_init_fn(0)

@@ -23,7 +23,7 @@ NEEDED: Names = {
     # data_loader.py
     "torch.utils.data._utils:pin_memory": "pin_memory",
     "torch.utils.data._utils:signal_handling": "_SIGCHLD_handler_set _remove_worker_pids",
-    "torch.utils.data._utils:worker": "_generate_state",
+    "torch.utils.data._utils:worker": "WorkerInfo _generate_state _worker_info",
     "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_reset _try_get_data",
     "torch/utils/data/dataloader": "_base_seed _data_queue _get_iterator _index_queues _iterator "
     "_BaseDataLoaderIter _dataset _num_yielded "

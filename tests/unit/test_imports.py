@@ -174,6 +174,7 @@ NO_PATCHES = {
     *("bootstrap.py: sys.argv", "bootstrap.py: sys.*", "run.py: sys.*"),
     *("hugepages.py: madvise.argtypes", "process_groups.py: world.group_count"),
     "data_loader.py: signal_handling._SIGCHLD_handler_set",
+    "data_loader.py: _utils.worker._worker_info",
     "tensors.py: torch.backends.cudnn.benchmark",
     # These objects or attributes are our own.
     *("loader.py: self.sampler.set_epoch", "splitting.py: vars(value)"),

@@ -115,6 +115,18 @@ def kept_stream_without_its_rank(job):
     return fit(job, parallel(net()), job.loader(DataLoader(OwnShare(0), 4)))
 
 
+@kept(refusal="the same samples, because the job keeps it as it is. Pass rebuild=True")
+def kept_without_a_division(job):
+    model = parallel(net())
+    torch.manual_seed(job.rank)
+    return fit(job, model, job.loader(Reshuffling(Points(), 4, shuffle=True)))
+
+
+@kept("rank=1,step=5")
+def kept_whole_on_purpose(job):
+    return fit(job, parallel(net()), job.loader(DataLoader(Points(48), 4), rebuild=False))
+
+
 @kept("rank=1,step=12 rank=0,step=27,at=after-step")
 def kept_generator(job):
     """It never ends, fills one buffer, follows the step, and counts in a protected object."""
