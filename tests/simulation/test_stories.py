@@ -77,6 +77,12 @@ def an_arena_is_wrong_before_the_first_checkpoint(patch: pytest.MonkeyPatch) -> 
 
 
 @story(Outcome.UNRECOVERABLE)
+def an_arena_is_wrong_during_the_first_checkpoint(patch: pytest.MonkeyPatch) -> None:
+    """The job blames its script for the shard that is lost."""
+    patch.setattr(recovery, "MISSING_COPY", "")
+
+
+@story(Outcome.UNRECOVERABLE)
 def a_new_leader_loses_the_first_memory_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """The new leader believes that there has never been one, and begins again at step 0."""
 

@@ -130,7 +130,8 @@ class OutcomeChecks:
         outcome, config = closed.outcome, self.cluster.settings.config
         if self.cluster.roll_backs.checks.explains(outcome):
             return
-        if self.cluster.settings.is_calm and outcome is not Outcome.DONE:
+        is_excused = outcome is Outcome.UNRECOVERABLE and self.cluster.arenas.has_failed_early
+        if self.cluster.settings.is_calm and outcome is not Outcome.DONE and not is_excused:
             self.checks.fail("a calm job is done", f"{outcome}: {closed.reason}")
         why = {
             Outcome.DONE: lambda: self._is_done() or self._succeeded_as_script(),
@@ -294,7 +295,7 @@ class OutcomeChecks:
         cluster = self.cluster
         has_changed = max(self._gone_s.values()) > self._published_s
         is_sure = not has_changed and cluster.store.term == self._published_term
-        has_had_copy = cluster.has_copied or cluster.disk.first_written_s < inf
+        has_had_copy = bool(cluster.copied) or cluster.disk.first_written_s < inf
         is_first = len(self.checks.plans) == 1
         return cluster.settings.config.makes_copies and is_first and is_sure and not has_had_copy
 

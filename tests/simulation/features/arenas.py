@@ -8,13 +8,14 @@ Only the process that reads an orphan finds out whether its checksums are right.
 from __future__ import annotations
 
 import signal
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from resilient.protocol.model import ErrorInfo, Plan, Slot
 from resilient.protocol.resume_point import alone, choose_copies
-from resilient_run.decisions.job.coordinator import MISSING_COPY
+from resilient_run.decisions.faults.policy import MISSING_COPY
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent
@@ -45,11 +46,14 @@ class Arenas:
 
     Attributes:
         scribblers: the processes that write to their state just before they die.
+        has_failed_early: an arena was wrong when the first memory checkpoint had some of its
+            shards, but not all.
     """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self.scribblers: set[Process] = set()
+        self.has_failed_early = False
         self._unfit: set[Slot] = set()
 
     def leave_behind(self, process: Process, status: int = 0) -> bool:
@@ -82,10 +86,16 @@ class Arenas:
             if orphan.copy == copy:
                 if not orphan.is_intact:
                     orphan.is_sealed = False
+                    self.has_failed_early |= self._has_only_part_of_a_checkpoint()
                     process.agent.note("an arena has wrong checksums")
                     process.agent.poll_memory()
                 return orphan.is_sealed
         return True
+
+    def _has_only_part_of_a_checkpoint(self) -> bool:
+        copied = self._cluster.copied
+        sizes = Counter((copy.content, copy.num_shards) for copy in copied)
+        return len(sizes) == 1 and all(size < whole for (_, whole), size in sizes.items())
 
     def open(self, model: GenerationModel, readers: list[Process]) -> bool:
         """Let these ranks and donors read the orphans of the plan. Return False if ranks fail."""

@@ -32,7 +32,7 @@ from tests.simulation.world.network import Network
 from tests.simulation.world.numbers import Numbers
 from tests.simulation.world.outages import SimulatedOutage
 from tests.simulation.world.peers import PING_S
-from tests.simulation.world.processes import Process
+from tests.simulation.world.processes import Process, SimulatedCopy
 from tests.simulation.world.state_lineage import StateLineage
 from tests.simulation.world.store import SimulatedStore
 from tests.simulation.world.timeline import Timeline
@@ -141,7 +141,7 @@ class Cluster:
         self.is_cancelled = False
         self.enters_once = False
         self.num_writers_to_stop = 0
-        self.has_copied = False  # a node has completed a memory checkpoint
+        self.copied: set[SimulatedCopy] = set()  # all shards that memory checkpoints have had
         self.has_slow_ranks = False
         self.slow_slots: set[Slot] = set()
         self.bad_start_s = -1.0  # when a fault has last spoiled the start of a process

@@ -532,7 +532,7 @@ class Process:
             if self.refuses(copy):
                 return
             self.agent.memory.insert(0, copy)
-            self.cluster.has_copied = True
+            self.cluster.copied.add(copy)
             if self.model is not None and self.model.plan.mesh:
                 self.model.send_to_peer(self.agent, copy)
 

@@ -40,6 +40,7 @@ from resilient_run.decisions.members.waits import describe_nodes
 from resilient_run.decisions.state import JobState
 
 CONFIG_ERROR = "resilient.errors.ConfigError"
+MISSING_COPY = "resilient.errors.CheckpointMissing"
 INJECTED_ERROR = "resilient.loop.injector.InjectedError"
 HANG = "hang"
 """The kind of the symptom of a hang."""

@@ -116,7 +116,13 @@ from resilient.protocol.resume_point import groups_of
 from resilient_run.decisions import sequel, updates
 from resilient_run.decisions.draft import DecisionDraft, describe_status, without
 from resilient_run.decisions.faults import hand_overs, stalls
-from resilient_run.decisions.faults.policy import Observed, explain, root_cause, with_victims
+from resilient_run.decisions.faults.policy import (
+    MISSING_COPY,
+    Observed,
+    explain,
+    root_cause,
+    with_victims,
+)
 from resilient_run.decisions.hardware import (
     inspection,
     machine_records,
@@ -151,7 +157,6 @@ from resilient_run.decisions.state import (
     unranked_state_of,
 )
 
-MISSING_COPY = "resilient.errors.CheckpointMissing"
 LOST_DEVICE = "it can no longer use its device"
 UNVERIFIED = "its state may be corrupted"
 ENDS_WITHIN_S = 1.0  # the time that such a process has to write its last messages

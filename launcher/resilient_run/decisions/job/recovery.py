@@ -53,6 +53,7 @@ from resilient_run.decisions import sequel, updates
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import hand_overs, progress
 from resilient_run.decisions.faults.policy import (
+    MISSING_COPY,
     is_too_full_to_recover,
     root_cause,
     unreadable_text,
@@ -661,9 +662,11 @@ def _without_state(state: JobState, held: list[Group]) -> Ending:
             "--checkpoint-dir for a new training",
         )
     # Ranks may have died since the verdict. Then their deaths have lost the state, and not an error
-    # of the script.
+    # of the script. A copy that was missing in the restore is no such error either.
     cause = root_cause(state.recovery.faults)
-    if cause is not None and cause.kind is FaultKind.RAISED and cause.error is not None:
+    error = cause.error if cause is not None and cause.kind is FaultKind.RAISED else None
+    is_missing = error and error.type_name == MISSING_COPY and not state.generation.is_restored
+    if cause is not None and error is not None and not is_missing:
         return Ending(
             Outcome.TRAIN_FUNCTION_FAILED,
             f"step {cause.step} cannot be repeated, because no rank has a copy of the state "
