@@ -219,7 +219,7 @@ clean: ## remove everything that these targets have created
 # all their modules in advance would take longer than installing them.
 FRAMEWORKS          := -e '.[dev,transformers,accelerate,lightning]' trl datasets
 PACKAGES.run        := -e '.[demo,etcd]'
-PACKAGES.dev        := -e '.[dev]'
+PACKAGES.dev        := -e '.[dev,s3-tests]'
 PACKAGES.ray        := -e '.[dev,ray]' 'ray[train]'
 PACKAGES.frameworks := $(FRAMEWORKS) webdataset torchft wandb gymnasium hydra-core peft gguf
 PACKAGES.gpu        := $(FRAMEWORKS) $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)

@@ -79,6 +79,17 @@ def check_version(
 # ---------------------------------------------------------------- files
 
 
+def folder_for(url: str) -> str:
+    """Return the local folder that a URL as `--checkpoint-dir` has meant up to format 6."""
+    return url.replace("://", ":/")
+
+
+def is_set_aside(names: list[str]) -> bool:
+    """Return whether a folder with these files is an upload that its job has set aside. Up to
+    format 6, a job did so by renaming the index."""
+    return any(name in ("index.json.damaged", "index.json.given-up") for name in names)
+
+
 def manifest(data: bytes, version: int) -> bytes:
     """Migrate the JSON of a `Manifest`."""
     if version >= 6:

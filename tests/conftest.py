@@ -7,10 +7,12 @@ import sys
 import tempfile
 import zlib
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from tests.components.storage.s3_server import S3Bucket, S3Server
 from tests.gpu import IS_EMULATED, emulator
 from tests.gpu.report import Report
 from tests.support.warm_server import prepare_to_fork
@@ -77,6 +79,21 @@ def emulated_gpus(device: str) -> Iterator[str | None]:
     for pid, usage in emulator.usages(directory):
         gpus = [gpu for gpu, has_context in enumerate(usage.has_context) if has_context]
         assert len(gpus) <= 1, f"process {pid} has contexts on the GPUs {gpus}"
+
+
+@pytest.fixture(scope="session")
+def s3_server() -> Iterator[S3Server]:
+    with closing(S3Server()) as server:
+        yield server
+
+
+@pytest.fixture
+def s3(s3_server: S3Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Bucket]:
+    """Return an empty bucket. This process has the variables with which a client reaches it."""
+    with closing(S3Bucket(s3_server)) as bucket:
+        for name, value in bucket.environment.items():
+            monkeypatch.setenv(name, value)
+        yield bucket
 
 
 def _order(item: pytest.Item) -> int:

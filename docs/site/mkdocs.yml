@@ -24,6 +24,7 @@ nav:
       - What is restored: guide/restored.md
       - Debug a script: guide/debugging.md
       - Stop, change and continue: guide/starting-again.md
+      - Where checkpoints are stored: guide/storage.md
       - Several trainings: guide/trainings.md
       - Take back a spike: guide/spikes.md
       - Fewer ranks: guide/fewer-ranks.md

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 
+from resilient.errors import ConfigError
 from resilient.protocol.model import Fault, Outcome
 
 EXIT_CODES = {
@@ -18,6 +19,14 @@ EXIT_CODES = {
     Outcome.OUTAGE: 74,
     Outcome.UNFIT: 69,
 }
+
+
+class CannotBegin(ConfigError):
+    """This node cannot begin, but the same command line may work later, or on other nodes."""
+
+    def __init__(self, message: str, outcome: Outcome) -> None:
+        super().__init__(message)
+        self.outcome = outcome
 
 
 def of_status(status: int) -> int:

@@ -8,6 +8,7 @@ options all come from `TABLE`. To add an option, add a row and an attribute of t
 from __future__ import annotations
 
 import contextlib
+import glob
 import hashlib
 import math
 import os
@@ -24,12 +25,13 @@ from torch.distributed.argparse_util import check_env, env
 from torch.distributed.elastic.multiprocessing import LogsSpecs, Std
 from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
 
-from resilient import __version__
+from resilient import __version__, migration
 from resilient.errors import ConfigError
 from resilient.protocol.anomalies import StepSpans, describe_steps, joined_steps
 from resilient.protocol.injections import KINDS
 from resilient.protocol.model import Config
 from resilient.protocol.startup import CheckpointOptions
+from resilient.storage import is_url, place_of
 from resilient.torch_private.elastic import logs_specs_class
 from resilient_run import rendezvous_options
 from resilient_run.decisions.cluster.hang_detector import Limits
@@ -67,6 +69,7 @@ class Options:
         dashboard: host and port of the page of the job. None: there is no page.
         farewell_path: see `Farewell`. "": `resilient adapt` has not started this agent.
         metrics: host and port of the metrics for Prometheus. None: there are no metrics.
+        earlier_copies: the directory and the URL of each earlier training, if they are copied.
         results_directory: see `WorkerSettings`.
         has_sequel: see `CheckpointOptions`.
     """
@@ -124,6 +127,7 @@ class Options:
     adapt: bool = False
     farewell_path: str = ""
     arena: str = "auto"
+    earlier_copies: tuple[tuple[str, str], ...] = ()
     results_directory: str = ""
     has_sequel: bool = False
 
@@ -135,7 +139,7 @@ class Options:
         every = self.checkpoint_every
         every_s = every.total_seconds() if isinstance(every, timedelta) else 0.0
         return CheckpointOptions(
-            os.path.abspath(self.checkpoint_dir),
+            str(place_of(self.checkpoint_dir)),
             every if isinstance(every, int) else 0,
             self.checkpoint_keep,
             self.checkpoint_keep_every,
@@ -170,6 +174,35 @@ class Options:
 
 
 # ---------------------------------------------------------------- the values of single options
+
+
+def _checkpoint_dir(text: str) -> str:
+    location, folder = _location(text), migration.folder_for(text)
+    if is_url(text) and glob.glob("step-*", root_dir=folder):
+        raise ValueError(
+            f"an earlier release has written the checkpoints of this URL to the local folder "
+            f"./{folder}. Move its content to the URL, or give this folder instead"
+        )
+    return location
+
+
+def _location(text: str) -> str:
+    """Return a URL, or the path that the text means."""
+    if re.search("//[^/]*:[^/]*@", text):
+        raise ConfigError(
+            "all users of this machine can see the password in a URL on the command line. Use the "
+            "environment variables of the storage's client"
+        )
+    if found := re.fullmatch(r"(\w+):/([^/].*)", text):  # pathlib makes this of a URL
+        raise ValueError(f"write {found[1]}://{found[2]} for a URL, or ./{text} for a directory")
+    protocol, separator, rest = text.strip().partition("://")
+    if not separator:
+        return text
+    if protocol.lower() == "memory":
+        raise ValueError("what a process writes there ends with this process")
+    if not rest.strip("/"):
+        raise ValueError("the URL lacks a bucket or a path")
+    return rest if protocol.lower() == "file" else f"{protocol.lower()}://{rest.rstrip('/')}"
 
 
 def _positive(seconds: float) -> float:
@@ -457,9 +490,9 @@ TABLE = {
            read=_positive),
   ),
   "Checkpoints": (
-    Option("--checkpoint-dir DIR", JOB_EXCEPT_PATH, "Write checkpoints to this directory, and "
-           "continue from the newest one there. All nodes must share it.",
-           default="", is_common=True),
+    Option("--checkpoint-dir DIR", JOB_EXCEPT_PATH, "Write checkpoints to this directory or URL, "
+           "such as s3://bucket/run, and continue from the newest one there. All nodes must share "
+           "it.", default="", read=_checkpoint_dir, is_common=True),
     Option("--checkpoint-every INTERVAL", JOB, "The steps between two checkpoints, or a time such "
            "as 90s, 10m or 2h. With 0, the job writes one only at a stop and at its end. By "
            "default the interval follows from their cost, and is 5 to 30 minutes.",
@@ -470,7 +503,7 @@ TABLE = {
            default=0, minimum=0, needs_checkpoint_dir=True),
     Option("--checkpoint-copy-to URL", JOB, "Also copy the checkpoints to object storage, such as "
            "s3://bucket/run, and continue from there if the directory has no newer one.",
-           default="", needs_checkpoint_dir=True),
+           default="", read=_location, needs_checkpoint_dir=True),
     Option("--resume-from STEP", JOB, "Continue from the checkpoint of this step, and move the "
            "newer ones into a directory of their own. If the job is stopped, the same command "
            "continues it.", default=0, minimum=0, needs_checkpoint_dir=True),
@@ -593,7 +626,7 @@ def job_spec(args: Namespace) -> dict[str, str]:
     for option in OPTIONS:
         value = getattr(args, option.attribute)
         if option.scope == JOB_EXCEPT_PATH and value:
-            spec[option.name] = "a directory"
+            spec[option.name] = value if is_url(value) else "a directory"
         elif option.scope == JOB and value not in (None, ""):
             spec[option.name] = describe_steps(value) if option.read is _steps else _shown(value)
     return spec
@@ -611,11 +644,9 @@ def _check_checkpoints(args: Namespace) -> None:
     name, num_steps = ("every", every) if counts_steps else ("keep-every", keep_every)
     if args.verify_every and num_steps % args.verify_every:  # a checkpoint has a verified step
         raise ConfigError(f"--checkpoint-{name} must be a multiple of --verify-every")
-    if re.search("//[^/]*:[^/]*@", args.checkpoint_copy_to):
-        raise ConfigError(
-            "--checkpoint-copy-to: all users of this machine can see the password in this URL. Use "
-            "the environment variables of the storage's client"
-        )
+    copy_to = args.checkpoint_copy_to
+    if copy_to and place_of(copy_to) == place_of(args.checkpoint_dir):
+        raise ConfigError("--checkpoint-copy-to must be another place than --checkpoint-dir")
 
 
 def _check_exclusions(args: Namespace) -> None:

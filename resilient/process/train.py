@@ -103,7 +103,7 @@ from resilient.setup.loop_changes import LoopChanges
 from resilient.state.committed_step.live import FIRST_STEPS
 from resilient.state.copies import checkpoint_writer
 from resilient.state.copies.arena import Arena
-from resilient.state.copies.checkpoint_files import DiskRequest
+from resilient.state.copies.checkpoint_files import LAST, DiskRequest, attempt_name
 from resilient.state.copies.checkpoint_reader import step_to_resume
 from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.objects import fills
@@ -1490,6 +1490,7 @@ class _Worker:
         checkpoints, point = self._context.checkpoints, start.resume_point
         if checkpoints is None:
             return
+        self._context.protected.context.start_id = start.seed
         if point.precautions.spike:  # no checkpoint may appear after the newer ones are set aside
             self._context.protected.context.wait_for_writer()
         if (self._persisted_step() or 0) > point.step:  # the job has given that checkpoint up
@@ -1553,7 +1554,7 @@ class _Worker:
         try:
             request = DiskRequest(
                 checkpoints.directory,
-                attempt=f"end{order.attempt}",
+                attempt=attempt_name(order.attempt, LAST),
                 keep=checkpoints.keep,
                 keep_every=checkpoints.keep_every,
             )

@@ -29,7 +29,6 @@ import os
 from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
@@ -49,6 +48,7 @@ from resilient.setup.holders import MISSING
 from resilient.state import encoding
 from resilient.state.small_state.rng import Generators, RandomState
 from resilient.stderr import say
+from resilient.storage import Place, place_of
 
 MAX_BYTES = 16 << 20
 """The limit for a return value. Each rank keeps a copy of it, even if no training follows."""
@@ -263,7 +263,7 @@ class Trainings:
         RandomState().write(result.generators)
         self.num_passed = number
         with suppress(OSError):
-            self._watch_reads(_written_s(number, f"{_RESULTS}/rank-0"))
+            self._watch_reads(_place_of(number).status(f"{_RESULTS}/rank-0").written_unix_s)
         return encoding.unpack(result.value, get)
 
     def _watch_reads(self, next_began_s: float) -> None:
@@ -422,24 +422,14 @@ def _store(number: int, name: str, content: msgspec.Struct) -> None:
 
 
 def _read_file(number: int, name: str) -> bytes:
-    return _path_of(number, name).read_bytes()
+    return _place_of(number).read(name)
 
 
 def _write_file(number: int, name: str, data: bytes) -> None:
-    """Write a file as a whole, or not at all."""
-    path = _path_of(number, name)
-    path.parent.mkdir(parents=True, exist_ok=True)
-    unfinished = path.with_suffix(".unfinished")
-    unfinished.write_bytes(data)
-    unfinished.replace(path)
+    _place_of(number).put(name, data)
 
 
-def _written_s(number: int, name: str) -> float:
-    """Return the time of day at which a file was written."""
-    return _path_of(number, name).stat().st_mtime
-
-
-def _path_of(number: int, name: str) -> Path:
+def _place_of(number: int) -> Place:
     if not (directory := startup.read_settings().results_directory):
         raise OSError("the job has no temporary directory")
-    return Path(startup.place_of_training(directory, number), name)
+    return place_of(startup.place_of_training(directory, number))

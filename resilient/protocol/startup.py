@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import json
 import os
-from contextlib import suppress
-from pathlib import Path
 
 import msgspec
 
+from resilient.errors import CheckpointUnreadable
 from resilient.protocol.anomalies import StepSpans
 from resilient.protocol.desk import ServiceSetting
 from resilient.protocol.model import Config
+from resilient.storage import Place, place_of
 
 SETTINGS, HANDOVER = "RESILIENT_SETTINGS", "RESILIENT_HANDOVER"
 CODE_VERSION = "RESILIENT_CODE_VERSION"
@@ -25,6 +25,9 @@ PID_MARK = "process-"
 GIVEN_UP = ".given-up-after"
 """A file in the checkpoint directory with the step to which a roll-back has returned. It exists
 until the bucket has given up its newer checkpoints, too."""
+RESUMED_FROM = ".resumed-from"
+"""A file in the checkpoint directory that names the command which has gone back to an older
+checkpoint. A scheduler repeats this command after a stop, and the job must not go back again."""
 FINISHED = ".finished"
 """The file that marks the directory of a finished training. The first training has no such file."""
 
@@ -38,10 +41,11 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
     """Options for checkpoints on disk.
 
     Attributes:
+        directory: an absolute path or a URL.
         every: number of steps between two checkpoints. 0: steps do not decide.
         every_s: the time between two checkpoints. 0: time does not decide. None: the time follows
             from their cost.
-        keep, keep_every: which checkpoints stay, see `checkpoint_writer.prune`.
+        keep, keep_every: which checkpoints stay, see `checkpoint_retention.prune`.
         resume_from: the step of `--resume-from`, or 0.
         command: identifies the script, its arguments and how far it goes back.
         roll_back, skip_steps: the number of `--roll-back` or 0, and the steps that it is to skip.
@@ -72,10 +76,8 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
         return every and step - step % every
 
     @property
-    def marker(self) -> Path:
-        """The file that names the command which has gone back to an older checkpoint. A scheduler
-        repeats this command after a stop, and the job must not go back again then."""
-        return Path(self.directory, ".resumed-from")
+    def place(self) -> Place:
+        return place_of(self.directory)
 
     def chosen_step(self) -> int:
         """Return the step to which the job still has to go back, or 0."""
@@ -86,11 +88,22 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
         return bool(self.resume_from or self.roll_back)
 
     def must_go_back(self) -> bool:
-        """Return whether `--resume-from` or `--roll-back` has yet to take effect."""
-        with suppress(OSError):
-            if self.goes_back and self.marker.is_file():
-                return self.marker.read_bytes() != self.command.encode()
-        return self.goes_back
+        """Return whether `--resume-from` or `--roll-back` has yet to take effect.
+
+        Raises:
+            CheckpointUnreadable: the storage has failed.
+        """
+        try:
+            return self.goes_back and self.place.read(RESUMED_FROM) != self.command.encode()
+        except FileNotFoundError:
+            return True
+        except OSError as error:
+            problem = f"{self.place / RESUMED_FROM} cannot be read ({error.strerror})"
+            raise CheckpointUnreadable(problem) from None
+
+    def note_going_back(self) -> None:
+        """Keep the same command from going back again. Raises OSError."""
+        self.place.put(RESUMED_FROM, self.command.encode())
 
 
 class WorkerSettings(msgspec.Struct, frozen=True):

@@ -13,10 +13,8 @@ such a checkpoint late, and a new leader cannot always know whether rank 0 has s
 from __future__ import annotations
 
 import hashlib
-import os
-import secrets
 from contextlib import suppress
-from pathlib import Path
+from fnmatch import fnmatchcase
 
 import msgspec
 
@@ -24,9 +22,11 @@ from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.protocol.anomalies import EmptyPass, Spike, StepSpans, describe_steps, has_steps
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.startup import CheckpointOptions
-from resilient.state.copies.checkpoint_files import read_regular, steps_in
+from resilient.state.copies.checkpoint_catalog import steps_in
+from resilient.state.copies.checkpoint_files import storage_errors
 from resilient.state.protect import Protected
 from resilient.stderr import say
+from resilient.storage import place_of
 
 _PREFIX = ".roll-back-"
 _KEEP_MORE = (
@@ -38,19 +38,13 @@ _KEEP_MORE = (
 def write_request(directory: str, spike: Spike) -> None:
     """Write a request durably. Equal requests of many ranks make one file. Raises OSError."""
     data = msgspec.json.encode(msgspec.structs.replace(spike, is_new=False))
-    path = Path(directory, f"{_PREFIX}{hashlib.sha256(data).hexdigest()[:16]}.json")
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with open(unfinished := path.with_suffix(f".{secrets.token_hex(8)}"), "xb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-    unfinished.replace(path)
+    place_of(directory).put(f"{_PREFIX}{hashlib.sha256(data).hexdigest()[:16]}.json", data)
 
 
 def forget_requests(directory: str) -> None:
     with suppress(OSError):
-        for path in Path(directory).glob(f"{_PREFIX}*"):
-            path.unlink()
+        place = place_of(directory)
+        place.remove(*(name for name in place.names() if name.startswith(_PREFIX)))
 
 
 def check_skips(point: ResumePoint, loaded: StepSpans) -> None:
@@ -126,13 +120,17 @@ class RollBacks:
             CheckpointUnreadable: the storage has failed.
         """
         skipped, found = self._protected.skipped, self._of_option() or self._missed()
-        for path in Path(self._directory).glob(f"{_PREFIX}*.json") if self._directory else ():
+        if not self._directory:
+            return found
+        with storage_errors(place := place_of(self._directory)):
+            names = [its for its in place.names() if fnmatchcase(its, f"{_PREFIX}*.json")]
+        for name in names:
             try:
-                spike = msgspec.json.decode(read_regular(path), type=Spike)
+                spike = msgspec.json.decode(place.read(name), type=Spike)
             except FileNotFoundError:  # another rank of this node has removed it
                 continue
             except (OSError, msgspec.MsgspecError) as error:
-                problem = f"the request for a roll-back in {path} cannot be read: {error}"
+                problem = f"the request for a roll-back in {place / name} cannot be read: {error}"
                 raise CheckpointUnreadable(problem, step=self._point.step) from None
             if has_steps(skipped.steps, spike.steps):
                 is_on_disk = self._point.kind is ResumeKind.DISK
@@ -144,7 +142,7 @@ class RollBacks:
                 found, is_obsolete = spike.joined(found), False
             if is_obsolete:
                 with suppress(OSError):
-                    path.unlink()
+                    place.remove(name)
         return found
 
     def _missed(self) -> Spike | None:

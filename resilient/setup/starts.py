@@ -1,22 +1,23 @@
 """Keeps a job from overwriting the checkpoints of an earlier start. Only rank 0 runs this code.
 
 A job never discards a training by itself. So it begins at step 0 only if the directory has no
-checkpoint. If it continues from an older checkpoint, it moves the newer ones aside. They would
-otherwise be overwritten, or be taken for the progress of this job.
+checkpoint, not even one that is damaged or set aside. The agent has made sure of the same for
+`--checkpoint-copy-to`. If the job continues from an older checkpoint, it sets the newer ones aside.
+They would otherwise be taken for the progress of this job.
 """
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
-from pathlib import Path
 
-from resilient.errors import CheckpointUnreadable, ConfigError
+from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.protocol.model import ResumePoint
-from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
+from resilient.protocol.startup import GIVEN_UP, RESUMED_FROM, CheckpointOptions
+from resilient.protocol.wire import checkpoint_name
 from resilient.setup import roll_backs
-from resilient.state.copies import checkpoint_writer
-from resilient.state.copies.checkpoint_files import INDEX, manifest_name, step_dir, steps_in
+from resilient.state.copies import checkpoint_catalog, checkpoint_retention
+from resilient.state.copies.checkpoint_catalog import FolderStatus, steps_in
+from resilient.state.copies.checkpoint_files import INDEX, manifest_name, storage_errors
 from resilient.stderr import say
 
 MAX_LISTED = 10
@@ -27,14 +28,14 @@ def check_beginning(options: CheckpointOptions) -> None:
     """Check that the job may begin at step 0.
 
     Raises:
-        ConfigError: the checkpoint of `--resume-from` does not exist, or the directory is itself a
-            checkpoint.
+        ConfigError: the checkpoint of `--resume-from` does not exist, the directory is itself a
+            checkpoint, or all its checkpoints are set aside.
         CheckpointUnreadable: the directory cannot be read, or has a checkpoint after all.
     """
     steps, chosen = steps_in(options.directory), options.chosen_step()
-    if all(
-        os.path.exists(os.path.join(options.directory, its)) for its in (INDEX, manifest_name(0))
-    ):
+    with storage_errors(options.place):
+        is_checkpoint = all(map(options.place.has, (INDEX, manifest_name(0))))
+    if is_checkpoint:
         raise ConfigError(
             f"--checkpoint-dir {options.directory} is a single checkpoint: give the directory that "
             "contains it under its name step-*"
@@ -45,12 +46,13 @@ def check_beginning(options: CheckpointOptions) -> None:
             f"--resume-from {chosen}: {options.directory} has no such checkpoint: {found}"
         )
     if steps:
-        path = step_dir(options.directory, steps[0])
+        path = options.place / checkpoint_name(steps[0])
         raise CheckpointUnreadable(f"rank 0 finds {path}, but not every node does", step=steps[0])
+    checkpoint_catalog.refuse_step_0_after_set_aside(options.place)
 
 
 def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
-    """Move the checkpoints aside that are newer than the restored step, if the job has chosen not
+    """Set the checkpoints aside that are newer than the restored step, if the job has chosen not
     to use them.
 
     Raises:
@@ -62,18 +64,17 @@ def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
             # After a kill between any two of these writes, the next start goes back exactly once.
             if spike and options.roll_back and options.must_go_back():
                 roll_backs.write_request(options.directory, spike)
-                options.marker.write_text(options.command)
-            if newer := [step for step in steps_in(options.directory) if step > point.step]:
-                place = checkpoint_writer.set_aside(options.directory, newer, point.step)
-                say(f"the newer checkpoints (step {_listed(newer)}) are now in {place}")
+                options.note_going_back()
+            if is_chosen and (chosen := checkpoint_catalog.find(options.place, point.step)):
+                checkpoint_retention.keep_for_ever(chosen)
+            _set_newer_aside(options, point.step)
             if spike and options.has_bucket:
-                with Path(options.directory, GIVEN_UP).open("a") as file:
-                    file.write(f"{point.step}\n")
+                _note_return(options, point.step)
             if is_chosen:
                 roll_backs.forget_requests(options.directory)
-                options.marker.write_text(options.command)
+                options.note_going_back()
         except OSError as error:
-            problem = f"the checkpoints after step {point.step} cannot be moved aside: {error}"
+            problem = f"the checkpoints after step {point.step} cannot be set aside: {error}"
             raise CheckpointUnreadable(problem, step=point.step) from None
     elif point.follows_update:
         return
@@ -83,27 +84,47 @@ def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
         _forget_choice(options)
 
 
+def _set_newer_aside(options: CheckpointOptions, step: int) -> None:
+    newer = [
+        folder
+        for folder in checkpoint_catalog.folders_in(options.place)
+        if folder.step > step and folder.status() is FolderStatus.PUBLISHED
+    ]
+    if newer:
+        where = checkpoint_retention.set_aside(newer, step)
+        say(f"the newer checkpoints (step {_listed([its.step for its in newer])}) are now {where}")
+
+
+def _note_return(options: CheckpointOptions, step: int) -> None:
+    """Let the agent set aside the copies of the newer checkpoints, too."""
+    earlier = b""
+    with suppress(FileNotFoundError):
+        earlier = options.place.read(GIVEN_UP)
+    options.place.put(GIVEN_UP, earlier + b"%d\n" % step)
+
+
 def _say_gone_back(options: CheckpointOptions, step: int) -> None:
     how = f"{options.roll_back} steps" if options.roll_back else f"to step {options.resume_from}"
     say(
         f"this command has gone back {how} before, so it continues from step {step}. To go back "
-        f"again, remove {options.marker}"
+        f"again, remove {options.place / RESUMED_FROM}"
     )
 
 
 def finish(options: CheckpointOptions, last_step: int) -> None:
     """Let the command go back again if the training that it has begun is complete on disk."""
-    if os.path.isdir(step_dir(options.directory, last_step)):
-        roll_backs.forget_requests(options.directory)
-        _forget_choice(options)
+    with suppress(CheckpointError):
+        if checkpoint_catalog.find(options.directory, last_step):
+            roll_backs.forget_requests(options.directory)
+            _forget_choice(options)
 
 
 def _forget_choice(options: CheckpointOptions) -> None:
     with suppress(OSError):
-        options.marker.unlink()
+        options.place.remove(RESUMED_FROM)
 
 
 def _listed(steps: list[int]) -> str:
     """Return the newest of these steps as text, in rising order."""
-    newest = sorted(steps)[-MAX_LISTED:]
+    newest = sorted(set(steps))[-MAX_LISTED:]
     return "..., " * (len(steps) > MAX_LISTED) + ", ".join(map(str, newest))

@@ -138,22 +138,29 @@ MUTANTS = {
         "test_a_forked_child_has_the_values_of_its_moment_or_none[no_hooks]",
     ),
     "the files of a checkpoint get no fsync": Mutant(
-        "resilient/state/copies/checkpoint_writer.py",
+        "resilient/storage/disk.py",
         old="os.fsync(file.fileno())",
         new="pass",
         killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
     ),
     "the directories of a checkpoint get no fsync": Mutant(
-        "resilient/state/copies/checkpoint_writer.py",
+        "resilient/storage/disk.py",
         old="os.fsync(fd)",
         new="pass",
         killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
     ),
     "the directory of the metadata gets no fsync": Mutant(
-        "resilient/state/copies/checkpoint_writer.py",
-        old="_sync(pending / METADATA)",
+        "resilient/state/copies/checkpoint_folder.py",
+        old="(self.place / METADATA).sync()",
         new="pass",
         killer=DISK + "test_the_directories_of_all_shards_are_durable",
+    ),
+    "a later start removes what an earlier one was told to keep": Mutant(
+        "resilient/state/copies/checkpoint_retention.py",
+        old="count := max(own, keep)",
+        new="count := keep",
+        killer="tests/components/state/copies/test_checkpoint_retention.py::"
+        "test_a_checkpoint_stays_under_the_rule_by_which_it_was_written[disk]",
     ),
     "a load of the best weights is not noticed": Mutant(
         "resilient/loop/result.py",

@@ -100,7 +100,7 @@ while [ "$1" != --prefix ]; do shift; done
 mkdir "$2" || exit 1; reach micromamba; echo whole >"$2/kubelet"
 """,
 }
-DEV, RUN = ".venv/bin/.[dev]", ".venv/bin/.[demo,etcd]"
+DEV, RUN = ".venv/bin/.[dev,s3-tests]", ".venv/bin/.[demo,etcd]"
 
 
 @pytest.fixture

@@ -26,6 +26,7 @@ import msgspec
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Slot
+from resilient.storage import is_url
 from resilient_run.health import custom_checks, gpu
 from resilient_run.health.checks import (
     NUM_BAD,
@@ -284,7 +285,8 @@ class Health:
         runs = [(what, custom_checks.start(what)) for what in whats]
         ours = self._processes()
         self._gpus.ask(ours)
-        host = read_host(self._options.checkpoint_dir, writes=not self._has_begun)
+        directory = self._options.checkpoint_dir  # only a disk belongs to the health of a node
+        host = read_host("" if is_url(directory) else directory, writes=not self._has_begun)
         if host.memory_free_bytes is not None:
             host = replace(host, memory_free_bytes=host.memory_free_bytes + self._budgeted_bytes())
         checks = self._remember("host", judge(host, self._before))

@@ -20,7 +20,7 @@ import signal
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -50,8 +50,8 @@ from resilient_run.agent.node_test import NodeTests
 from resilient_run.agent.session import Presence, RendezvousSession
 from resilient_run.agent.stores import Stores
 from resilient_run.agent.updates import UpdateRequests
-from resilient_run.checkpoints.lock import claim
-from resilient_run.checkpoints.upload import CheckpointCopies
+from resilient_run.checkpoints import access
+from resilient_run.checkpoints.copies import CheckpointCopies
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node
 from resilient_run.decisions.cluster import node_messages as nm
@@ -260,14 +260,12 @@ class Agent:
         Raises:
             ConfigError: the job cannot begin.
         """
-        directory, claimed = self.options.checkpoint_dir, -1
+        directory = self.options.checkpoint_dir
+        locks = directory and not self.options.rendezvous.has_peers
         try:
-            if directory and not self.options.rendezvous.has_peers:
-                claimed = claim(directory)
-            return asyncio.run(self._run())
+            with access.claim(directory) if locks else nullcontext():
+                return asyncio.run(self._run())
         finally:
-            if claimed >= 0:
-                os.close(claimed)
             self.reminder.begin("the temporary files to be removed, and the logs to be closed")
             self.console.close()
             self._close_or_keep_stores()
@@ -310,7 +308,7 @@ class Agent:
         )
         is_fit = loop.create_task(self._wait_fit())  # the zygote imports torch meanwhile
         is_probed = loop.create_task(self._probe_gpu_memory(is_fit))
-        has_copies = loop.create_task(self._start_copies())
+        has_storage = loop.create_task(self._open_storage(is_fit))
         machine = loop.create_task(self.records.read(self.options.machine))
         is_warm = self.pool.open(loop)
         loop.call_later(SHOW_S, self._show)
@@ -318,7 +316,7 @@ class Agent:
             await self._wait_for_imports(is_warm)
             await self._wait_for("the health checks of this node to pass", is_fit)
             await self._wait_for("the probe of --arena", is_probed)
-            await self._wait_for("the storage of --checkpoint-copy-to", has_copies)
+            await self._wait_for("the storage of the checkpoints", has_storage)
             await self._wait_for("the machine file", machine)
             if not self._done.done():
                 await self._join(machine.result())
@@ -333,7 +331,7 @@ class Agent:
             self.reminder.begin("the workers to end, and this node to leave the rendezvous")
             is_fit.cancel()
             is_probed.cancel()
-            has_copies.cancel()
+            has_storage.cancel()
             machine.cancel()
             self.health.stop()
             await self._leave()
@@ -355,11 +353,23 @@ class Agent:
             logs = self.pool.worker_logs.get(end.cause.worker) if end.cause else None
             source = logs.error_file if logs is not None else ""
             write_error_file(self.options.error_file, end.reason, end.cause, source)
-        self.reminder.begin("the upload of the last checkpoint")
-        await self.copies.finish()
-        code = exit_code(end.outcome or Outcome.UNRECOVERABLE, end.cause, end.signum)
+        code = await self._finish_copies(end)
         self.was_drained = end.by_command
         return code if self.next_training is None else self._go_on_if_possible(code)
+
+    async def _finish_copies(self, end: nm.End) -> int:
+        """Upload the last checkpoint, and return the exit code. If a training follows, that one
+        makes up for a failure, so that the other nodes need not wait."""
+        self.reminder.begin("the upload of the last checkpoint")
+        options, outcome = self.options, end.outcome or Outcome.UNRECOVERABLE
+        if outcome not in SUCCESSFUL or self.next_training is not None:
+            await self.copies.finish(0)
+        else:
+            is_done, config = outcome is Outcome.DONE, options.config
+            retry_s = config.last_write_timeout_s if is_done else config.grace_s
+            if not await self.copies.finish(retry_s, options.earlier_copies):
+                outcome = Outcome.NOT_SAVED
+        return exit_code(outcome, end.cause, end.signum)
 
     def _handle_signals(self) -> None:
         for signum in self.options.signals:
@@ -437,8 +447,14 @@ class Agent:
         if self.state.arrival.unfit_s is not None:
             self.console.say("this node is clean again")
 
-    async def _start_copies(self) -> None:
+    async def _open_storage(self, is_fit: asyncio.Task[None]) -> None:
+        """Try the storage, and download a newer checkpoint. A broken disk is a matter of health."""
+        options = self.options
+        await asyncio.wait([is_fit])
         try:
+            if options.checkpoint_dir:
+                arguments = options.checkpoint_dir, options.rendezvous.has_peers
+                await asyncio.wrap_future(in_thread(access.try_directory, *arguments))
             await self.copies.start()
         except ConfigError as error:
             self._end_with(error)
@@ -674,6 +690,9 @@ class Agent:
                 self.drains.answer(answer)
             case nm.FollowUpdate():
                 self.updates.follow(effect)
+            case nm.CarryOut(ev.Persist() as order):
+                self.copies.writes_last |= 0 in order.shards
+                self._do(order)
             case nm.CarryOut(inner):
                 self._do(inner)
             case nm.ProbeWriters(workers):

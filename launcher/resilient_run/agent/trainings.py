@@ -14,18 +14,20 @@ import gc
 import hashlib
 import os
 import signal
-from contextlib import closing, suppress
+from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
-from pathlib import Path
 
 from msgspec import structs
 
+from resilient.errors import ConfigError
 from resilient.protocol.model import Training
 from resilient.protocol.startup import FINISHED, place_of_training
 from resilient.stderr import write
+from resilient.storage import Place, place_of
 from resilient_run import slurm
 from resilient_run.agent.loop import Agent
-from resilient_run.checkpoints.upload import LAST_UPLOAD_S
+from resilient_run.checkpoints.access import naming_errors
+from resilient_run.checkpoints.copies import LAST_UPLOAD_S
 from resilient_run.options import Options
 from resilient_run.services.desk import ServiceDesk
 from resilient_run.services.instance import InstanceLimits
@@ -68,7 +70,7 @@ def _run_all(options: Options, inherited: Inheritance) -> tuple[Agent, int]:
         training, inherited.is_first = agent.next_training, False
         if options.checkpoint_dir:
             with suppress(OSError):  # the directory shows that this training has begun
-                os.makedirs(place_of_training(options.checkpoint_dir, training.number))
+                _place_of(options.checkpoint_dir, training.number).make()
         _write_number(options, CURRENT, training.number)
         write(f"resilient-run: training {training.number} of the script begins")
         del agent
@@ -83,7 +85,9 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
         is_first: this agent has run no other job.
     """
     number, rendezvous, scratch = training.number, options.rendezvous, options.launch.scratch
-    training = structs.replace(training, unfinished=_unfinished(options.checkpoint_dir, number))
+    with _using_directory(options):
+        training = structs.replace(training, unfinished=_unfinished(options.checkpoint_dir, number))
+        has_sequel = _has_begun(options.checkpoint_dir, number + 1)
     config = structs.replace(options.config, training=training)
     if number > 1:
         # A spare would run the code between the trainings again, and repeat what it writes.
@@ -99,10 +103,10 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
             min_nodes_timeout_s=config.min_nodes_timeout_s + LAST_UPLOAD_S,
             last_call_s=config.last_call_s + LAST_UPLOAD_S * bool(training.nodes),
         )
-    has_sequel = os.path.isdir(place_of_training(options.checkpoint_dir, number + 1))
     if number != changed or has_sequel:
         options = replace(options, resume_from=0, roll_back=0, skip_steps=())
         config = structs.replace(config, skipped_steps=())
+    copy_to = options.checkpoint_copy_to
     results = options.checkpoint_dir or (scratch and os.path.join(scratch, "results"))
     return replace(
         options,
@@ -111,18 +115,35 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
         logs=copy.copy(options.logs),  # it remembers the directory of its run
         master_port=options.master_port if is_first else 0,
         checkpoint_dir=place_of_training(options.checkpoint_dir, number),
-        checkpoint_copy_to=place_of_training(options.checkpoint_copy_to, number),
+        checkpoint_copy_to=place_of_training(copy_to, number),
         has_sequel=has_sequel,
-        results_directory=results and os.path.abspath(results),
+        earlier_copies=tuple(
+            (place_of_training(options.checkpoint_dir, its), place_of_training(copy_to, its))
+            for its in range(1, number if copy_to else 1)
+        ),
+        results_directory=results and str(place_of(results)),
     )
+
+
+def _place_of(directory: str, number: int) -> Place:
+    return place_of(place_of_training(directory, number))
+
+
+def _using_directory(options: Options) -> AbstractContextManager[None]:
+    return naming_errors(options.checkpoint_dir, has_peers=options.rendezvous.has_peers)
+
+
+def _has_begun(directory: str, number: int) -> bool:
+    return bool(directory) and _place_of(directory, number).exists()
 
 
 def _unfinished(directory: str, number: int) -> int:
     """Return `Training.unfinished`. Only the newest training can be unfinished."""
-    while directory and os.path.isdir(place_of_training(directory, number + 1)):
+    while _has_begun(directory, number + 1):
         number += 1
-    has_finished = os.path.exists(os.path.join(place_of_training(directory, number), FINISHED))
-    return number if directory and number > 1 and not has_finished else 0
+    return (
+        number if directory and number > 1 and not _place_of(directory, number).has(FINISHED) else 0
+    )
 
 
 def _training_to_change(options: Options, current: int) -> int:
@@ -141,17 +162,14 @@ def _training_to_change(options: Options, current: int) -> int:
 
 def _read_number(options: Options, name: str) -> int:
     """Return the number in this file of the checkpoint directory, or 0."""
-    with suppress(OSError, ValueError):
+    with _using_directory(options), suppress(FileNotFoundError, ValueError):
         if options.checkpoint_dir:
-            return max(int(Path(options.checkpoint_dir, name).read_text()), 0)
+            return max(int(place_of(options.checkpoint_dir).read(name)), 0)
     return 0
 
 
 def _write_number(options: Options, name: str, number: int) -> None:
     """Write the number, unless another node has. Without it, a new start only takes longer."""
-    if options.checkpoint_dir and _read_number(options, name) != number:
-        unfinished = Path(options.checkpoint_dir, f"{name}.{os.urandom(4).hex()}")
-        with suppress(OSError):
-            os.makedirs(options.checkpoint_dir, exist_ok=True)
-            unfinished.write_text(f"{number}\n")
-            unfinished.replace(unfinished.with_name(name))
+    with suppress(OSError, ConfigError):
+        if options.checkpoint_dir and _read_number(options, name) != number:
+            place_of(options.checkpoint_dir).put(name, b"%d\n" % number)

@@ -17,6 +17,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from resilient.storage import is_url, place_of
+from resilient.storage.place import try_out
 from resilient_run.health import custom_checks
 from resilient_run.health.checks import Check, HealthVerdict, is_fit
 from resilient_run.health.gpu import gpu_checks
@@ -25,6 +27,7 @@ from resilient_run.health.host_verdicts import judge
 from resilient_run.health.links import Links, read_links
 from resilient_run.health.threads import in_thread
 
+_STORAGE_TIMEOUT_S = 120.0
 _DAY_S = 86_400.0
 _STYLES = {
     HealthVerdict.OK: "green",
@@ -47,7 +50,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "--checkpoint-dir",
         default="",
         metavar="DIR",
-        help="also check that this directory can be written to",
+        help="also check that this directory or URL can hold checkpoints",
     )
     doctor.add_argument(
         "--health-check",
@@ -87,7 +90,9 @@ def check_node(
     for what in long_checks:
         custom_checks.refuse(what, "--long-check")
     runs = [custom_checks.start(what) for what in whats]
-    checks = judge(read_host(checkpoint_dir)) + gpu_checks()
+    checks = judge(read_host("" if is_url(checkpoint_dir) else checkpoint_dir)) + gpu_checks()
+    if checkpoint_dir and is_fit(checks):
+        checks += _storage_checks(checkpoint_dir)
     with suppress(OSError, futures.TimeoutError):
         checks += Links().checks(in_thread(read_links).result(TIMEOUT_S), os.environ, 0.0)
     checks += [check for run in runs for check in run.result()]
@@ -95,6 +100,17 @@ def check_node(
     found = long_run.result.result() or {}
     long_run.stop()
     return checks + [check for its in found.values() for check in its]
+
+
+def _storage_checks(directory: str) -> list[Check]:
+    """Try the storage as a job does at its start. A directory that works has its check already."""
+    try:
+        in_thread(try_out, place_of(directory)).result(_STORAGE_TIMEOUT_S)
+    except (OSError, futures.TimeoutError) as error:
+        reading = f"{directory}: {getattr(error, 'strerror', '') or 'it does not answer'}"
+        why = "checkpoints cannot be written: repair this, or use another --checkpoint-dir"
+        return [Check("storage", reading, HealthVerdict.EXCLUDE, why)]
+    return [Check("storage", directory, HealthVerdict.OK)] if is_url(directory) else []
 
 
 def _doctor(arguments: argparse.Namespace) -> int:

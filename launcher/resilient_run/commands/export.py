@@ -22,11 +22,8 @@ from safetensors.torch import save_file
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError, UnsupportedFormat
 from resilient.protocol.startup import place_of_training
-from resilient.state.copies.checkpoint_files import (
-    STEP_DIR,
-    check_files,
-    step_dir,
-)
+from resilient.state.copies.checkpoint_catalog import find, folder_at
+from resilient.state.copies.checkpoint_files import check_files, storage_errors
 from resilient.state.copies.checkpoint_reader import (
     check,
     newest_complete,
@@ -45,6 +42,7 @@ from resilient.state.owners import object_of
 from resilient.state.small_state.record import record_of
 from resilient.state.snapshot import Tensors
 from resilient.stderr import say
+from resilient.storage import Location, Place, is_url, place_of
 
 
 def export(checkpoint: str, out: str, name: str = "") -> str:
@@ -63,10 +61,10 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
     """
     if Path(out).suffix not in (".safetensors", ".pt", ".pth"):
         raise ConfigError(f"{out} must end with .safetensors, .pt or .pth")
-    path = Path(checkpoint).resolve()
+    path = place_of(checkpoint if is_url(checkpoint) else Path(checkpoint).resolve())
     try:
-        if STEP_DIR.fullmatch(path.name):
-            check(path)
+        if folder := folder_at(path):
+            check(path := folder.place)
         else:
             path = _newest_in(path)
         name, state = read_object(path, name)
@@ -76,21 +74,21 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
     return f"{out}: {len(_tensors_in(state, name))} tensors of {name!r} from {path}"
 
 
-def _newest_in(directory: Path) -> Path:
-    """Return the directory of the newest complete step."""
+def _newest_in(directory: Place) -> Place:
+    """Return the folder of the newest complete step."""
     step = newest_complete(directory, say)
-    if step is None:
+    if step is None or (folder := find(directory, step)) is None:
         raise ConfigError(
             f"{directory} has no complete checkpoint: give the --checkpoint-dir of a job"
         )
-    for later in filter(
-        Path.is_dir, (Path(place_of_training(str(directory), 2)), directory / "job-2")
-    ):
-        say(f"this is the first of several trainings. For the next one, export {later}")
-    return step_dir(directory, step)
+    with storage_errors(directory):
+        for later in place_of(place_of_training(str(directory), 2)), directory / "job-2":
+            if later.exists():
+                say(f"this is the first of several trainings. For the next one, export {later}")
+    return folder.place
 
 
-def read_object(path: Path, name: str = "") -> tuple[str, Any]:
+def read_object(path: Location, name: str = "") -> tuple[str, Any]:
     """Return the name and the state of an object in the checkpoint of one step.
 
     The checksums of the tensors are not compared.
@@ -100,7 +98,7 @@ def read_object(path: Path, name: str = "") -> tuple[str, Any]:
             is not exactly one module.
         CheckpointError: the checkpoint is damaged.
     """
-    checkpoint = _Checkpoint(path)
+    checkpoint = _Checkpoint(place_of(path))
     names = checkpoint.names
     known = f"Its objects: {', '.join(sorted(names)) or 'none'}"
     if not name:
@@ -130,7 +128,7 @@ class _Checkpoint:
         names: of all objects of the script.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Place) -> None:
         self._path, self._index = path, check_files(path)
         shards = range(self._index.num_shards)
         self._manifests = [read_manifest(path, self._index, shard) for shard in shards]

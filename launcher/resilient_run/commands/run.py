@@ -15,6 +15,7 @@ import argparse
 import contextlib
 import difflib
 import gc
+import importlib.util
 import os
 import re
 import shutil
@@ -35,12 +36,13 @@ from resilient.protocol import injections
 from resilient.protocol.model import START_S, Config, Outcome
 from resilient.protocol.startup import Handover
 from resilient.stderr import one_line, write
+from resilient.storage import is_url
 from resilient.torch_private.names import check_torch
 from resilient_run import slurm
 from resilient_run.commands.adapt import jobs
 from resilient_run.commands.adapt.link import JOB_VARIABLE, Farewell
 from resilient_run.decisions.cluster.hang_detector import Limits
-from resilient_run.exit_codes import EXIT_CODES
+from resilient_run.exit_codes import EXIT_CODES, CannotBegin
 from resilient_run.health import custom_checks, machine_file
 from resilient_run.health.link_verdicts import retry_s
 from resilient_run.network import addresses
@@ -54,10 +56,6 @@ if TYPE_CHECKING:
     from resilient_run.options import Options
 
 DEFAULT_GRACE_S = 30.0
-
-
-class _UnfitNode(ConfigError):
-    """This node cannot begin, but the same command line may work on the other nodes."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -142,7 +140,7 @@ def _fail(error: ConfigError) -> int:
     error_file = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     if error_file:
         write_error_file(error_file, str(error))
-    return EXIT_CODES[Outcome.UNFIT if isinstance(error, _UnfitNode) else Outcome.MISCONFIGURED]
+    return EXIT_CODES[error.outcome if isinstance(error, CannotBegin) else Outcome.MISCONFIGURED]
 
 
 # ---------------------------------------------------------------- the parser
@@ -228,7 +226,8 @@ def _make_options(args: argparse.Namespace) -> Options:
 
     # Removed, so that workers do not inherit it: scripts often log their whole environment.
     rendezvous = rendezvous_options.read(args, os.environ.pop("RESILIENT_RDZV_SECRET", None))
-    _check_writable("--checkpoint-dir", args.checkpoint_dir, rendezvous.has_peers)
+    if not is_url(args.checkpoint_dir):
+        _check_writable("--checkpoint-dir", args.checkpoint_dir, rendezvous.has_peers)
     if args.log_dir != os.devnull:
         _check_writable("--log-dir", args.log_dir, rendezvous.has_peers)
     hang_timeout_s = None if args.hang_timeout in ("auto", "off") else args.hang_timeout
@@ -409,13 +408,16 @@ def _make_launch(args: argparse.Namespace) -> zygote.Launch:
     python = os.environ.get("PYTHON_EXEC")
     if python and kind != "command":
         method = "spawn"  # this process cannot fork another interpreter
+    preload = tuple(args.preload)
+    if args.checkpoint_dir.startswith("s3://") and importlib.util.find_spec("s3fs"):
+        preload += ("s3fs",)  # or each new process would import it during a recovery
     return zygote.Launch(
         kind=kind,
         target=target,
         arguments=tuple(args.training_script_args),
         start_method=method,
         python=python or sys.executable,
-        preload=tuple(args.preload),
+        preload=preload,
         numa_binding=args.numa_binding or "",
         scratch=scratch.new_path(),
     )
@@ -456,8 +458,8 @@ def _check_writable(option: str, directory: str | None, has_peers: bool) -> None
     if not os.path.isdir(place):
         raise ConfigError(f"{option} {directory}: {place} is not a directory")
     if not os.access(place, os.W_OK | os.X_OK):  # perhaps only the mount of this node is broken
-        kind = _UnfitNode if has_peers else ConfigError
-        raise kind(f"{option} {directory}: {place} cannot be written to")
+        outcome = Outcome.UNFIT if has_peers else Outcome.MISCONFIGURED
+        raise CannotBegin(f"{option} {directory}: {place} cannot be written to", outcome)
 
 
 def _make_logs_specs(args: argparse.Namespace) -> Any:

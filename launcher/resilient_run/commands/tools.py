@@ -28,17 +28,13 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from resilient import __version__
 from resilient.errors import ConfigError
-from resilient.state.copies.checkpoint_files import (
-    UNFINISHED,
-    CheckpointSummary,
-    check_files,
-    summaries,
-)
+from resilient.state.copies.checkpoint_catalog import CheckpointSummary, FolderStatus, summaries
+from resilient.state.copies.checkpoint_files import check_files
 from resilient.stderr import printable, say
+from resilient.storage import Place, place_of
 from resilient_run.commands import control, doctor, plan, report
 from resilient_run.commands.adapt import command as adapt_command
 from resilient_run.commands.check import command as check_command
@@ -94,7 +90,9 @@ def _parser() -> argparse.ArgumentParser:
         epilog="Exit code: 0 if there are checkpoints; 1 if --verify finds a damaged one; 2 if "
         "there is no checkpoint, or if the command line is wrong.",
     )
-    checkpoints.add_argument("directory", metavar="DIR", help="the --checkpoint-dir of a job")
+    checkpoints.add_argument(
+        "directory", metavar="DIR", help="the --checkpoint-dir or --checkpoint-copy-to of a job"
+    )
     checkpoints.add_argument(
         "--verify", action="store_true", help="read every byte, and compare the checksums"
     )
@@ -123,12 +121,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _checkpoints(arguments: argparse.Namespace) -> int:
-    if "://" in arguments.directory:
-        raise ConfigError(
-            "this command cannot read a URL: give the --checkpoint-dir of the job. A job checks "
-            "the copy in object storage when it downloads this copy"
-        )
-    check: Callable[[Path], object] = check_files
+    check: Callable[[Place], object] = check_files
     if arguments.verify:
         from resilient.state.copies.checkpoint_reader import check  # imports torch
 
@@ -139,7 +132,9 @@ def _checkpoints(arguments: argparse.Namespace) -> int:
                 print(_CHECKPOINT_ROW.format("step", "age", "size", "ranks", "state"))
             row = _CHECKPOINT_ROW.format(
                 summary.step,
-                _age_text(time.time() - summary.written_unix_s),
+                "?"
+                if summary.written_unix_s is None
+                else _age_text(time.time() - summary.written_unix_s),
                 "?" if summary.num_bytes is None else _size_text(summary.num_bytes),
                 "?" if summary.num_ranks is None else summary.num_ranks,
                 summary.problem or "complete",
@@ -147,17 +142,17 @@ def _checkpoints(arguments: argparse.Namespace) -> int:
             print(printable(row), flush=True)  # to read the next one can take minutes
         found.append(summary)
     if not found:
-        raise ConfigError(
-            f"{arguments.directory!r} has no checkpoint: give the --checkpoint-dir of a job. This "
-            "command cannot read the copies of --checkpoint-copy-to"
-        )
+        why = "has no checkpoint" if place_of(arguments.directory).exists() else "does not exist"
+        raise ConfigError(f"{arguments.directory!r} {why}: give the --checkpoint-dir of a job")
     if arguments.json:
         print(json.dumps([dataclasses.asdict(summary) for summary in found], indent=1))
     elif not arguments.verify:
         print("Only the sizes of the files were checked. --verify also checks their contents.")
     if arguments.verify and not all(summary.is_supported for summary in found):
         return 2
-    is_damaged = any(summary.problem not in ("", UNFINISHED) for summary in found)
+    is_damaged = any(
+        summary.problem not in {its.value for its in FolderStatus} for summary in found
+    )
     return 1 if arguments.verify and is_damaged else 0
 
 

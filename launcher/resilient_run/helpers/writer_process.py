@@ -27,7 +27,7 @@ import torch
 from resilient.errors import CheckpointError
 from resilient.process_title import set_process_title
 from resilient.protocol.node_memory.images import Image, NodeMemory
-from resilient.state.copies import checkpoint_writer
+from resilient.state.copies import checkpoint_retention, checkpoint_writer
 from resilient.state.copies.checkpoint_files import DiskRequest
 from resilient.state.copies.memory_checkpoint import SlotContent, read_slot
 from resilient_run.helpers import peer_checkpoint
@@ -89,7 +89,7 @@ class SlotWriter:
         if request := self._published:
             # Remove the files that ranks have written after the last pruning.
             with suppress(OSError, CheckpointError):
-                checkpoint_writer.prune(request.directory, request.keep, request.keep_every)
+                checkpoint_retention.prune(request.directory, request.keep, request.keep_every)
 
     def _accept(self) -> bool:
         """Begin to receive a checkpoint. Return False if the job has ended."""

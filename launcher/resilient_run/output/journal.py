@@ -23,6 +23,7 @@ import msgspec
 
 from resilient.protocol.events import Event
 from resilient.protocol.model import Config, Outcome
+from resilient.storage import place_of
 from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.health.threads import in_thread
@@ -78,7 +79,7 @@ class JournalWriter:
         """Write the first line. For the arguments, see `Header`."""
         self._began_s = self._noted_s = now_s
         job = run_id and _digest(f"{run_id}/{config.training.number}")
-        checkpoints = checkpoint_dir and _digest(os.path.abspath(checkpoint_dir))
+        checkpoints = checkpoint_dir and _digest(str(place_of(checkpoint_dir)))
         self._write(Header(VERSION, config, unix_s, now_s, script, node, job, checkpoints))
 
     def add(self, now_s: float, event: Event, decision: Decision) -> None:

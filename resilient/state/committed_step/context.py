@@ -40,6 +40,7 @@ class RankContext:
         arena: the memory that outlives this process, or None if there is none.
         group: returns the process group of all ranks, or None. It is a weak reference, because the
             group must not outlive its generation.
+        start_id: a number that all ranks of this start of the job have, and no other start.
         node, rack: see `wire.Start`.
         options: of each rank.
         shard_map: the holders of each shard.
@@ -64,6 +65,7 @@ class RankContext:
     local_group: int | None = None
     old_group: int | None = None
     arena: Arena | None = None
+    start_id: int = 0
     # The current generation.
     resume_point: ResumePoint = field(default=ResumePoint(ResumeKind.INITIAL, 0))
     rank: int = 0

@@ -5,6 +5,7 @@ copies/checkpoint_writer.py writes the files.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
@@ -19,9 +20,9 @@ from resilient.state.committed_step.live import LiveState
 from resilient.state.committed_step.memory import MemorySaver
 from resilient.state.committed_step.poison import PoisonCheck
 from resilient.state.committed_step.sources import Sources
-from resilient.state.copies import checkpoint_writer
-from resilient.state.copies.checkpoint_files import DiskRequest, steps_in
-from resilient.state.copies.checkpoint_reader import is_superseded
+from resilient.state.copies import checkpoint_retention, checkpoint_writer
+from resilient.state.copies.checkpoint_catalog import checkpoints_in, is_superseded
+from resilient.state.copies.checkpoint_files import DiskRequest, attempt_name
 from resilient.state.parts import Part
 from resilient.state.small_state.record import record_of
 
@@ -79,7 +80,7 @@ class DiskSaver:
         elif self._publishes:
             # The files of a checkpoint that is still being written must stay.
             context.wait_for_writer(checkpoint_writer.RANKS_TIMEOUT_S)
-            checkpoint_writer.clear_pending(directory)
+            checkpoint_retention.clear(directory, (math.inf, 0))
 
     def survey(self, step: int, *, lists: bool) -> DiskSurvey:
         """Find out whether all ranks could begin a checkpoint of this step now. Collective.
@@ -91,7 +92,7 @@ class DiskSaver:
         on_disk = 0
         if lists and self._publishes and not self._is_writing():
             with self._waiting_for_storage(), suppress(CheckpointError):
-                on_disk = next(iter(steps_in(self._context.directory())), 0)
+                on_disk = next((its.step for its in checkpoints_in(self._context.directory())), 0)
         checkpoints, is_writing = self._context.memory_checkpoints, self._is_writing()
         must_wait = checkpoints is not None and checkpoints.must_wait
         words = [is_writing, not self._live.has_step(step), on_disk, must_wait]
@@ -124,7 +125,7 @@ class DiskSaver:
             directory,
             context.world_size,
             num_shards=live.placement.num_shards,
-            attempt=str(live.placement.generation),
+            attempt=attempt_name(context.start_id, live.placement.generation),
             keep=keep,
             keep_every=keep_every,
             num_sections=live.rank_state.num_sections,

@@ -1,28 +1,24 @@
 """Names the files of a checkpoint, and compares them with its index.
 
-A checkpoint is a directory `step-*`. Its `index.json` has the size and the checksum of every
-other file. A checkpoint whose files differ from its index is damaged, and is not used. An
+A checkpoint is a folder; see checkpoint_catalog.py. Its `index.json` has the size and the checksum
+of every other file. A checkpoint whose files differ from its index is damaged, and is not used. An
 error of the storage is not damage, because the files may be intact.
 
 part_files.py describes the files of a shard.
 
 This module does not import torch, so that `resilient checkpoints` starts fast. Anybody may have
-written a checkpoint. So this module opens only regular files, and none outside the checkpoint.
+written a checkpoint. So this module opens no file outside the checkpoint.
 """
 
 from __future__ import annotations
 
 import errno
-import io
 import os
 import re
-import stat
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, BinaryIO, NamedTuple
 
 import msgspec
 
@@ -31,21 +27,25 @@ from resilient.errors import (
     CheckpointCorrupt,
     CheckpointError,
     CheckpointUnreadable,
-    ConfigError,
     UnsupportedFormat,
 )
-from resilient.protocol.wire import checkpoint_name
+from resilient.storage import Place
+from resilient.storage.place import MAX_WHOLE_BYTES, blocks_of
 
 INDEX = "index.json"
 METADATA = "metadata"
 """The directory with the values that are not tensors. Other tools need not open its files."""
 
-STEP_DIR = re.compile(r"step-(\d{8,})")
-UNFINISHED = "unfinished"
-MAX_WHOLE_BYTES = 2**30
-"""The largest index, manifest or record. Each of them is read in one piece."""
+LAST = "end"
+"""The detail in the `attempt_name` of the last checkpoint of a job."""
+HIDDEN = ".pending-"
+FOLDER = re.compile(
+    r"(?P<hidden>\.pending-)?step-(?P<step>\d{8,})(?:\+(?P<sections>\d+))?"
+    r"(?(hidden)-.*|(?:-[0-9a-f]{16}-\w+|-\d{19,})?)"
+)
+"""The name of a folder, which may end with `attempt_name` or with the nanoseconds of a copy. It
+does not match a copy that a user has made, such as `step-00000500-20250101`."""
 
-_STEP_OR_PENDING_DIR = re.compile(r"(\.pending-)?step-(\d{8,})(?(1)[-+].*)")
 _DAMAGE = (
     errno.ENOENT,
     errno.ENOTDIR,
@@ -60,6 +60,9 @@ _DAMAGE = (
 Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 """An integer that fits into the page of a worker."""
 
+Measures = tuple[int, int]
+"""The size and the CRC-32 of a file."""
+
 
 class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
     """The content of `index.json`.
@@ -68,6 +71,7 @@ class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
         version: the format in which the checkpoint was written; see migration.py.
         files: size and CRC-32 of each file, by its path in the checkpoint.
         num_sections: the number of sections after the step that the checkpoint includes.
+        keep: the checkpoint may be removed when so many newer steps are complete. 0: never.
     """
 
     version: Number
@@ -76,6 +80,12 @@ class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
     files: dict[str, tuple[Number, Number]]
     num_shards: Number = 1
     num_sections: Number = 0
+    keep: Number = 0
+
+
+def attempt_name(number: int, detail: int | str) -> str:
+    """Return the end of the name of a folder, from a number that no other start has."""
+    return f"{number % 2**64:016x}-{detail}"
 
 
 class DiskRequest(NamedTuple):
@@ -84,9 +94,9 @@ class DiskRequest(NamedTuple):
     Attributes:
         world_size: the number of ranks whose small state belongs to the checkpoint.
         shard, num_shards: the shard. The process that writes shard 0 also publishes the checkpoint.
-        attempt: the generation. The publisher only takes shards with the same value, because a
-            repeated step can differ.
-        keep, keep_every: see `checkpoint_writer.prune`.
+        attempt: the `attempt_name` of the generation, or of the order for the last write. A
+            checkpoint has only shards with the same value, because a repeated step can differ.
+        keep, keep_every: see `checkpoint_retention.prune`.
         num_sections: see `FileIndex`. All shards and all ranks must have the same value.
     """
 
@@ -94,35 +104,10 @@ class DiskRequest(NamedTuple):
     world_size: int = 1
     shard: int = 0
     num_shards: int = 1
-    attempt: str = ""
+    attempt: str = attempt_name(0, 0)
     keep: int = 2
     keep_every: int = 0
     num_sections: int = 0
-
-
-@dataclass(frozen=True)
-class CheckpointSummary:
-    """A checkpoint as `resilient checkpoints` shows it.
-
-    Attributes:
-        written_unix_s: the time at which the last file was added.
-        num_bytes, num_ranks: None if the index cannot be read.
-        problem: why a job cannot continue from the checkpoint. "": it can.
-        is_supported: this release reads the format of the checkpoint.
-    """
-
-    step: int
-    path: str
-    written_unix_s: float
-    num_bytes: int | None
-    num_ranks: int | None
-    problem: str
-    is_supported: bool = True
-
-
-def step_dir(directory: str | os.PathLike[str], step: int) -> Path:
-    """Return the path of the checkpoint of this step."""
-    return Path(directory) / checkpoint_name(step)
 
 
 def manifest_name(shard: int) -> str:
@@ -142,69 +127,7 @@ def record_name(rank: int) -> str:
     return f"{METADATA}/rank-{rank:05d}.safetensors"
 
 
-def names_in(directory: str | os.PathLike[str], pattern: re.Pattern[str]) -> list[re.Match[str]]:
-    """Return the names in a directory that match a pattern; none if it cannot be read."""
-    try:
-        return list(filter(None, map(pattern.fullmatch, os.listdir(directory))))
-    except OSError:
-        return []
-
-
-def steps_in(directory: str | os.PathLike[str]) -> list[int]:
-    """Return the steps of the checkpoints in a directory, newest first, also of damaged ones.
-
-    Raises:
-        CheckpointUnreadable: the directory exists, but cannot be read.
-    """
-    try:
-        matches = list(map(STEP_DIR.fullmatch, os.listdir(directory)))
-    except FileNotFoundError:
-        return []
-    except OSError as error:
-        raise CheckpointUnreadable(f"{directory} cannot be read ({error.strerror})") from None
-    return sorted((int(match[1]) for match in matches if match), reverse=True)
-
-
-def summaries(
-    directory: str | os.PathLike[str], check: Callable[[Path], object]
-) -> Iterator[CheckpointSummary]:
-    """Yield the checkpoints of a directory, newest first, also the unfinished ones.
-
-    Args:
-        check: raises a CheckpointError if a checkpoint cannot be used.
-
-    Raises:
-        ConfigError: the directory cannot be read.
-    """
-    try:
-        names = os.listdir(directory)
-    except OSError as error:
-        raise ConfigError(f"cannot read {str(directory)!r}: {error.strerror}") from None
-    if STEP_DIR.fullmatch(Path(directory).name):  # the directory is one checkpoint
-        directory, names = Path(directory).parent, [Path(directory).name]
-    matches = filter(None, map(_STEP_OR_PENDING_DIR.fullmatch, names))
-    for match in sorted(matches, key=lambda match: int(match[2]), reverse=True):
-        path = Path(directory) / match[0]
-        num_bytes = num_ranks = None
-        problem, is_supported = UNFINISHED if match[1] else "", True
-        try:
-            if not problem:
-                index = _decode_index(path)
-                num_bytes = sum(size for size, _ in index.files.values())
-                num_ranks = index.world_size
-                check(path)
-        except (CheckpointError, UnsupportedFormat) as error:
-            problem, is_supported = str(error), not isinstance(error, UnsupportedFormat)
-        try:
-            written_unix_s = path.stat().st_mtime
-        except FileNotFoundError:
-            continue  # a running job has just removed it
-        yield CheckpointSummary(
-            int(match[2]), str(path), written_unix_s, num_bytes, num_ranks, problem, is_supported
-        )
-
-
-def read_index(path: Path) -> FileIndex:
+def read_index(folder: Place) -> FileIndex:
     """Return the index of a checkpoint. No other file is touched.
 
     Raises:
@@ -212,9 +135,9 @@ def read_index(path: Path) -> FileIndex:
         CheckpointUnreadable: the storage has failed.
         UnsupportedFormat: this release cannot read the checkpoint.
     """
-    index = _decode_index(path)
-    files = index.files
-    if path != step_dir(path.parent, index.step):
+    index = decode_index(folder)
+    files, match = index.files, FOLDER.fullmatch(folder.name)
+    if match is None or int(match["step"]) != index.step:
         raise CheckpointCorrupt(f"{INDEX} is that of step {index.step}")
     check_names(files)
     if not 1 <= index.num_shards <= len(files):
@@ -226,9 +149,9 @@ def read_index(path: Path) -> FileIndex:
     return index
 
 
-def _decode_index(path: Path) -> FileIndex:
+def decode_index(folder: Place) -> FileIndex:
     with reading(INDEX):
-        data = read_regular(path / INDEX)
+        data = folder.read(INDEX)
         migration.version_in(data)  # comes first, because another format may have another index
         return msgspec.json.decode(data, type=FileIndex)
 
@@ -247,7 +170,9 @@ def compare(index: FileIndex, name: str, size: int, checksum: int | None = None)
         raise CheckpointCorrupt(f"{name} {'is cut short' if size < wanted[0] else 'is damaged'}")
 
 
-def read_checked(path: Path, index: FileIndex, name: str, *, may_be_large: bool = False) -> bytes:
+def read_checked(
+    folder: Place, index: FileIndex, name: str, *, may_be_large: bool = False
+) -> bytes:
     """Return the content of a file of a checkpoint. Raises the same as `check_files`.
 
     Args:
@@ -255,14 +180,14 @@ def read_checked(path: Path, index: FileIndex, name: str, *, may_be_large: bool 
     """
     if index.files[name][0] > MAX_WHOLE_BYTES and not may_be_large:
         raise CheckpointCorrupt(f"{name} is too large")
-    with reading(name), open_regular(path / name) as file:
-        compare(index, name, os.fstat(file.fileno()).st_size)
+    with reading(name), folder.open(name) as file:
+        compare(index, name, size_of(file))
         data = file.read()
     compare(index, name, len(data), zlib.crc32(data))
     return data
 
 
-def check_files(path: Path, *, thorough: bool = False) -> FileIndex:
+def check_files(folder: Place, *, thorough: bool = False) -> FileIndex:
     """Compare all files of a checkpoint with its index, and return the index.
 
     Args:
@@ -271,48 +196,45 @@ def check_files(path: Path, *, thorough: bool = False) -> FileIndex:
     Raises:
         CheckpointCorrupt: the checkpoint is damaged or incomplete. The message says how.
         CheckpointUnreadable: the storage has failed.
+        UnsupportedFormat: this release cannot read the checkpoint.
     """
-    index = read_index(path)
+    index = read_index(folder)
+    if not thorough:
+        check_sizes(folder, index)
+        return index
     for name, (size, _) in sorted(index.files.items()):
-        with reading(name):
-            found = measure(path / name, size) if thorough else (os.stat(path / name).st_size, None)
-        compare(index, name, *found)
+        with reading(name), folder.open(name) as file:
+            compare(index, name, *measure(file, size))
     return index
 
 
-def open_regular(path: Path) -> io.BufferedReader:
-    """Open a regular file for reading. To open a FIFO could block for ever.
-
-    Raises:
-        OSError: the file cannot be opened, or is not a regular file.
-    """
-    fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-    if not stat.S_ISREG(os.fstat(fd).st_mode):
-        os.close(fd)
-        raise OSError(errno.EINVAL, "not a regular file", str(path))
-    return open(fd, "rb")
+def check_sizes(folder: Place, index: FileIndex) -> None:
+    """Compare the sizes of all files with an index. Raises the same as `check_files`."""
+    with reading("a file"):
+        sizes = folder.sizes(index.files)
+    for name in sorted(index.files):
+        if name not in sizes:
+            raise CheckpointCorrupt(f"{name} is missing")
+        compare(index, name, sizes[name])
 
 
-def read_regular(path: Path) -> bytes:
-    """Return the content of a regular file.
-
-    Raises:
-        OSError: the file cannot be read, is not a regular file, or is too large.
-    """
-    with open_regular(path) as file:
-        if os.fstat(file.fileno()).st_size > MAX_WHOLE_BYTES:
-            raise OSError(errno.EFBIG, "it is too large", str(path))
-        return file.read()
+def size_of(file: BinaryIO) -> int:
+    """Return the size of an open file, and go to its beginning."""
+    size = file.seek(0, os.SEEK_END)
+    file.seek(0)
+    return size
 
 
-def measure(path: Path, expected: int | None = None) -> tuple[int, int]:
-    """Return the size and the CRC-32 of a file. A file without the expected size is not read."""
-    checksum = 0
-    with open_regular(path) as file:
-        size = os.fstat(file.fileno()).st_size
-        if expected in (None, size):
-            while block := file.read(1 << 20):
-                checksum = zlib.crc32(block, checksum)
+def measure(file: BinaryIO, expected: int) -> Measures:
+    """Return the measures of an open file. A file without the expected size is not read."""
+    size = size_of(file)
+    return measure_chunks(blocks_of(file)) if size == expected else (size, 0)
+
+
+def measure_chunks(chunks: Iterable[bytes | memoryview]) -> Measures:
+    size = checksum = 0
+    for chunk in chunks:
+        size, checksum = size + len(chunk), zlib.crc32(chunk, checksum)
     return size, checksum
 
 
@@ -335,11 +257,10 @@ def reading(name: str) -> Iterator[None]:
         raise kind(f"{name} cannot be read ({reason})") from None
 
 
-def read_json(path: Path, name: str, kind: Any) -> Any:
-    """Return the content of a JSON file as this type.
-
-    Raises:
-        CheckpointError: see `reading`.
-    """
-    with reading(name):
-        return msgspec.json.decode(read_regular(path / name), type=kind)
+@contextmanager
+def storage_errors(place: Place) -> Iterator[None]:
+    """Raise CheckpointUnreadable if the storage fails while a directory is examined."""
+    try:
+        yield
+    except OSError as error:
+        raise CheckpointUnreadable(f"{place} cannot be read ({error.strerror})") from None

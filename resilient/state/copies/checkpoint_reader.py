@@ -10,13 +10,11 @@ No file of a checkpoint is a pickle, because a pickle can run any code; see part
 from __future__ import annotations
 
 import ctypes
-import io
 import os
 import zlib
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 import torch
 
@@ -28,25 +26,32 @@ from resilient.errors import (
     UnsupportedFormat,
 )
 from resilient.protocol.startup import CheckpointOptions
+from resilient.protocol.wire import checkpoint_name
+from resilient.state.copies.checkpoint_catalog import checkpoints_in, find
 from resilient.state.copies.checkpoint_files import (
     FileIndex,
     check_files,
     compare,
     manifest_name,
     metadata_name,
-    open_regular,
     read_checked,
     read_index,
     reading,
     record_name,
-    step_dir,
-    steps_in,
+    size_of,
 )
-from resilient.state.copies.part_files import boxes_by_file, decode_manifest, header_bytes, unwrap
+from resilient.state.copies.part_files import (
+    LENGTH_BYTES,
+    boxes_by_file,
+    decode_manifest,
+    header_bytes,
+    unwrap,
+)
 from resilient.state.encoding import Node, decode
 from resilient.state.manifest import Manifest, Metadata
 from resilient.state.parts import Part
 from resilient.state.snapshot import Tensors
+from resilient.storage import Location, Place, place_of
 
 # ---------------------------------------------------------------- finding
 
@@ -60,77 +65,60 @@ def step_to_resume(
         CheckpointUnreadable: the directory cannot be read.
     """
     chosen = options.chosen_step()
-    steps = (step for step in steps_in(options.directory) if step not in damaged_steps)
+    steps = (its.step for its in checkpoints_in(options.directory) if its.step not in damaged_steps)
     steps = (step for step in steps if last_step is None or step <= last_step)
     return next((step for step in steps if chosen in (0, step)), None)
 
 
-def problem_of(path: Path) -> str:
+def problem_of(folder: Place) -> str:
     """Return how a checkpoint is damaged, or "" if it is not. This reads every byte of it.
 
     Raises:
         CheckpointUnreadable: the storage has failed.
     """
     try:
-        check(path)
+        check(folder)
     except CheckpointCorrupt as error:
         return str(error)
     return ""
 
 
-def newest_complete(
-    directory: str | os.PathLike[str], note: Callable[[str], None] | None = None
-) -> int | None:
+def newest_complete(directory: Location, note: Callable[[str], None] | None = None) -> int | None:
     """Return the step of the newest checkpoint without a `problem_of`, or None.
 
     Args:
         note: takes one line for each newer checkpoint that is skipped, with the reason.
     """
-    for step in steps_in(directory):
-        path = step_dir(directory, step)
-        if not (problem := problem_of(path)):
+    for step, folder in checkpoints_in(directory):
+        if not (problem := problem_of(folder)):
             return step
         if note is not None:
-            note(f"checkpoint {path.name} is skipped: {problem}")
+            note(f"checkpoint {checkpoint_name(step)} is skipped: {problem}")
     return None
 
 
-def complete_versions(directory: str | os.PathLike[str]) -> Iterator[tuple[int, int]]:
-    """Yield the step and the number of sections of each checkpoint whose files are known to have
-    the right sizes, newest first."""
-    with suppress(CheckpointError):
-        for step in steps_in(directory):
-            with suppress(CheckpointError, UnsupportedFormat):
-                yield step, check_files(step_dir(directory, step)).num_sections
-
-
-def is_superseded(directory: str | os.PathLike[str], step: int, num_sections: int = 0) -> bool:
-    """Return whether there is a complete checkpoint of this state or of a newer one."""
-    return next(complete_versions(directory), (-1, 0)) >= (step, num_sections)
-
-
-def check(path: Path, *, thorough: bool = True) -> FileIndex:
+def check(folder: Place, *, thorough: bool = True) -> FileIndex:
     """Check that a job can continue from a checkpoint. Takes and raises the same as `check_files`.
 
     If `thorough` is set, this function also decodes the state.
     """
-    index = check_files(path, thorough=thorough)
+    index = check_files(folder, thorough=thorough)
     for shard in range(index.num_shards):
-        manifest = read_manifest(path, index, shard)
+        manifest = read_manifest(folder, index, shard)
         if thorough:
-            read_tensors(path, index, manifest, only=())
-            read_metadata(path, index, shard)
+            read_tensors(folder, index, manifest, only=())
+            read_metadata(folder, index, shard)
     return index
 
 
 # ---------------------------------------------------------------- reading
 
 
-def read_manifest(path: Path, index: FileIndex, shard: int) -> Manifest:
+def read_manifest(folder: Place, index: FileIndex, shard: int) -> Manifest:
     """Return the verified manifest of a shard. Raises the same as `check_files`."""
     with reading(name := manifest_name(shard)):
         manifest = decode_manifest(
-            migration.manifest(read_checked(path, index, name), index.version)
+            migration.manifest(read_checked(folder, index, name), index.version)
         )
     place = manifest.placement
     if (manifest.step, place.shard, place.num_shards) != (index.step, shard, index.num_shards):
@@ -141,24 +129,24 @@ def read_manifest(path: Path, index: FileIndex, shard: int) -> Manifest:
     return manifest
 
 
-def read_metadata(path: Path, index: FileIndex, shard: int) -> Metadata:
+def read_metadata(folder: Place, index: FileIndex, shard: int) -> Metadata:
     """Return the verified metadata of a shard. Raises the same as `check_files`."""
     with reading(name := metadata_name(shard)):
-        data = read_checked(path, index, name, may_be_large=True)
+        data = read_checked(folder, index, name, may_be_large=True)
         metadata: Metadata = decode(migration.metadata(unwrap(data), index.version), Metadata)
     return metadata
 
 
-def read_record(path: Path, index: FileIndex, rank: int) -> bytes | None:
+def read_record(folder: Place, index: FileIndex, rank: int) -> bytes | None:
     """Return the small state of a rank, or None if the checkpoint was written without it."""
     if (name := record_name(rank)) not in index.files:
         return None
     with reading(name):
-        return migration.record(unwrap(read_checked(path, index, name)), index.version)
+        return migration.record(unwrap(read_checked(folder, index, name)), index.version)
 
 
 def read_tensors(
-    path: Path,
+    folder: Place,
     index: FileIndex,
     manifest: Manifest,
     only: Container[str] | None = None,
@@ -173,16 +161,16 @@ def read_tensors(
     """
     files = boxes_by_file(manifest)
     for name in files:
-        with reading(name), open_regular(path / name) as file:
-            compare(index, name, os.fstat(file.fileno()).st_size)
+        with reading(name), folder.open(name) as file:
+            compare(index, name, size_of(file))
     # A lack of memory is no damage, so this is outside of `reading`.
     tensors = {k: its.empty() for k, its in manifest.entries.items() if only is None or k in only}
     for name, boxes in files.items():
-        with reading(name), open_regular(path / name) as file:
+        with reading(name), folder.open(name) as file:
             start = index.files[name][0] - sum(its.num_bytes for its in boxes)
-            if header_bytes(file.peek()) != start:
+            if header_bytes(length := file.read(LENGTH_BYTES)) != start:
                 raise CheckpointCorrupt(f"{name} is damaged")
-            checksum = zlib.crc32(file.read(start))
+            checksum = zlib.crc32(length + file.read(start - LENGTH_BYTES))
             for stored in boxes:
                 if stored.name in tensors:
                     checksum = zlib.crc32(_fill(stored.of(tensors[stored.name]), file), checksum)
@@ -193,7 +181,7 @@ def read_tensors(
     return tensors
 
 
-def _fill(tensor: torch.Tensor, file: io.BufferedReader) -> Any:
+def _fill(tensor: torch.Tensor, file: BinaryIO) -> Any:
     """Read a tensor from the current position of a file, and return its bytes."""
     if not tensor.numel():  # its address is 0, at which zlib begins a new checksum
         return b""
@@ -201,7 +189,7 @@ def _fill(tensor: torch.Tensor, file: io.BufferedReader) -> Any:
     # After `numpy()`, the tensor could never enter an arena.
     content: Any = (ctypes.c_char * dense.nbytes).from_address(dense.data_ptr())
     content.owner = dense
-    file.readinto(content)
+    file.readinto(content)  # type: ignore[attr-defined]
     if dense is not tensor:
         tensor.copy_(dense)
     return content
@@ -211,8 +199,8 @@ def _fill(tensor: torch.Tensor, file: io.BufferedReader) -> Any:
 
 
 @contextmanager
-def _opened(directory: str | os.PathLike[str], step: int) -> Iterator[tuple[Path, FileIndex]]:
-    """Yield the path and the index of a checkpoint. Errors of the block name the checkpoint.
+def _opened(directory: Location, step: int) -> Iterator[tuple[Place, FileIndex]]:
+    """Yield the folder and the index of a checkpoint. Errors of the block name the checkpoint.
 
     Raises:
         CheckpointMissing: there is no checkpoint of this step. Perhaps only this node lacks it.
@@ -220,22 +208,28 @@ def _opened(directory: str | os.PathLike[str], step: int) -> Iterator[tuple[Path
         CheckpointUnreadable: the storage has failed.
         UnsupportedFormat: this release cannot read the checkpoint.
     """
-    path = step_dir(directory, step)
+    name = checkpoint_name(step)
     try:
-        if not os.path.lexists(path):
+        if (folder := find(directory, step)) is None:
             raise CheckpointMissing("it is not there")
-        yield path, read_index(path)
+        try:
+            yield folder.place, read_index(folder.place)
+        except CheckpointCorrupt:
+            if find(directory, step) != folder:  # a writer has renamed, replaced or removed it
+                raise CheckpointMissing("it is not there any more") from None
+            raise
     except UnsupportedFormat as error:
+        path = place_of(directory) / name
         raise UnsupportedFormat(f"{path} cannot be loaded: {error}", step=step) from None
     except CheckpointError as error:
         what = "is skipped" if isinstance(error, CheckpointCorrupt) else "cannot be loaded"
-        named = type(error)(f"checkpoint {path.name} {what}: {error}", step=step)
+        named = type(error)(f"checkpoint {name} {what}: {error}", step=step)
         named.is_on_disk = True
         raise named from None
 
 
 def load(
-    directory: str | os.PathLike[str],
+    directory: Location,
     step: int,
     shard: int = 0,
     progress: Callable[[], None] = lambda: None,
@@ -248,30 +242,33 @@ def load(
     Raises:
         CheckpointError: see `_opened`.
     """
-    with _opened(directory, step) as (path, index):
+    with _opened(directory, step) as (folder, index):
         if shard >= index.num_shards:
             raise CheckpointCorrupt(f"it has no shard {shard}")
-        manifest, metadata = read_manifest(path, index, shard), read_metadata(path, index, shard)
-        return Part(manifest, metadata, read_tensors(path, index, manifest, progress=progress))
+        manifest, metadata = (
+            read_manifest(folder, index, shard),
+            read_metadata(folder, index, shard),
+        )
+        return Part(manifest, metadata, read_tensors(folder, index, manifest, progress=progress))
 
 
-def load_manifest(directory: str | os.PathLike[str], step: int) -> Manifest:
+def load_manifest(directory: Location, step: int) -> Manifest:
     """Return the manifest of shard 0 of a checkpoint. Raises the same as `load`."""
-    with _opened(directory, step) as (path, index):
-        return read_manifest(path, index, 0)
+    with _opened(directory, step) as (folder, index):
+        return read_manifest(folder, index, 0)
 
 
-def load_record(directory: str | os.PathLike[str], step: int, rank: int) -> bytes | None:
+def load_record(directory: Location, step: int, rank: int) -> bytes | None:
     """Return the result of `read_record`. Raises the same as `load`."""
-    with _opened(directory, step) as (path, index):
-        return read_record(path, index, rank)
+    with _opened(directory, step) as (folder, index):
+        return read_record(folder, index, rank)
 
 
-def newest_objects(directory: str | os.PathLike[str], last_step: int) -> dict[str, Node]:
+def newest_objects(directory: Location, last_step: int) -> dict[str, Node]:
     """Return `Metadata.objects` of the newest checkpoint up to this step; {} if none can be
     read."""
     with suppress(CheckpointError):
-        for step in (its for its in steps_in(directory) if its <= last_step):
-            with suppress(CheckpointError), _opened(directory, step) as (path, index):
-                return read_metadata(path, index, 0).objects
+        for step in (its.step for its in checkpoints_in(directory) if its.step <= last_step):
+            with suppress(CheckpointError), _opened(directory, step) as (folder, index):
+                return read_metadata(folder, index, 0).objects
     return {}

@@ -5,8 +5,7 @@ place that already has this file does not get it again:**
 
 * A slot in the memory of the node keeps it at its beginning; see memory_checkpoint.py.
 * The next node takes it from an earlier copy; see peer_checkpoint.py.
-* A checkpoint on disk gets a hard link to it; see checkpoint_writer.py.
-* An object storage copies it from the last upload; see upload.py.
+* A checkpoint on disk gets a hard link to it, and a bucket copies it; see checkpoint_folder.py.
 
 That no optimizer trains a parameter proves nothing. A moving average, for example, is often written
 through `.data`, which no version counter shows. So each checkpoint reads these parameters on their

@@ -55,7 +55,7 @@ _DTYPES = {
 }  # fmt: skip
 """A tensor with any other dtype is listed as bytes, so that other tools can read the rest."""
 
-_LENGTH_BYTES = 8
+LENGTH_BYTES = 8
 _ALIGNMENT = 64
 _CHUNK_BYTES = 4 << 20
 _DESCRIPTION_BYTES = 1000  # of one tensor, in all files together
@@ -134,13 +134,13 @@ def _header_of(boxes: Sequence[StoredBox], placement: Placement) -> bytes:
 
 def _encode_header(header: Mapping[str, Any]) -> bytes:
     text = msgspec.json.encode(header)
-    text += b" " * (-(_LENGTH_BYTES + len(text)) % _ALIGNMENT)
-    return len(text).to_bytes(_LENGTH_BYTES, "little") + text
+    text += b" " * (-(LENGTH_BYTES + len(text)) % _ALIGNMENT)
+    return len(text).to_bytes(LENGTH_BYTES, "little") + text
 
 
 def header_bytes(beginning: bytes) -> int:
     """Return the size of the header, given at least the first 8 bytes of a safetensors file."""
-    return _LENGTH_BYTES + int.from_bytes(beginning[:_LENGTH_BYTES], "little")
+    return LENGTH_BYTES + int.from_bytes(beginning[:LENGTH_BYTES], "little")
 
 
 def wrap(data: bytes) -> list[Piece]:
@@ -222,7 +222,7 @@ class PartImage:
             if FROZEN in name:
                 self.frozen = FrozenPrefix(part.manifest.frozen_id, self.num_bytes)
         table = encode(_ImageTable(part.manifest.placement.shard, self.files, attachment))
-        self._add([table + len(table).to_bytes(_LENGTH_BYTES, "little")])
+        self._add([table + len(table).to_bytes(LENGTH_BYTES, "little")])
 
     @property
     def padded_bytes(self) -> int:
@@ -260,8 +260,8 @@ def estimate_bytes(snapshot: StateSnapshot) -> int:
 
 def read_image(data: memoryview) -> tuple[Part, bytes]:
     """Return the part in an image, and its attachment. A tensor with one box is not copied."""
-    length = int.from_bytes(data[-_LENGTH_BYTES:], "little")
-    table: _ImageTable = decode(data[-_LENGTH_BYTES - length : -_LENGTH_BYTES], _ImageTable)
+    length = int.from_bytes(data[-LENGTH_BYTES:], "little")
+    table: _ImageTable = decode(data[-LENGTH_BYTES - length : -LENGTH_BYTES], _ImageTable)
 
     def read(name: str) -> bytes:
         return bytes(data[slice(*table.files[name])])

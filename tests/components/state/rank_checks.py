@@ -20,7 +20,7 @@ from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.page import Page
 from resilient.state.committed_step.replicas import Replicas
 from resilient.state.committed_step.resumption import Resumption
-from resilient.state.copies import checkpoint_reader, checkpoint_writer
+from resilient.state.copies import checkpoint_reader, checkpoint_retention, checkpoint_writer
 from resilient.state.manifest import Metadata
 from resilient.state.moving import reshard_plan as core_reshard
 from resilient.state.moving import transfer
@@ -429,7 +429,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
         assert checkpoint_reader.newest_complete(target) == 2
         for other, (rng, _) in enumerate(everyones):
             assert checkpoint_reader.load_record(target, 2, other) == rng
-        checkpoint_writer.prune(target, 2)
+        checkpoint_retention.prune(target, 2)
         assert os.listdir(target) == ["step-00000002"]
 
 

@@ -14,27 +14,36 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from resilient.protocol.node_memory.images import NodeMemory
-from resilient.state.copies.checkpoint_files import step_dir, steps_in
+from resilient.state.copies.checkpoint_catalog import checkpoints_in
 from resilient.state.copies.checkpoint_reader import problem_of
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
-from resilient.state.manifest import Manifest, Metadata, Placement, entry_of
+from resilient.state.manifest import Component, Manifest, Metadata, Placement, entry_of
 from resilient.state.parts import Part, as_part
 from resilient.state.snapshot import StateSnapshot
 from resilient_run.helpers.writer_process import SlotWriter
 from tests.support.waiting import wait_until
 
 
-def part_of(step: int, tensors: Mapping[str, Tensor], shard: int = 0, **objects: Any) -> Part:
+def part_of(
+    step: int, tensors: Mapping[str, Tensor], shard: int = 0, num_shards: int = 1, **objects: Any
+) -> Part:
     """Return a part with these tensors or DTensors as its parameters."""
     entries = {name: entry_of(name, its, "parameters") for name, its in tensors.items()}
     snapshot = StateSnapshot(step, Metadata(objects), dict(tensors), entries=entries)
-    return as_part(snapshot, Manifest(placement=Placement(shard=shard, is_leading=not shard)))
+    components = (Component(num_shards=num_shards),)
+    placement = Placement(components=components, shard=shard, is_leading=not shard)
+    return as_part(snapshot, Manifest(placement=placement))
 
 
 def used_mib(memory: NodeMemory) -> int:
     """Return the memory that the kernel has given to the files of a store."""
     files = memory.fd, *{path for _, path in memory._paths.values()}
     return sum(os.stat(its).st_blocks for its in files) >> 11
+
+
+def step_dir(directory: str | Path, step: int) -> Path:
+    """Return the path of a checkpoint on an ordinary disk."""
+    return Path(directory, f"step-{step:08d}")
 
 
 class Found(NamedTuple):
@@ -45,8 +54,8 @@ class Found(NamedTuple):
 
 def scan(directory: str | Path) -> list[Found]:
     """Return the checkpoints in a directory, newest first. This reads every byte of them."""
-    paths = {step: step_dir(directory, step) for step in steps_in(directory)}
-    return [Found(step, path, problem_of(path)) for step, path in paths.items()]
+    folders = checkpoints_in(directory)
+    return [Found(step, Path(place.location), problem_of(place)) for step, place in folders]
 
 
 @contextmanager

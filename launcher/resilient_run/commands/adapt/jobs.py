@@ -7,12 +7,13 @@ checkpoint directory of the user, and each further one a directory in it.
 from __future__ import annotations
 
 import argparse
+import fnmatch
 import hashlib
-import os
 from contextlib import suppress
-from pathlib import Path
 
 from resilient.errors import ConfigError
+from resilient.storage import place_of
+from resilient_run.checkpoints.access import naming_errors
 
 _OF_ONE_TRAINING = {"resume_from": 0, "roll_back": 0, "skip_steps": ()}
 
@@ -35,8 +36,10 @@ def keep_apart(args: argparse.Namespace, number: int) -> None:
 
 
 def _check_place(args: argparse.Namespace, number: int) -> None:
-    directory = Path(args.checkpoint_dir)
-    for name in _OF_ONE_TRAINING if number == 1 and (directory / "job-2").is_dir() else ():
+    directory = place_of(args.checkpoint_dir)
+    with naming_errors(args.checkpoint_dir):
+        names = directory.names()
+    for name in _OF_ONE_TRAINING if number == 1 and "job-2" in names else ():
         if getattr(args, name):
             raise ConfigError(
                 f"--{name.replace('_', '-')} would change the first training of this program, "
@@ -45,13 +48,12 @@ def _check_place(args: argparse.Namespace, number: int) -> None:
             )
     command = repr([args.training_script, *args.training_script_args])
     digest = hashlib.sha256(command.encode()).hexdigest()
-    earlier = {path.name.split("-")[1] for path in directory.glob(f".job-*-{digest}")}
-    is_taken = any(directory.glob(f".job-{number}-*"))
+    earlier = {name.split("-")[1] for name in fnmatch.filter(names, f".job-*-{digest}")}
+    is_taken = any(name.startswith(f".job-{number}-") for name in names)
     if earlier and is_taken and str(number) not in earlier:
         raise ConfigError(
             f"this is job {number} of the program, but it was job {min(earlier)} in an earlier "
             "start. It would continue another training, so let the program start all its jobs"
         )
     with suppress(OSError):  # a later check names a directory that cannot be written to
-        os.makedirs(directory, exist_ok=True)
-        (directory / f".job-{number}-{digest}").touch()
+        directory.put(f".job-{number}-{digest}", b"")

@@ -33,24 +33,32 @@ from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.wire import SELF
-from resilient.state.copies import checkpoint_reader, checkpoint_writer
+from resilient.state.copies import (
+    checkpoint_folder,
+    checkpoint_reader,
+    checkpoint_retention,
+    checkpoint_writer,
+)
 from resilient.state.copies.checkpoint_files import (
+    LAST,
     DiskRequest,
+    attempt_name,
     manifest_name,
     metadata_name,
     record_name,
-    step_dir,
     tensors_name,
 )
+from resilient.state.copies.checkpoint_folder import NewFolder
 from resilient.state.copies.part_files import files_of, wrap
 from resilient.state.manifest import Placement
 from resilient.state.parts import Part, as_part
 from resilient.state.protect import Protected
 from resilient.state.snapshot import StateSnapshot
 from resilient.stderr import say
+from resilient.storage import place_of
 from resilient_run.commands import tools
 from tests.components.state.rank_checks import _bits, _odd_tensors
-from tests.components.state.writing import part_of, scan, writer_of
+from tests.components.state.writing import part_of, scan, step_dir, writer_of
 from tests.support.seeds import SEED
 from tests.support.waiting import wait_until
 
@@ -65,10 +73,11 @@ def make_part(step: int, shard: int = 0, **tensors) -> Part:
     return part_of(step, tensors, shard, cursor={"consumed": step, "pair": [1, 2, 3]})
 
 
-def save(directory, step, world_size=1, part=None):
+def save(directory, step, world_size=1, part=None, **options):
     for rank in range(world_size):
         checkpoint_writer.write_record(directory, step, rank, b"generators %d" % rank)
-    checkpoint_writer.save(DiskRequest(str(directory), world_size), part or make_part(step))
+    request = DiskRequest(str(directory), world_size, **options)
+    checkpoint_writer.save(request, part or make_part(step))
     return step_dir(directory, step)
 
 
@@ -86,12 +95,7 @@ def submit(directory, part, world_size=1, *, is_stale=False, **options) -> list[
     return notes
 
 
-@pytest.mark.parametrize("can_exchange", [True, False])
-def test_a_checkpoint_with_a_further_section_replaces_the_one_of_the_same_step(
-    tmp_path, monkeypatch, can_exchange
-):
-    if not can_exchange:
-        monkeypatch.setattr(checkpoint_writer, "_exchange", lambda *paths: False)
+def test_a_checkpoint_with_a_further_section_replaces_the_one_of_the_same_step(tmp_path):
     save(tmp_path, 5)
     part = make_part(5, **{"model.weight": torch.ones(3)})
     checkpoint_writer.write_record(tmp_path, 5, 0, b"after the section", 1)
@@ -128,7 +132,7 @@ def test_every_kind_of_tensor_comes_back(tmp_path, through_memory):
             assert got.dtype == tensor.dtype and got.shape == tensor.shape, key
             assert _bits(got) == _bits(tensor), key
     assert checkpoint_reader.load_record(tmp_path, 7, 5) is None, "a rank of a larger world"
-    checkpoint_writer.prune(tmp_path, 2)
+    checkpoint_retention.prune(tmp_path, 2)
     assert os.listdir(tmp_path) == ["step-00000007"]
 
 
@@ -720,10 +724,10 @@ def test_some_checkpoints_are_kept_for_ever(tmp_path):
 
 
 def test_the_newest_complete_checkpoint_is_never_removed(tmp_path):
-    save(tmp_path, 10)
-    save(tmp_path, 15)
+    save(tmp_path, 10, keep=1)
+    save(tmp_path, 15, keep=1)
     _cut(save(tmp_path, 20) / TENSORS)
-    checkpoint_writer.prune(tmp_path, 1, 20)
+    checkpoint_retention.prune(tmp_path, 1, 20)
     assert sorted(path.name[-2:] for path in tmp_path.glob("step-*")) == ["15", "20"]
     assert checkpoint_reader.newest_complete(tmp_path) == 15
 
@@ -735,20 +739,19 @@ def test_a_rank_that_died_is_no_news_when_a_newer_one_is_there(tmp_path):
 
 
 def test_two_writers_of_one_step(tmp_path, monkeypatch):
-    """The second publishes first; the first finds it, and its own goes."""
+    """Neither sees the index of the other before it writes its own, and one of them stays."""
     checkpoint_writer.write_record(tmp_path, 10, 0, b"mine")
     arrived = []
-    publish = checkpoint_writer._publish
+    check_sizes = checkpoint_folder.check_sizes
 
-    def together(pending, *arguments):
-        arrived.append(pending)
-        wait_until(lambda: len(arrived) == 2, "both writers are there")
-        publish(pending, *arguments)
+    def together(*arguments):
+        check_sizes(*arguments)
+        arrived.append(arguments)
+        wait_until(lambda: len(arrived) == 2, "both writers are about to write their index")
 
-    monkeypatch.setattr(checkpoint_writer, "_publish", together)
-    other = threading.Thread(
-        target=checkpoint_writer.write, args=(DiskRequest(str(tmp_path)), make_part(10), print)
-    )
+    monkeypatch.setattr(checkpoint_folder, "check_sizes", together)
+    request = DiskRequest(str(tmp_path), attempt=attempt_name(1, LAST))
+    other = threading.Thread(target=checkpoint_writer.write, args=(request, make_part(10), print))
     other.start()
     notes = submit(tmp_path, make_part(10))
     other.join()
@@ -774,20 +777,24 @@ def listed(capsys, *arguments):
     return tools.main(["checkpoints", *map(str, arguments)]), capsys.readouterr().out
 
 
+def leave_unfinished(directory, step):
+    checkpoint_writer.leave_shard(DiskRequest(str(directory), 1, 1, 2), make_part(step, 1))
+
+
 def test_checkpoints_are_listed_newest_first(tmp_path, capsys):
-    os.rename(save(tmp_path, 11), tmp_path / ".pending-step-00000011-ab12")
+    leave_unfinished(tmp_path, 11)
     save(tmp_path, 10, 2)
-    os.utime(save(tmp_path, 9), (0, time.time() - 3.1 * 3600))
+    os.utime(save(tmp_path, 9) / "index.json", (0, time.time() - 3.1 * 3600))
     _cut(save(tmp_path, 8) / TENSORS)
     (save(tmp_path, 7) / "index.json").unlink()
     code, out = listed(capsys, tmp_path)
     patterns = [
         r"step +age +size +ranks +state",
-        r"11 +\d+ s +\? +\? +unfinished",
+        r"11 +\? +\? +\? +unfinished",
         r"10 +\d+ s +\d\d\.\d KiB +2 +complete",
         r"9 +3 h +\d\d\.\d KiB +1 +complete",
         r"8 +\d+ s +\d\d\.\d KiB +1 +shard-00000\.safetensors is cut short",
-        r"7 +\d+ s +\? +\? +index\.json cannot be read \(No such file or directory\)",
+        r"7 +\? +\? +\? +index\.json cannot be read \(No such file or directory\)",
         r"Only the sizes of the files were checked\. --verify also checks their contents\.",
     ]
     assert code == 0
@@ -796,7 +803,7 @@ def test_checkpoints_are_listed_newest_first(tmp_path, capsys):
 
 
 def test_verify_finds_a_damaged_byte(tmp_path, capsys):
-    os.rename(save(tmp_path, 30), tmp_path / ".pending-step-00000030-ab12")
+    leave_unfinished(tmp_path, 30)
     save(tmp_path, 10)
     assert listed(capsys, "--verify", tmp_path)[0] == 0, "an unfinished checkpoint is no damage"
     _flip(save(tmp_path, 20) / TENSORS)
@@ -811,7 +818,7 @@ def test_verify_finds_a_damaged_byte(tmp_path, capsys):
 def test_a_directory_without_checkpoints_is_one_line(tmp_path, capsys):
     for directory, message in [
         (tmp_path, "has no checkpoint: give the --checkpoint-dir of a job"),
-        (tmp_path / "nowhere", "No such file or directory"),
+        (tmp_path / "nowhere", "does not exist"),
     ]:
         assert tools.main(["checkpoints", str(directory)]) == 2
         printed = capsys.readouterr()
@@ -829,16 +836,17 @@ def test_a_checkpoint_has_only_records_with_its_own_sections(tmp_path: Path) -> 
     assert [checkpoint_reader.load_record(tmp_path, 3, rank) for rank in range(2)] == [b"1", b"1"]
 
 
-@pytest.mark.parametrize(("shard", "grows"), [(1, True), (2, True), (1, False)])
-def test_the_publisher_waits_while_the_files_of_any_shard_grow(tmp_path, monkeypatch, shard, grows):
+@pytest.mark.parametrize(("shard", "lives"), [(1, True), (2, True), (1, False)])
+def test_the_publisher_waits_while_the_writer_of_any_shard_lives(
+    tmp_path, monkeypatch, shard, lives
+):
     """Each poll takes ten seconds on this clock, and the shards are complete after five minutes."""
-    unfinished, now_s = tmp_path / f".shard-step-00000003-7-0000{shard}-slow", 0
-    unfinished.mkdir()
+    notes, now_s = NewFolder(place_of(tmp_path), 3, 0, attempt_name(0, 0)).notes, 0
 
     def sleep(_: float) -> None:
         nonlocal now_s
         now_s += 10
-        (unfinished / "data").write_bytes(bytes(now_s * grows))
+        notes.put(f"{shard}-alive-{now_s * lives}", b"")
         if now_s == 300:
             for number in (1, 2):
                 checkpoint_writer.leave_shard(request._replace(shard=number), make_part(3, number))
@@ -846,7 +854,7 @@ def test_the_publisher_waits_while_the_files_of_any_shard_grow(tmp_path, monkeyp
     clock = SimpleNamespace(monotonic=lambda: now_s, sleep=sleep)
     monkeypatch.setattr(checkpoint_writer, "time", clock)
     checkpoint_writer.write_record(tmp_path, 3, 0, b"record")
-    request = DiskRequest(str(tmp_path), 1, num_shards=3, attempt="7")
+    request = DiskRequest(str(tmp_path), 1, num_shards=3)
     problem = checkpoint_writer.try_write(request, make_part(3), print)
-    assert ("shard 1 of 3 is missing" in problem) != grows
-    assert step_dir(tmp_path, 3).exists() == grows
+    assert ("shard 1 of 3 is missing" in problem) != lives
+    assert step_dir(tmp_path, 3).exists() == lives

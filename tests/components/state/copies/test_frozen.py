@@ -19,11 +19,12 @@ from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.wire import SELF
 from resilient.state.copies import checkpoint_reader, memory_checkpoint
-from resilient.state.copies.checkpoint_files import DiskRequest, step_dir
+from resilient.state.copies.checkpoint_files import DiskRequest
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints, read_slot
 from resilient.state.parts import Part
 from resilient.state.protect import Protected
 from resilient_run.helpers import peer_checkpoint
+from tests.components.state.writing import step_dir
 
 BASE_BYTES = 4 << 20
 

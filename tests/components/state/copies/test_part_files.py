@@ -21,14 +21,13 @@ from torch.distributed.tensor.placement_types import _StridedShard
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.state.copies import checkpoint_reader
-from resilient.state.copies.checkpoint_files import step_dir
 from resilient.state.copies.part_files import PartImage, read_image
 from resilient.state.protect import Protected
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
 from tests.components.state.copies import test_checkpoint_writer as disk
 from tests.components.state.test_reshard import Bits, bits, fsdp, fsdp_tp, join, net, train
-from tests.components.state.writing import writer_of
+from tests.components.state.writing import step_dir, writer_of
 
 BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
 RECIPE = (

@@ -7,7 +7,10 @@ from pathlib import Path
 import torch
 
 from resilient.state.copies import checkpoint_reader
-from resilient.state.copies.checkpoint_files import read_index, step_dir, steps_in
+from resilient.state.copies.checkpoint_catalog import steps_in
+from resilient.state.copies.checkpoint_files import read_index
+from resilient.storage import place_of
+from tests.components.state.writing import step_dir
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import Launch, Run, final_state
 from tests.jobs.recovery.nodes import Nodes
@@ -51,7 +54,7 @@ def steps_without_nan(directory: Path) -> list[int]:
     """Return the steps of the checkpoints, ascending. Fail if one of them has a NaN."""
     steps = sorted(steps_in(directory))
     for step in steps:
-        for shard in range(read_index(step_dir(directory, step)).num_shards):
+        for shard in range(read_index(place_of(step_dir(directory, step))).num_shards):
             tensors = checkpoint_reader.load(directory, step, shard).tensors
             assert [name for name, its in tensors.items() if its.isnan().any()] == [], step
     return steps

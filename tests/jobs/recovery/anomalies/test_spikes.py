@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import pytest
 
-from resilient.state.copies.checkpoint_files import step_dir, steps_in
+from resilient.state.copies.checkpoint_catalog import steps_in
+from tests.components.state.writing import step_dir
 from tests.jobs.recovery.anomalies.runs import SCRIPT, assert_as_plain_torch, run_job, run_on_nodes
 from tests.jobs.recovery.harness import Launch
 
@@ -88,11 +89,11 @@ def test_a_new_start_goes_back_once_also_in_the_bucket(launcher, references, tmp
 
     for _ in range(2):
         # The second start finds what a power cut before the next checkpoint would have left.
-        for path in step_dir(directory, 15), *bucket.glob("step-00000015-*"):
+        for path in step_dir(directory, 15), step_dir(bucket, 15):
             shutil.rmtree(path, ignore_errors=True)
         run = requeue()
         assert run.code == 75 and steps_in(directory) == [15, 7], run.text()
-        assert not [*bucket.glob("step-00000019-*/index.json")], run.text()
+        assert 19 not in steps_in(bucket), run.text()
     run = requeue()
     assert_as_plain_torch(replace(run, out=tmp_path), references, LEFT_OUT)
     assert "has gone back 6 steps before" in run.stderr and not starts_of(run), run.text()

@@ -3,125 +3,57 @@
 from __future__ import annotations
 
 import ctypes
-import importlib.util
 import json
 import mmap
 import os
 import random
-import secrets
 import shutil
 import signal
-import socket
-import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from collections.abc import Callable
 from dataclasses import replace
-from http.client import HTTPConnection
 from pathlib import Path
 
-import fsspec
 import pytest
-import torch
 
-from resilient.state.copies import checkpoint_reader, checkpoint_writer
-from resilient.state.copies.checkpoint_files import DiskRequest
-from resilient_run.checkpoints.upload import INDEX, Storage
+from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
+from resilient.state.copies import checkpoint_reader, checkpoint_retention
+from resilient.state.copies.checkpoint_catalog import find, folders_in, steps_in
+from resilient.state.copies.checkpoint_files import INDEX, tensors_name
+from resilient.storage import Place, place_of
+from resilient_run.checkpoints import transfer
 from resilient_run.commands import tools
 from resilient_run.report.journal import find_journal, read_journal
-from tests.components.state.copies.test_frozen import BASE_BYTES, Tuning, num_written
-from tests.components.state.writing import part_of
+from tests.components.state.copies.test_frozen import Tuning, num_written
+from tests.components.storage.places import KINDS, content_of, flip_byte, make_place, save, value_in
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import SCRIPT, Launch, assert_same_state, at_gate, open_gate
 from tests.support.forms import NUM_KILLS, slow
 from tests.support.seeds import SEED
-from tests.support.waiting import wait_until
 
 KEEP = 2
 
 
-class S3Server:
-    """MinIO on the loopback interface. Its objects are on disk, so they survive a restart."""
-
-    url = "s3://bucket/runs/a"
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.address = f"127.0.0.1:{free.getsockname()[1]}"
-
-    def start(self) -> None:
-        command = [
-            "minio",
-            "server",
-            "--quiet",
-            "--address",
-            self.address,
-            self._directory / "data",
-        ]
-        environment = {"HOME": str(self._directory), "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
-        self._process = subprocess.Popen(command, env={**os.environ, **environment})
-        wait_until(self._is_ready, "the S3 server is ready")
-
-    def _is_ready(self) -> bool:
-        with suppress(OSError), closing(HTTPConnection(self.address, timeout=10)) as connection:
-            connection.request("GET", "/minio/health/cluster")
-            return connection.getresponse().status == 200
-        return False
-
-    def kill(self) -> None:
-        self._process.kill()
-        self._process.wait()
+@pytest.fixture(params=KINDS)
+def storage(request: pytest.FixtureRequest) -> Place:
+    return make_place(request, request.param)
 
 
-@pytest.fixture
-def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    if not (importlib.util.find_spec("s3fs") and shutil.which("minio")):
-        pytest.skip("needs the package s3fs, and the S3 server `minio` in the PATH")
-    server, key = S3Server(tmp_path / "s3"), secrets.token_hex(8)
-    for name in (
-        "AWS_ACCESS_KEY_ID",
-        "AWS_SECRET_ACCESS_KEY",
-        "MINIO_ROOT_USER",
-        "MINIO_ROOT_PASSWORD",
-    ):
-        monkeypatch.setenv(name, key)
-    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{server.address}")
-    fsspec.get_filesystem_class("s3").clear_instance_cache()  # of clients for an earlier server
-    try:
-        server.start()
-        fsspec.filesystem("s3").mkdir("bucket")
-        yield server
-    finally:
-        server.kill()
+def upload(directory: Path, storage: Place, keep: int = KEEP) -> None:
+    transfer.upload(CheckpointOptions(str(directory), 0, keep), storage)
 
 
-@pytest.fixture(params=["file", slow("s3")])
-def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    """An empty place in a storage."""
-    if request.param == "file":
-        return f"file://{tmp_path}/storage"
-    return request.getfixturevalue("s3").url
+def download(storage: Place, directory: Path) -> None:
+    transfer.download(CheckpointOptions(str(directory), 0), storage)
 
 
-def save(directory: Path, step: int) -> None:
-    """Write a checkpoint, as a job with one rank does."""
-    checkpoint_writer.write_record(directory, step, 0, b"generators")
-    part = part_of(step, {"weight": torch.full((100, 100), float(step))})
-    checkpoint_writer.save(DiskRequest(str(directory)), part)
-    checkpoint_writer.prune(directory, 2)
-
-
-def downloaded_step(url: str, directory: Path) -> int | None:
+def downloaded_step(storage: Place, directory: Path) -> int | None:
     """Download to an empty disk, and load the checkpoint."""
-    Storage(url, KEEP).download(directory)
+    download(storage, directory)
     step = checkpoint_reader.newest_complete(directory)
-    if step is not None:
-        snapshot = checkpoint_reader.load(directory, step).snapshot()
-        assert torch.equal(snapshot.parameters["weight"], torch.full((100, 100), float(step)))
+    assert step is None or value_in(directory, step) == step
     return step
 
 
@@ -150,142 +82,167 @@ def killed(function: Callable[[], None], at_call: int) -> int:
     return num_calls.value
 
 
-def test_frozen_parameters_are_uploaded_once(url: str, tmp_path: Path, monkeypatch) -> None:
-    job, storage, copies = Tuning(directory=tmp_path / "disk"), Storage(url, 1), []
-    put = storage.fs.put
+def test_frozen_parameters_are_uploaded_once(storage, tmp_path: Path, monkeypatch) -> None:
+    job, sent, take = Tuning(directory=(disk := tmp_path / "own")), [], type(storage).take
 
-    def counted(paths: list[str], targets: list[str]) -> None:
-        copies.append(sum(map(os.path.getsize, paths)) // BASE_BYTES)
-        put(paths, targets)
+    def noted(place: Place, name: str, file) -> None:
+        if "-frozen-" in name and place.parent == storage:
+            sent.append(job.step)
+        take(place, name, file)
 
-    monkeypatch.setattr(storage.fs, "put", counted)
-    num_written(job, tmp_path / "disk")
-    with next(tmp_path.glob("disk/*/*-frozen-*")).open("r+b") as file:
+    monkeypatch.setattr(type(storage), "take", noted)
+    num_written(job, disk)
+    with next(disk.glob("*/*-frozen-*")).open("r+b") as file:
         file.write(b"damage")
-    with pytest.raises(ValueError, match=r"-frozen-.* is damaged"):
-        storage.upload(tmp_path / "disk")
+    with pytest.raises(CheckpointCorrupt, match=r"-frozen-.* is damaged"):
+        upload(disk, storage, 1)
     for step in range(2, 7):
-        num_written(job, tmp_path / "disk")
-        storage.upload(tmp_path / "disk")
-        ((_, copy),) = storage.copies()
-        storage.download(tmp_path / str(step))
+        num_written(job, disk)
+        upload(disk, storage, 1)
+        ((_, copy),) = folders_in(storage)
+        download(storage, tmp_path / str(step))
         job.assert_current(checkpoint_reader.load(tmp_path / str(step), step))
-        if step == 4:
-            storage.fs.pipe_file(*storage.fs.glob(f"{copy}/*-frozen-*"), b"damaged")
-    assert copies == [1, 0, 0, 1, 0]
+        if step == 4:  # the size stays the same
+            flip_byte(copy, next(name for name in copy.names() if "-frozen-" in name))
+    assert sent == ([2, 3, 4, 5, 6] if storage.name == "mount" else [2, 5])
 
 
-def test_uploads_that_are_killed(
-    url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    disk, dice = tmp_path / "disk", random.Random(SEED)
+def test_uploads_that_are_killed(storage, tmp_path: Path, capsys) -> None:
+    disk, dice = tmp_path / "own", random.Random(SEED)
 
-    def upload() -> None:
-        Storage(url, KEEP).upload(disk)
+    def run() -> None:
+        upload(disk, storage)
 
     for step in (1, 2):  # from now on, each upload also removes an old copy
         save(disk, step)
-        upload()
+        run()
     save(disk, 3)
-    num_calls, num_killed, newest = killed(upload, sys.maxsize), 0, 3
+    num_calls, num_killed, newest = killed(run, sys.maxsize), 0, 3
     for step in range(4, 4 + NUM_KILLS):
         save(disk, step)
         at_call = dice.randint(1, num_calls)
-        num_killed += killed(upload, at_call) >= at_call
-        found = downloaded_step(url, tmp_path / f"empty-{step}")
+        num_killed += killed(run, at_call) >= at_call
+        found = downloaded_step(storage, tmp_path / f"empty-{step}")
         assert found is not None and newest <= found <= step
         newest = found
     assert num_killed > 0
     assert "skipped" not in capsys.readouterr().out
-    upload()
-    copies = Storage(url, KEEP).copies()
-    assert copies[0][0] == 3 + NUM_KILLS
+    save(disk, 100)
+    run()
+    copies = folders_in(storage)
+    assert copies[0].step == 100
     assert len(copies) == KEEP, "what was left from killed uploads is removed"
 
 
-@pytest.mark.slow
-def test_an_s3_server_that_is_killed(
-    s3: S3Server, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch
+def test_a_checkpoint_that_the_job_removes_during_its_upload(
+    storage, tmp_path, monkeypatch
 ) -> None:
-    """The storage keeps only one checkpoint. The client does not retry, so a kill ends uploads."""
-    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
-    disk, storage = tmp_path / "disk", Storage(s3.url, 1)
-    storage.fs.retries = 1
-    for newest in (1, 2):
-        save(disk, newest)
-        began_s = time.monotonic()
-        storage.upload(disk)
-        took_s = time.monotonic() - began_s
-    num_failed, dice = 0, random.Random(SEED)
-    for step in range(3, 3 + NUM_KILLS):
-        save(disk, step)
-        with ThreadPoolExecutor() as pool:
-            upload = pool.submit(storage.upload, disk)
-            time.sleep(dice.uniform(0, 1.5 * took_s))  # the random moment
-            s3.kill()
-        num_failed += upload.exception() is not None
-        if not num_failed and step >= 8:  # the measured upload may have waited for a processor
-            took_s /= 2
-        s3.start()
-        found = downloaded_step(s3.url, tmp_path / f"empty-{step}")
-        assert found == step or (found == newest and upload.exception())
-        newest = found
-    assert num_failed > 0 and "skipped" not in capsys.readouterr().out
-    storage.upload(disk)
-    assert [step for step, _ in storage.copies()] == [2 + NUM_KILLS]
+    save(tmp_path / "own", 1)
+    take = type(storage).take
 
+    def remove_and_take(*arguments: object) -> None:
+        shutil.rmtree(tmp_path / "own", ignore_errors=True)
+        take(*arguments)
 
-def test_a_checkpoint_that_the_job_removes_during_its_upload(tmp_path: Path) -> None:
-    storage = Storage(f"file://{tmp_path}/storage", KEEP)
-    save(tmp_path / "disk", 1)
-    put = storage.fs.put
-
-    def remove_and_put(*arguments: object) -> None:
-        shutil.rmtree(tmp_path / "disk")
-        put(*arguments)
-
-    storage.fs.put = remove_and_put
-    try:
-        storage.upload(tmp_path / "disk")
-    finally:
-        del storage.fs.put  # fsspec returns the same object for the same URL
-    assert downloaded_step(storage.url, tmp_path / "empty") == 1
+    monkeypatch.setattr(type(storage), "take", remove_and_take)
+    upload(tmp_path / "own", storage)
+    assert downloaded_step(storage, tmp_path / "empty") == 1
 
 
 @pytest.mark.security
 def test_damaged_copies_are_skipped(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    storage, copies = Storage(f"file://{tmp_path}/storage", KEEP), []
+    storage = place_of(f"file://{tmp_path}/storage")
     for step in (1, 2, 3, 4):
-        save(tmp_path / "disk", step)
-        storage.upload(tmp_path / "disk")
-        copies.append(Path(storage.copies()[0][1]))
-        shutil.copytree(copies[-1], tmp_path / "all" / copies[-1].name)
-    copies = [tmp_path / "all" / copy.name for copy in copies]
-    data = bytearray((copies[1] / "shard-00000.safetensors").read_bytes())
-    data[-1] ^= 1
-    (copies[1] / "shard-00000.safetensors").write_bytes(data)
-    (copies[2] / "shard-00000.json").unlink()
-    index = json.loads((copies[3] / INDEX).read_bytes())
+        save(tmp_path / "own", step)
+        upload(tmp_path / "own", storage, 4)
+    copies = dict(folders_in(storage))
+    flip_byte(copies[2], tensors_name(0))
+    copies[3].remove("shard-00000.json")
+    index = json.loads(copies[4].read(INDEX))
     index["files"]["../../outside"] = [1, 0]
-    (copies[3] / INDEX).write_text(json.dumps(index))
-    (copies[3].parent / "outside").write_text("x")
-    assert downloaded_step(f"file://{tmp_path}/all", tmp_path / "empty") == 1
+    copies[4].put(INDEX, json.dumps(index).encode())
+    storage.put("outside", b"x")
+    assert downloaded_step(storage, tmp_path / "empty") == 1
     said = capsys.readouterr().out
     assert "names a file outside the checkpoint: '../../outside'" in said
     assert "shard-00000.safetensors is damaged" in said and "shard-00000.json" in said
-    assert sorted(os.listdir(tmp_path)) == ["all", "disk", "empty", "storage"]
+    assert sorted(os.listdir(tmp_path)) == ["empty", "own", "storage"]
 
 
-def test_a_damaged_copy_does_not_displace_an_intact_one(tmp_path: Path) -> None:
-    storage = Storage(f"file://{tmp_path}/storage", 2)
+def test_a_damaged_copy_neither_displaces_an_intact_one_nor_goes(storage, tmp_path: Path) -> None:
     for step in (1, 2):
-        save(tmp_path / "disk", step)
-        storage.upload(tmp_path / "disk")
-    (Path(storage.copies()[0][1]) / "shard-00000.safetensors").write_bytes(b"damaged")
-    assert downloaded_step(storage.url, tmp_path / "empty") == 1
-    save(tmp_path / "empty", 3)
-    storage.upload(tmp_path / "empty")
-    assert [step for step, _ in storage.copies()] == [3, 1]
+        save(tmp_path / "own", step)
+        upload(tmp_path / "own", storage)
+    flip_byte(find(storage, 2).place, tensors_name(0))
+    damaged = find(storage, 2).place.read(tensors_name(0))
+    assert downloaded_step(storage, tmp_path / "empty") == 1
+    for step, expected in (3, [3, 1]), (4, [4, 3]), (5, [5, 4]):
+        save(tmp_path / "empty", step)
+        upload(tmp_path / "empty", storage)
+        assert steps_in(storage) == expected
+    assert damaged in content_of(storage).values()
+
+
+def test_a_storage_with_only_damaged_copies_forbids_step_0(storage, tmp_path: Path) -> None:
+    for step in (1, 2):
+        save(tmp_path / "own", step)
+        upload(tmp_path / "own", storage)
+    flip_byte(find(storage, 1).place, tensors_name(0))
+    find(storage, 2).place.remove(INDEX)
+    before = content_of(storage)
+    with pytest.raises(ConfigError, match=r"no checkpoint can be used \(tried: step 1, 2\)"):
+        download(storage, tmp_path / "empty")
+    assert content_of(storage) == before and not os.listdir(tmp_path / "empty")
+
+
+def test_the_copies_that_a_roll_back_gives_up_are_set_aside(storage, tmp_path: Path) -> None:
+    disk = tmp_path / "own"
+    for step in (1, 2, 3):
+        save(disk, step, value=-step, keep=3)
+        upload(disk, storage, 3)
+    before = set(content_of(storage).values())
+    checkpoint_retention.set_aside(folders_in(disk)[:2], 1)
+    (disk / GIVEN_UP).write_text("1\n")
+    save(disk, 2)
+    upload(disk, storage, 3)
+    assert downloaded_step(storage, tmp_path / "empty") == 2 and not (disk / GIVEN_UP).exists()
+    assert before <= set(content_of(storage).values())
+
+
+def test_the_uploads_of_an_earlier_release_are_used_and_stay(storage, tmp_path: Path) -> None:
+    """It has named them by the time, and has renamed the index of those that no longer count."""
+    for step, index_name in (1, INDEX), (2, f"{INDEX}.given-up"), (3, f"{INDEX}.damaged"):
+        save(tmp_path / "own", step, keep_every=1)  # its index has no rule, like an old one
+        for name, data in content_of(find(tmp_path / "own", step).place).items():
+            name = index_name if name == INDEX else name
+            storage.put(f"step-{step:08d}-179800000000000000{step}/{name}", data)
+    before = content_of(storage)
+    assert downloaded_step(storage, tmp_path / "empty") == 1
+    for step in (4, 5, 6):
+        save(tmp_path / "empty", step)
+        upload(tmp_path / "empty", storage)
+    assert steps_in(storage) == [6, 5, 1] and before.items() <= content_of(storage).items()
+
+
+@pytest.mark.parametrize("is_repaired", [False, slow(True)])
+def test_a_failed_last_upload_is_tried_again_and_then_ends_with_74(
+    launch: Callable[..., Launch], tmp_path: Path, is_repaired: bool
+) -> None:
+    storage = tmp_path / "storage"
+    options = (f"--checkpoint-dir={tmp_path}/own", f"--checkpoint-copy-to=file://{storage}/run")
+    job = at_gate(
+        launch, *options, f"--last-write-timeout={600 if is_repaired else 2}", num_ranks=1
+    )
+    shutil.rmtree(storage)
+    storage.touch()
+    (job.out / "go").touch()
+    job.wait_until(lambda: "The job tries again" in job.output(), "a failed upload")
+    if not is_repaired:
+        run = job.wait()
+        assert run.code == 74 and "the last checkpoint was not copied" in run.stderr, run.text()
+    storage.unlink()
+    job = job if is_repaired else launch(*options, num_ranks=1)
+    assert job.wait().code == 0 and steps_in(storage / "run") == [20], job.output()
 
 
 @pytest.mark.slow
@@ -303,21 +260,21 @@ def test_a_job_on_an_empty_disk_continues(
     run = launch(*options, num_ranks=2).wait()
     assert run.code == 0, run.text()
     assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 3
-    assert "downloading step 3 from file://" in run.stderr, run.text()
+    assert f"downloading step 3 from {storage}" in run.stderr, run.text()
     assert_same_state(run, unbroken(num_ranks=2))
-    step, copy = Storage(f"file://{storage}", KEEP).copies()[0]
-    assert step == 20 and Path(copy, INDEX).exists(), "the job waits for its last upload"
+    assert steps_in(storage)[0] == 20, "the job waits for its last upload"
 
 
 @pytest.mark.slow
 def test_a_job_continues_from_s3(
-    s3: S3Server, launcher: Launcher, unbroken: Callable, tmp_path: Path
+    s3, launcher: Launcher, unbroken: Callable, tmp_path: Path
 ) -> None:
-    environment = {name: value for name, value in os.environ.items() if name.startswith("AWS_")}
     for num_steps in (7, 20):
         disk = tmp_path / f"disk-{num_steps}"
         options = ("--standalone", f"--checkpoint-dir={disk}", f"--checkpoint-copy-to={s3.url}")
-        run = launcher(*options, SCRIPT, "--out", tmp_path, "--steps", num_steps, env=environment)
+        run = launcher(
+            *options, SCRIPT, "--out", tmp_path, "--steps", num_steps, env=s3.environment
+        )
         assert run.wait() == 0, run.stderr
     assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 7, run.stderr
     expected = unbroken(num_ranks=1)
@@ -328,7 +285,7 @@ def test_a_storage_that_cannot_be_used(launch: Callable[..., Launch], tmp_path: 
     options = (f"--checkpoint-dir={tmp_path / 'disk'}", "--checkpoint-copy-to=file:///proc/x")
     run = launch(*options, num_ranks=1).wait()
     assert run.code == 2, run.text()
-    assert "error: --checkpoint-copy-to file:///proc/x: [Errno 2] No such file" in run.stderr
+    assert "error: --checkpoint-copy-to /proc/x: it cannot write a file: No such file" in run.stderr
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ import pytest
 
 from resilient import stderr
 from resilient.protocol.model import Config
-from resilient.state.copies.checkpoint_files import steps_in
+from resilient.state.copies.checkpoint_catalog import steps_in
 from resilient.state.copies.checkpoint_reader import load_record
 from resilient_run.output.journal import JournalWriter
 from resilient_run.report.journal import read_journal
@@ -105,7 +105,7 @@ def test_the_exit_code_says_that_the_last_step_is_not_on_disk(launch, disk, is_s
     options = (f"--checkpoint-dir={disk}/c", "--checkpoint-every=8", "--spares=0")
     limit = "--shutdown-timeout=3" if is_stopped else "--last-write-timeout=1"
     job = at_gate(launch, *options, limit, num_ranks=1)
-    job.wait_until(lambda: os.listdir(disk / "c") == ["step-00000008"], "the first checkpoint")
+    job.wait_until(lambda: {*os.listdir(disk / "c")} == {".lock", "step-00000008"}, "a checkpoint")
     fill(disk)
     if is_stopped:
         job.signal(signal.SIGTERM)

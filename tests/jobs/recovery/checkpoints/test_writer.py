@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.state.copies.checkpoint_files import steps_in
+from resilient.state.copies.checkpoint_catalog import steps_in
 from resilient_run.checkpoints.writer import DISK_SILENCE_S, MAX_ATTEMPTS
 from resilient_run.helpers.writer_process import TITLE
 from tests.components.state.writing import scan

@@ -8,8 +8,10 @@ import pytest
 import torch
 
 from resilient.state.copies import checkpoint_reader
-from resilient.state.copies.checkpoint_files import read_index, step_dir
+from resilient.state.copies.checkpoint_files import read_index
+from resilient.storage import place_of
 from resilient_run.commands.export import export
+from tests.components.state.writing import step_dir
 from tests.jobs.recovery.harness import Run, final_state
 from tests.jobs.recovery.nodes import Nodes
 from tests.jobs.recovery.sharding.own_mesh_script import NUM_STEPS
@@ -87,7 +89,7 @@ def test_from_four_to_two_to_four_ranks(launcher, etcd, plain, tmp_path: Path, k
 
 
 def manifests_in(directory: Path) -> list:
-    index = read_index(path := step_dir(directory, NUM_STEPS))
+    index = read_index(path := place_of(step_dir(directory, NUM_STEPS)))
     return [checkpoint_reader.read_manifest(path, index, s) for s in range(index.num_shards)]
 
 

@@ -13,13 +13,10 @@ import pytest
 import torch
 
 from resilient.state.copies import checkpoint_reader
-from resilient.state.copies.checkpoint_files import (
-    INDEX,
-    record_name,
-    step_dir,
-    steps_in,
-)
+from resilient.state.copies.checkpoint_catalog import complete_versions, steps_in
+from resilient.state.copies.checkpoint_files import INDEX, record_name
 from resilient.state.copies.part_files import header_bytes
+from tests.components.state.writing import step_dir
 from tests.jobs.recovery.harness import (
     Launch,
     Run,
@@ -387,9 +384,7 @@ def test_a_checkpoint_is_written_again_after_a_section_of_its_step(launcher, tmp
     run = launcher(
         "--nproc-per-node=2", f"--checkpoint-dir={directory}", "--checkpoint-every=5", script
     )
-    wait_until(
-        lambda: [*checkpoint_reader.complete_versions(directory)] == [(5, 1)], "it", run._seen
-    )
+    wait_until(lambda: [*complete_versions(directory)] == [(5, 1)], "it", run._seen)
     for shard in range(2):
         (group,) = (
             checkpoint_reader.load(directory, 5, shard).metadata.optimizers["optimizer"].groups

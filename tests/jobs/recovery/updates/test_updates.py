@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.copies.checkpoint_files import steps_in
+from resilient.state.copies.checkpoint_catalog import steps_in
 from resilient_run.commands import tools
 from resilient_run.health.threads import in_thread
 from resilient_run.report.history import History

@@ -1,0 +1,99 @@
+"""Makes sure that a job can use its checkpoint directory, before it trains.
+
+A job on one node also locks the directory, because two jobs would continue from each other's
+checkpoints. The lock is on a file, because NFS does not lock directories between machines. The
+kernel releases it when the agent ends, for whatever reason. A bucket has no locks.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from resilient.errors import ConfigError
+from resilient.outages import outage_of
+from resilient.protocol.model import Outcome
+from resilient.storage import Disk, Place, place_of
+from resilient.storage.place import try_out
+from resilient_run.exit_codes import CannotBegin
+
+_JOB_LOCK = ".lock"
+
+
+@contextmanager
+def naming_errors(directory: str, *, has_peers: bool = False) -> Iterator[None]:
+    """Raise CannotBegin if the storage of `--checkpoint-dir` fails in the block."""
+    try:
+        yield
+    except OSError as error:
+        if has_peers and isinstance(place_of(directory), Disk):
+            outcome = Outcome.UNFIT  # perhaps only the mount of this node is broken
+        else:
+            outcome = Outcome.OUTAGE if outage_of(error) else Outcome.MISCONFIGURED
+        problem = f"--checkpoint-dir {directory}: {error.strerror or error}"
+        raise CannotBegin(problem, outcome) from None
+
+
+def try_directory(directory: str, has_peers: bool) -> None:
+    """Raise CannotBegin unless the storage can do all that a checkpoint needs."""
+    with naming_errors(directory, has_peers=has_peers):
+        try_out(place_of(directory))
+
+
+@contextmanager
+def claim(directory: str) -> Iterator[None]:
+    """Lock the directory for this job. The agents of several nodes share it, and do not call this.
+
+    Raises:
+        ConfigError: another job has the lock.
+    """
+    try:
+        with locked(place_of(directory), _JOB_LOCK, waits=False):
+            yield
+    except _IsLocked:
+        raise ConfigError(
+            f"--checkpoint-dir {directory}: another job uses this directory. Wait until that "
+            "job has ended, or give each job its own directory"
+        ) from None
+
+
+class _IsLocked(Exception):
+    pass
+
+
+@contextmanager
+def locked(place: Place, name: str, *, waits: bool) -> Iterator[None]:
+    """Hold a lock on a file of this name, and remove the file afterwards. The block also runs if
+    the place has no locks."""
+    path, fd = os.path.join(place.location, name), None
+    if isinstance(place, Disk):
+        with suppress(OSError):
+            place.make()
+            fd = _lock(path, waits)
+    try:
+        yield
+    finally:
+        if fd is not None:
+            with suppress(OSError):
+                os.unlink(path)
+            with suppress(OSError):  # a mounted bucket uploads the file now
+                os.close(fd)
+
+
+def _lock(path: str, waits: bool) -> int:
+    while True:
+        # NFS gives an exclusive lock only on a file that is open for writing.
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o666)
+        try:
+            fcntl.flock(fd, fcntl.LOCK_EX | (0 if waits else fcntl.LOCK_NB))
+        except BlockingIOError:
+            os.close(fd)
+            raise _IsLocked from None
+        except OSError:
+            return fd  # this file system has no locks
+        with suppress(OSError):  # the last holder may have removed the file meanwhile
+            if os.path.samestat(os.fstat(fd), os.stat(path)):
+                return fd
+        os.close(fd)

@@ -1,0 +1,184 @@
+"""The process that copies checkpoints between `--checkpoint-dir` and `--checkpoint-copy-to`.
+
+Both are places of the same kind, so an upload and a download are the same copy. It is published and
+removed by the same rules as a checkpoint that a job writes. copies.py starts this process, and
+reads its lines.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import resource
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+
+import msgspec
+
+from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
+from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
+from resilient.protocol.wire import FROZEN
+from resilient.state.copies import checkpoint_catalog, checkpoint_retention
+from resilient.state.copies.checkpoint_catalog import Folder, FolderStatus, checkpoints_in
+from resilient.state.copies.checkpoint_files import INDEX, check_files, compare, measure, reading
+from resilient.state.copies.checkpoint_folder import NewFolder
+from resilient.stderr import one_line
+from resilient.storage import Disk, Place, place_of
+from resilient.storage.place import try_out
+from resilient_run.checkpoints.access import locked
+from resilient_run.checkpoints.copies import DONE, FAILED, STORED, read_returns
+
+_MAX_FILES = 4
+"""The files that travel at the same time. The client of S3 keeps up to 500 MB of each in memory."""
+
+
+def copy(source: Folder, directory: Place) -> None:
+    """Copy a checkpoint to another directory, and verify it on the way.
+
+    Raises:
+        CheckpointCorrupt: the source is damaged, or has been removed.
+        CheckpointError, OSError: a storage has failed.
+    """
+    index, folder = check_files(source.place), source.place
+    target = NewFolder(directory, source.step, index.num_sections, f"{time.time_ns():019d}")
+    is_local = isinstance(folder, Disk)
+    with ExitStack() as stack:
+        with reading("a file"):
+            text = folder.read(INDEX)
+            # An open file stays readable if the job removes the checkpoint now.
+            opened = {
+                name: stack.enter_context(folder.open(name)) for name in index.files if is_local
+            }
+
+        def send(name: str) -> None:
+            if FROZEN in name and target.reuse(name, index.files[name]):
+                return
+            with opened.get(name) or folder.open(name) as file:
+                if is_local:  # the checksum is computed on the side where that is cheap
+                    compare(index, name, *measure(file, index.files[name][0]))
+                target.place.take(name, file)
+            if not is_local:
+                with target.place.open(name) as file:
+                    compare(index, name, *measure(file, index.files[name][0]))
+
+        stack.callback(target.discard)
+        with target.signs_of_life("copy"):
+            (directory if is_local else folder).each(send, index.files, _MAX_FILES)
+        target.publish(index, text)
+
+
+def _newest_complete(directory: Place) -> Folder | None:
+    return next((its for its in checkpoints_in(directory) if its.index_if_complete()), None)
+
+
+def upload(options: CheckpointOptions, storage: Place) -> None:
+    """Upload the newest checkpoint if the storage does not have it. Then remove old ones."""
+    returns = read_returns(options.place)
+    if (newest := _newest_complete(options.place)) is None:
+        return
+    # The storage must keep a checkpoint that counts, so the newer ones are set aside afterwards.
+    _give_up(options.place, storage, returns, newest.step)
+    stored = checkpoint_catalog.find(storage, newest.step)
+    if not stored or stored.index_if_complete() != check_files(newest.place):
+        try:
+            copy(newest, storage)
+        except CheckpointCorrupt:
+            if _newest_complete(options.place) == newest:
+                raise
+            return upload(options, storage)  # the job has removed it, because there are newer ones
+    _finish_returns(options.place, storage, returns)
+    checkpoint_retention.prune(storage, options.keep, options.keep_every)
+
+
+def _give_up(directory: Place, storage: Place, returns: list[int], last_step: float) -> None:
+    """Set aside the copies up to a step that roll-backs have given up, so that no start uses them.
+
+    Args:
+        returns: the result of `read_returns` before the transfer.
+    """
+
+    def is_given_up(folder: Folder) -> bool:
+        if not min(returns) < folder.step <= last_step:
+            return False
+        own = checkpoint_catalog.find(directory, folder.step)
+        is_own = own and own.index_if_complete() == folder.index_if_complete()
+        return not is_own and folder.status() is FolderStatus.PUBLISHED
+
+    if returns and (found := [*filter(is_given_up, checkpoint_catalog.folders_in(storage))]):
+        with suppress(FileNotFoundError):  # another node was faster
+            checkpoint_retention.set_aside(found, min(returns))
+
+
+def _finish_returns(directory: Place, storage: Place, returns: list[int]) -> None:
+    _give_up(directory, storage, returns, float("inf"))
+    if returns and read_returns(directory) == returns:
+        directory.remove(GIVEN_UP)
+
+
+def download(options: CheckpointOptions, storage: Place) -> None:
+    """Download the newest intact checkpoint if the directory has only older ones, or none.
+
+    Raises:
+        ConfigError: the job would begin at step 0, although the storage has had a checkpoint.
+    """
+    directory, damaged = options.place, list[Folder]()
+    _finish_returns(directory, storage, read_returns(directory))
+    # If several nodes share the directory, the first one downloads for all of them.
+    with locked(directory, ".download-lock", waits=True):
+        newest = _newest_complete(directory)
+        for stored in checkpoints_in(storage):
+            if newest and newest.step >= stored.step:
+                break
+            print(f"downloading step {stored.step} from {storage}, because {directory} lacks it")
+            try:
+                copy(stored, directory)
+                newest = stored
+                break
+            except CheckpointCorrupt as error:
+                if checkpoint_catalog.find(storage, stored.step) != stored:
+                    raise CheckpointMissing(f"another job has removed {stored.place}") from None
+                print(f"checkpoint {stored.place} is skipped: {error}")
+                damaged.append(stored)
+    if newest is None:
+        if damaged:
+            raise ConfigError(
+                f"no checkpoint can be used (tried: step {_listed(damaged)}), and the job does not "
+                "begin this training again. Restore one, or choose another URL"
+            )
+        checkpoint_catalog.refuse_step_0_after_set_aside(storage)
+    elif damaged:  # they would otherwise count as complete, and displace the intact ones
+        with suppress(FileNotFoundError):
+            checkpoint_retention.set_aside(damaged, newest.step)
+    if chosen := options.chosen_step() and checkpoint_catalog.find(storage, options.resume_from):
+        checkpoint_retention.keep_for_ever(chosen)
+
+
+def _listed(folders: list[Folder]) -> str:
+    return ", ".join(str(its.step) for its in reversed(folders))
+
+
+def main(arguments: Sequence[str]) -> None:
+    action, url, settings = arguments
+    options = msgspec.convert(json.loads(settings), CheckpointOptions)
+    try:
+        os.nice(10)  # the training comes first
+        most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a checkpoint has a file per rank
+        storage = place_of(url)
+        if action == "download":
+            try_out(storage)
+            download(options, storage)
+        else:
+            upload(options, storage)
+        if stored := _newest_complete(storage):
+            print(f"{STORED}{stored.step}")
+        print(DONE)
+    except Exception as error:
+        text = getattr(error, "strerror", None) or str(error) or type(error).__name__
+        print(f"{FAILED}{one_line(text)}")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,197 @@
+"""The interface of a place, which has only what a disk, NFS, a mounted bucket and S3 all offer.
+
+Nothing appends to a file or changes it. A large file gets a name that nobody else writes, and a
+small file that appears at once tells the readers that it is complete. Renaming is optional.
+
+Each method raises OSError if the storage fails, and FileNotFoundError only if a file is not there.
+No method answers from a cache, because other nodes change the place, too.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import secrets
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import BinaryIO, NamedTuple, TypeVar
+
+MAX_WHOLE_BYTES = 2**30
+"""The largest file that `Place.read` returns, such as an index, a manifest or a record."""
+
+MAX_REQUESTS = 16
+
+_BLOCK_BYTES = 16 << 20
+
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+Self = TypeVar("Self", bound="Place")
+
+
+class FileStatus(NamedTuple):
+    num_bytes: int
+    written_unix_s: float
+
+
+@dataclass(frozen=True)
+class Place(ABC):
+    """A directory, which need not exist. The name of a file in it may have slashes.
+
+    Attributes:
+        location: an absolute path or a URL.
+    """
+
+    location: str
+
+    def __str__(self) -> str:
+        return self.location
+
+    def __truediv__(self: Self, name: str) -> Self:
+        return type(self)(f"{self.location.rstrip('/')}/{name}")
+
+    @property
+    def name(self) -> str:
+        return os.path.basename(self.location)
+
+    @property
+    def parent(self: Self) -> Self:
+        return type(self)(os.path.dirname(self.location))
+
+    # ------------------------------------------------------------ reading
+
+    @abstractmethod
+    def exists(self) -> bool: ...
+
+    @abstractmethod
+    def names(self) -> list[str]:
+        """Return the names of the files and directories; none if the place does not exist."""
+
+    @abstractmethod
+    def files(self) -> list[str]:
+        """Return the names of all files, also of those in directories."""
+
+    @abstractmethod
+    def sizes(self, names: Iterable[str]) -> dict[str, int]:
+        """Return the size of each of these files that exists."""
+
+    @abstractmethod
+    def status(self, name: str) -> FileStatus: ...
+
+    @abstractmethod
+    def open(self, name: str) -> BinaryIO:
+        """Open a file for reading. It supports `seek` and `readinto`."""
+
+    @abstractmethod
+    def read(self, name: str) -> bytes:
+        """Return the content of a file of at most MAX_WHOLE_BYTES."""
+
+    def has(self, name: str) -> bool:
+        try:
+            self.status(name)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        return True
+
+    # ------------------------------------------------------------ writing
+
+    @abstractmethod
+    def make(self) -> None:
+        """Make the place exist. Writing a file also does so."""
+
+    @abstractmethod
+    def create(self, name: str, chunks: Iterable[bytes | memoryview]) -> None:
+        """Write a large file durably. After a failure, a part of it may be there."""
+
+    def take(self, name: str, file: BinaryIO) -> None:
+        """Write a large file with the content of one that a place has opened."""
+        file.seek(0)
+        self.create(name, blocks_of(file))
+
+    @abstractmethod
+    def duplicate(self, name: str, source: Place) -> None:
+        """Take a file from another directory of the same storage, without sending its content."""
+
+    @abstractmethod
+    def put(self, name: str, data: bytes, *, is_durable: bool = True) -> None:
+        """Write or replace a small file. No reader sees a part of it."""
+
+    @abstractmethod
+    def sync(self) -> None:
+        """Make the names in this directory durable."""
+
+    @abstractmethod
+    def remove(self, *names: str) -> None:
+        """Remove those of these files that exist."""
+
+    @abstractmethod
+    def clear(self) -> None:
+        """Remove the place with everything in it."""
+
+    def can_rename(self) -> bool:
+        """Return whether the directories in this place can be renamed."""
+        return False
+
+    def rename(self, name: str, target: str) -> None:
+        """Give a directory another name at once, unless a directory with files has this name."""
+        raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
+
+    def each(
+        self,
+        function: Callable[[Item], Result],
+        items: Iterable[Item],
+        max_calls: int = MAX_REQUESTS,
+    ) -> list[Result]:
+        """Call a function that uses this place for each item, and up to `max_calls` times at once
+        if that saves time."""
+        return list(map(function, items))
+
+
+def blocks_of(file: BinaryIO) -> Iterator[bytes]:
+    """Yield the rest of a file."""
+    while block := file.read(_BLOCK_BYTES):
+        yield block
+
+
+def try_out(place: Place) -> None:
+    """Run each operation that a checkpoint needs, and leave nothing behind.
+
+    Raises:
+        OSError: one of them fails. The message names it.
+    """
+    trial, data = place / f".trial-{secrets.token_hex(8)}", secrets.token_bytes(4096)
+
+    def read() -> bool:
+        with trial.open("large") as file:
+            return file.read() == data and trial.read("small") == data[1:]
+
+    def remove() -> bool:
+        trial.remove("small", "large")
+        return not trial.names()
+
+    operations: dict[str, Callable[[], object]] = {
+        "write a file": lambda: trial.create("large", [data]),
+        "write a small file": lambda: trial.put("small", data),
+        "replace a file": lambda: trial.put("small", data[1:]),
+        "list its files": lambda: trial.name in place.names() and len(trial.names()) == 2,
+        "tell the size of a file": lambda: trial.sizes(["large"]) == {"large": len(data)},
+        "tell that a file is missing": lambda: not trial.has("missing"),
+        "read a file": read,
+        "try to rename a directory": lambda: [place.can_rename()],
+        "remove a file": remove,
+    }
+    is_written = False
+    try:
+        for what, operation in operations.items():
+            try:
+                if operation() is False:
+                    raise OSError(errno.EINVAL, "the result is wrong")
+            except OSError as error:
+                problem = f"it cannot {what}: {error.strerror or error}"
+                raise OSError(error.errno, problem) from error
+            is_written = True
+    finally:
+        if is_written:  # a storage that does not answer would take as long again
+            with suppress(OSError):
+                trial.clear()
