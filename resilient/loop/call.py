@@ -88,6 +88,7 @@ class TrainCall:
         first_values: None if this process calls the train function only once.
         loop_changes: None in a rehearsal, and without an agent.
         handled_names: the arguments of `job.mark_handled`.
+        must_stop: the script has called `job.stop`, and the job has not stopped yet.
     """
 
     is_rehearsal = False
@@ -120,7 +121,8 @@ class TrainCall:
         self._batch_hooks: list[BatchHooks] = []
         self._versions: list[Versions] = []
         self._has_requested_batch = self._needs_first_weights = False
-        self._must_stop = False
+        self.must_stop = False
+        self._stop_place: object = None  # the value of `_place_in_loop` at the newest `stop`
         self._stop_poll: _StopPoll | None = None
         self._began_s = time.monotonic()
         context.builds.begin_generation(
@@ -768,13 +770,28 @@ class TrainCall:
         self.steps.check()
         self._stop_poll = self._stop_poll or _StopPoll(self.context, self.steps)
         if self.generation_context.world_size > 1 and dist.is_initialized():
-            return self._stop_poll.ask_all()
-        return self.context.client.has_stop_notice
+            is_requested = self._stop_poll.ask_all()
+        else:
+            is_requested = self.context.client.has_stop_notice
+        self.epochs.has_told_of_stop |= is_requested
+        return is_requested
 
     def stop(self) -> None:
-        self._must_stop = True
+        self.must_stop, self._stop_place = True, self._place_in_loop
         if not self.steps.is_protected:  # no step will be committed
             self._stop_if_due()
+
+    @property
+    def _place_in_loop(self) -> object:
+        return self.steps.step + self.steps.is_made, self.epochs.place
+
+    def _may_return_for_stop(self) -> bool:
+        """Return whether a stop may be the reason why the train function has returned.
+
+        A script that has gone on after its `job.stop` relies on the job to stop it. So it has
+        another reason to return, such as an early stopping in the same step.
+        """
+        return self.epochs.may_follow_signal or self._stop_place == self._place_in_loop
 
     def _stop_if_due(self) -> None:
         """Carry out `stop`, or the exit of a signal handler. An exit without a code is a stop."""
@@ -782,7 +799,7 @@ class TrainCall:
         if deferred is not None and deferred.code:
             self.steps.votes.wait_for_cast()
             raise deferred
-        if self._must_stop or deferred is not None:
+        if self.must_stop or deferred is not None:
             self._stop_now()
 
     def _stop_now(self) -> None:
@@ -792,10 +809,14 @@ class TrainCall:
         sys.exit(os.EX_TEMPFAIL)  # there is no agent
 
     def finish(self) -> None:
-        """Commit the last step after the train function has returned, and wait for the device."""
+        """Commit the last step after the train function has returned, and wait for the device.
+
+        The training is finished, unless the function has returned because of a stop.
+        """
+        is_stopped = self._may_return_for_stop()
         self.steps.settle()
         self.result.begin_return()
-        self.epochs.finish()
+        self.epochs.finish(is_stopped=is_stopped)
         self.steps.end_step()
         self.result.undo_sections()
         self._name_changes()
@@ -804,7 +825,7 @@ class TrainCall:
         if is_idle and is_first and not self.context.has_sequel:
             say(
                 f"no step was left to make after the checkpoint of step {point.step}. To train "
-                "further, give the script more epochs or steps. To begin a new training, choose "
+                f"further, {self.epochs.advice_for_more()}. To begin a new training, choose "
                 "another --checkpoint-dir"
             )
         self.steps.votes.confirm()  # the last checkpoint has the changes after the last step
@@ -816,7 +837,8 @@ class TrainCall:
         if self.steps.has_committed or not self.epochs.has_returned:  # else the code ran twice
             self.context.protected.result.end_function()
         self.anomalies.finish()
-        self._stop_if_due()
+        if is_stopped or self.context.client.deferred_exit is not None:
+            self._stop_if_due()
         self.steps.check()
         self.context.protected.context.probation_end = 0  # the leader decides about this result
 

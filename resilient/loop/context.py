@@ -54,6 +54,8 @@ class AgentConnection(Protocol):
     is_interruptible: bool
     ends_at_abort: bool
 
+    @property
+    def has_handled_signal(self) -> bool: ...
     def send(self, message: wire.Message) -> None: ...
     def ask_for_stop_notice(self, *, always: bool) -> None: ...
     def defer_exits(self) -> None: ...
@@ -69,6 +71,7 @@ class NoAgent:
     def __init__(self) -> None:
         self.page = Page.create("alone")
         self.may_persist = True
+        self.has_handled_signal = False
         self.has_stop_notice = self.is_interruptible = self.ends_at_abort = False
         self.deferred_exit: SystemExit | None = None
         self.paused_generation = -1

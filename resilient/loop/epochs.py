@@ -12,6 +12,10 @@ repeats the last batch, too. steps.py explains how the end of an epoch is commit
 
 An epoch is *cut short* if `max_steps` ends it, or if the script leaves both loops before the last
 batch and returns. Such an epoch does not count as ended, so a later job skips none of its batches.
+
+**A loop that the script has left stays ended,** also in a later job, until its limit changes. The
+reason for a `break` may be in no protected object, and the script tests it only after a further
+step. But a script that leaves the loop because of a stop wants to continue; see `TrainCall.finish`.
 """
 
 from __future__ import annotations
@@ -94,6 +98,7 @@ class Epochs(Replicated):
         num_ended: the number of epochs that have ended on every rank.
         loaders: the protected loaders.
         has_returned: the train function has returned on every rank after the committed step.
+        has_told_of_stop: `job.stop_requested` has returned True.
         has_ended_pass: a loop over a protected loader has come to its end in the current epoch.
         repeated_step: while the code before the batches runs again, the value that `job.step` had
             there the first time.
@@ -118,13 +123,15 @@ class Epochs(Replicated):
         self._is_in_epoch = False
         self._is_in_loop = False  # the script has not asked for the epoch after the current one
         self._was_left = False  # the train function has returned without asking for it
+        self._is_over = False  # it has done so for good, also in an earlier job
         self._max_steps: int | None = None  # of the loop in which the current epoch began
         self._loop = 0  # the number of the current loop over `job.epochs`, counted from 1
         self._total: int | None = None  # the arguments of the newest loop of the job
         self._total_steps: int | None = None
         self._lines: list[int] = []  # the line of each loop of the job in the script
         self._restored_loop = 0  # the loop in which the restored step was made
-        self.has_returned = self.has_ended_pass = False
+        self.has_returned = self.has_ended_pass = self.has_told_of_stop = False
+        self._knew_of_stop: bool | None = None  # at the `break` that has ended the current epoch
         self._start: EpochStart | None = None  # of the current epoch
         self._forward_hook: RemovableHandle | None = None
         self._has_used_progress = False  # in the repeated code before the batches
@@ -143,6 +150,18 @@ class Epochs(Replicated):
     def repeats_later_code(self) -> bool:
         """Whether code between two loops, or after the last one, may run again in this call."""
         return self._restored_loop > 1 or self.has_returned
+
+    @property
+    def place(self) -> tuple[bool, bool]:
+        """A value that changes when the batches of the epoch, or the loop, come to their end."""
+        return self.has_ended_pass, self._is_in_loop
+
+    @property
+    def may_follow_signal(self) -> bool:
+        """Whether the script had heard of a signal when it left its loop, or else by now."""
+        if self._knew_of_stop is not None:
+            return self._knew_of_stop
+        return self.has_told_of_stop or self._context.client.has_handled_signal
 
     @property
     def _is_within_batches(self) -> bool:
@@ -185,7 +204,8 @@ class Epochs(Replicated):
         if num_epochs is None:
             return EpochNumbers(numbers, self._at_break)
         counted = CountedEpochNumbers(numbers, self._at_break)
-        counted.length = max(0, num_epochs - self._next_epoch)
+        if not self._stays_ended(num_epochs, max_steps):
+            counted.length = max(0, num_epochs - self._next_epoch)
         return counted
 
     def _run(self, num_epochs: int | None, max_steps: int | None, line: int) -> Iterator[int]:
@@ -195,11 +215,12 @@ class Epochs(Replicated):
                 "optimizer=optimizer, loader=loader) before the loop, with a loader that "
                 "job.loader() returned"
             )
+        stays_ended = self._stays_ended(num_epochs, max_steps)
         self._enter_loop(num_epochs, max_steps, line)
         self._changes.keep_settings()
         self._rank_state.set_anchor(f"loop {self._loop}")
         if self._loop <= self._restored_loop and not self._steps.has_committed:
-            is_last = self._loop == self._restored_loop and not self.has_returned
+            is_last = self._loop == self._restored_loop and not (self.has_returned or stays_ended)
             is_within = self._is_within_batches and self._rank_state.epoch_start is not None
             self._rewind(is_early=is_last and is_within and self._continues(num_epochs, max_steps))
             if self._loop < self._restored_loop:
@@ -208,6 +229,9 @@ class Epochs(Replicated):
             if self.has_returned:
                 self._skip_the_rest()
                 self._result.end_loop()
+                return
+            if stays_ended:
+                self._end_loop(is_sure=True)
                 return
             if self._loop > 1:
                 self._warn_of_newer_model("between the loops over job.epochs()")
@@ -221,7 +245,12 @@ class Epochs(Replicated):
             self._is_in_loop = False
         self._end_loop(is_sure=True)
 
+    def _stays_ended(self, num_epochs: int | None, max_steps: int | None) -> bool:
+        """Return whether the script has left the restored loop for good, and with these limits."""
+        return self._is_over and (num_epochs, max_steps) == (self._total, self._total_steps)
+
     def _at_break(self) -> None:
+        self._knew_of_stop = self.may_follow_signal
         # Python ignores exceptions while it closes a generator. The next call of a method of the
         # job raises the error again.
         with suppress(Interrupted, ConfigError, RuntimeError):
@@ -291,6 +320,7 @@ class Epochs(Replicated):
     def _begin(self) -> None:
         """Prepare for the code between `for epoch` and the loop over the batches."""
         self._is_in_epoch, self.has_returned, self.has_ended_pass = True, False, False
+        self._is_over, self._knew_of_stop = False, None
         self._steps.begin_epoch()
         self._protected.result.forget()
         self._replay.watch_writes()
@@ -391,12 +421,12 @@ class Epochs(Replicated):
             self._steps.begin_epoch()
             self._replay.watch_writes()
 
-    def _end(self, *, has_returned: bool = False) -> None:
+    def _end(self, *, has_returned: bool = False, is_stopped: bool = False) -> None:
         """End the epoch that has begun, if there is one."""
         if not self._is_in_epoch:
             return
 
-        def advance() -> None:
+        def advance(is_any_stopped: bool) -> None:
             # A later job repeats the beginning of an epoch that was cut short, as after a fault.
             if not (self._is_cut_short and has_returned):
                 self._rank_state.epoch_start = None
@@ -405,16 +435,20 @@ class Epochs(Replicated):
                 for loader in self.loaders:
                     loader.end_epoch()
             self._is_in_epoch, self.has_returned = False, has_returned
+            self._is_over = self._was_left and not is_any_stopped
 
         self.close()
         self._replay.check_unseen_writes()
-        self._steps.end_epoch(advance)
+        self._steps.end_epoch(advance, flag=is_stopped)
         if not has_returned:
             self._steps.check()
             self._steps.run_between_steps()
 
-    def finish(self) -> None:
+    def finish(self, *, is_stopped: bool) -> None:
         """End the last epoch, because the train function has returned.
+
+        Args:
+            is_stopped: on this rank, a stop may be the reason.
 
         Raises:
             ConfigError: the function has not come to the loop in which the training was.
@@ -425,7 +459,13 @@ class Epochs(Replicated):
                 "which the training was. Enter all loops in each call, also the finished ones"
             )
         self._was_left = self._is_in_loop
-        self._end(has_returned=True)
+        self._end(has_returned=True, is_stopped=is_stopped)
+
+    def advice_for_more(self) -> str:
+        """Say how the script can go on with a training that has ended."""
+        if self._is_over:
+            return "change the limit of job.epochs(), because the script has left this loop early"
+        return "give the script more epochs or steps"
 
     def close(self) -> None:
         """End the repetition of the code before the batches."""
@@ -454,10 +494,12 @@ class Epochs(Replicated):
             "total_steps": self._total_steps,
             "lines": self._lines,
             "has_returned": self.has_returned,
+            "is_over": self._is_over,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.num_ended = state["num_ended"]
+        self._is_over = state["is_over"]
         # A job that is started again from its last checkpoint may want to train for longer.
         is_same_job = self._generation_context.resume_point.kind is not ResumeKind.DISK
         self.has_returned = (state["has_returned"] and is_same_job) or self._context.has_sequel

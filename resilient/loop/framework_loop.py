@@ -189,7 +189,7 @@ class FrameworkLoop:
     def end_epoch(self, loader: AnyFrameworkLoader, *, is_cut_short: bool) -> None:
         epochs = self._call.epochs
 
-        def advance() -> None:
+        def advance(_: bool) -> None:
             if not is_cut_short:
                 epochs.num_ended += 1
                 loader.end_epoch()

@@ -361,6 +361,9 @@ class Job:
         objects take effect exactly once. After a fault within the batches, the epoch begins again
         with the small state that it began with, and the loader skips to the committed batch.
 
+        If the script leaves this loop for another reason than a stop, it stays ended at the next
+        start, unless the arguments have changed.
+
         Args:
             num_epochs: number of epochs of the whole training. None means that there is no limit.
             max_steps: number of steps of the whole training. The loader and this loop end after
@@ -570,7 +573,9 @@ class Job:
 
         The call returns, and the job stops when this step is committed. The last step of an epoch
         includes the code after the batches. One rank is enough. With `--checkpoint-dir`, the step
-        is written to disk. The exit code is 75, and the next start continues from there.
+        is written to disk. The exit code is 75, and the next start continues from there. This also
+        holds if the script leaves its loop directly after the call. If it goes on, and the train
+        function returns after this step, the training is finished, and the exit code is 0.
         """
         self._call.stop()
 

@@ -990,11 +990,12 @@ class Steps:
             self._after_batches = self.sections.begin(AFTER_BATCHES, may_write=False)
         self._protected.hold_step()
 
-    def end_epoch(self, advance: Callable[[], None]) -> None:
+    def end_epoch(self, advance: Callable[[bool], None], *, flag: bool = False) -> None:
         """Wait until every rank has run the code after the batches, and commit its changes.
 
         Args:
-            advance: moves the protected position in the data to the next epoch.
+            advance: moves the protected position in the data to the next epoch. Its argument is
+                whether any rank has passed a true `flag`.
         """
         self.end_batches()
         self.end_late_step()
@@ -1011,11 +1012,11 @@ class Steps:
         is_held = self.phase is StepPhase.HELD
         if is_held:  # other ranks commit the step as soon as this rank has voted
             self._protected.rank_state.keep(self.step, is_complete=True)
-        self.votes.wait_for_all()
+        has_flag = not self.votes.wait_for_all(flag=flag)
         self._may_miss_meeting = False
         self.compare_ranks()
         self.pending.clear()  # `zip` may have taken a further batch of a longer loader
-        advance()
+        advance(has_flag)
         self._after_batches = None
         if is_held:
             section.leave()

@@ -231,13 +231,13 @@ class Votes:
     # ------------------------------------------------------------ the votes of the host
 
     @waits.reported
-    def wait_for_all(self, place: VotePlace = VotePlace.SECTION) -> bool:
+    def wait_for_all(self, place: VotePlace = VotePlace.SECTION, *, flag: bool = False) -> bool:
         """Vote, and wait until every rank has voted.
 
         Returns:
-            False if a rank has voted although its section has failed.
+            False if a rank has raised its flag, as it does if its section has failed.
         """
-        return not (self._has_voters() and self._vote_on_host(place))
+        return not (self._vote_on_host(place, flag) if self._has_voters() else flag)
 
     def confirm(self) -> None:
         """Vote if the collectives of this rank can be wrong without an error. In any case, no

@@ -122,7 +122,7 @@ class AgentClient:
         self.may_persist = True
         self.has_stop_notice = False
         self.deferred_exit: SystemExit | None = None
-        self._defers_exits = False
+        self._defers_exits = self._has_called_handler = False
         self.is_unfit, self.paused_generation = False, -1
         self.has_agent, self.pauses_after_commit = True, False
         self.is_interruptible = self.ends_at_abort = False
@@ -334,9 +334,17 @@ class AgentClient:
             if callable(handler) and getattr(handler, "func", handler) not in known:
                 signal.signal(signum, partial(self._call_handler, handler))
 
+    @property
+    def has_handled_signal(self) -> bool:
+        """Whether a handler of the script has got a signal that may ask it to return."""
+        handlers = (signal.getsignal(its) for its in _PLANNED_SIGNALS if its in self._own_signals)
+        is_handled = any(callable(its) and its != self._on_signal for its in handlers)
+        return is_handled or self._has_called_handler
+
     def _call_handler(
         self, handler: Callable[..., object], signum: int, frame: FrameType | None
     ) -> None:
+        self._has_called_handler = True
         try:
             handler(signum, frame)
         except SystemExit as error:

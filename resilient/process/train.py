@@ -395,6 +395,7 @@ class _Process:
         worker: the worker of the training in progress.
         device: the device that the process has chosen.
         arena: the arena of the newest training. Objects of the script may still lie in it.
+        must_stop: the newest training has finished before its `job.stop` took effect.
     """
 
     client: AgentClient
@@ -403,6 +404,7 @@ class _Process:
     watcher: Watcher | None = None
     device: torch.device | None = None
     arena: Arena | None = None
+    must_stop: bool = False
 
 
 _process: _Process | None = None
@@ -749,6 +751,7 @@ class _Worker:
         self._keeps_heap = False
         self._unseeded = unseeded.find()
         self._was_profiling = is_profiling()
+        self._inherits_stop = process.must_stop
 
     @property
     def step(self) -> int:
@@ -1033,6 +1036,8 @@ class _Worker:
     def _call(self, call: TrainCall) -> None:
         call.first_values = self.first_values
         call.loop_changes = None if call.is_rehearsal else self._loop_changes
+        if self._inherits_stop and not call.is_rehearsal:
+            call.stop()
         with self.first_values.calling() if self.first_values else nullcontext():
             self._function(call)
 
@@ -1438,6 +1443,7 @@ class _Worker:
             caller = next(filter(imports.is_of_script, frames), sys._getframe())
             _raise_at(refusal, caller, call, is_on_all=False)
         call.finish()
+        self._process.must_stop = call.must_stop
 
     def _finished(self, start: wire.Start, call: TrainCall) -> None:
         """Report that the train function has returned."""

@@ -146,7 +146,9 @@ def test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch(monkeyp
                 train_on(x, model, optimizer)
             torch.rand(3)
             monkeypatch.setattr(
-                Votes, "wait_for_all", lambda _: found.append(process.has_recorded_its_generator(3))
+                Votes,
+                "wait_for_all",
+                lambda _, flag: found.append(process.has_recorded_its_generator(3)),
             )
     assert found[0]
 

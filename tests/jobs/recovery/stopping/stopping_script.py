@@ -63,7 +63,7 @@ def main(job: resilient.Job) -> None:
             if ARGS.how == "stops in the last batch" and loader.is_last_batch and job.rank == 1:
                 job.stop()
             if ARGS.how == "returns in the last batch" and loader.is_last_batch:
-                return None
+                return job.stop()
             if ARGS.how.startswith("handles") and ARGS.gate and step == 5:
                 wait_at_gate(lambda: signals)
                 if signals[0] == signal.SIGTERM:
@@ -78,7 +78,7 @@ def main(job: resilient.Job) -> None:
             job.stop()
         scheduler.step()
         if ARGS.how == "returns after the batches":
-            return None
+            return job.stop()
     torch.save(model.state_dict(), ARGS.out / f"final-{job.rank}.pt")
     return None
 

@@ -89,11 +89,11 @@ def test_one_rank_stops_the_job(start, unbroken):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("verb", "code"), [("stops", 75), ("returns", 0)])
+@pytest.mark.parametrize("verb", ["stops", "returns"])
 @pytest.mark.parametrize("place", ["in the last batch", "after the batches"])
-def test_the_code_after_the_batches_runs_once(start, unbroken, verb, code, place):
+def test_the_code_after_the_batches_runs_once(start, unbroken, verb, place):
     run = start(f"--how={verb} {place}").wait()
-    assert run.code == code, run.text()
+    assert run.code == 75, run.text()
     assert_continues(start, unbroken, 20)
 
 

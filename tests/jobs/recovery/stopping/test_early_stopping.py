@@ -1,0 +1,108 @@
+"""A training that has stopped early has the result of plain torch, also at each further start."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.jobs.recovery.harness import Run
+from tests.support.forms import slow
+from tests.support.torchrun import torchrun
+
+SCRIPT = Path(__file__).with_name("early_script.py")
+DECIDING_STEP = "--step=15"
+
+
+def results_in(out: Path) -> list[str]:
+    return [(out / f"result-{rank}").read_text() for rank in range(2)]
+
+
+@pytest.fixture
+def start(launch):
+    def start(*arguments: str, code: int = 0) -> Run:
+        run = launch("--checkpoint-dir=state", script=SCRIPT, arguments=arguments, num_ranks=2)
+        ended = run.wait()
+        assert ended.code == code, ended.text()
+        return ended
+
+    return start
+
+
+@pytest.fixture
+def right(references):
+    def right(*arguments: str) -> list[str]:
+        def make(out: Path) -> None:
+            torchrun(SCRIPT, "--out", out, "--plain", *arguments)
+
+        return results_in(references((SCRIPT, arguments), make))
+
+    return right
+
+
+@pytest.mark.parametrize(
+    ("form", "event"),
+    [
+        ((), ("--event=stop", DECIDING_STEP)),
+        slow((), ()),
+        slow(("--sharded",), ("--event=stop", DECIDING_STEP)),
+        slow(("--loop=batches",), ("--event=stop", "--step=6")),
+        slow(("--loop=commit",), ()),
+        slow(("--epochs=3",), ("--event=stop", "--step=11")),
+        slow((), ("--event=SIGUSR1 handler",)),
+    ],
+    ids=" ".join,
+)
+def test_a_loop_that_has_ended_stays_ended(start, right, form, event):
+    assert results_in(start(*form, *event).out) == right(*form)
+    assert results_in(start(*form).out) == right(*form)
+
+
+@pytest.mark.slow
+def test_a_signal_after_the_loop_does_not_open_it_again(start, right):
+    start("--event=SIGTERM", code=75)
+    assert results_in(start().out) == right()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("event", "code"),
+    [("stop and leave", 75), ("SIGTERM handler and leave", 75), ("SIGUSR1 handler and leave", 0)],
+)
+def test_a_loop_that_was_left_for_a_stop_continues(start, right, event, code):
+    start(f"--event={event}", "--step=6", code=code)
+    assert results_in(start().out) == right()
+
+
+@pytest.mark.slow
+def test_another_limit_opens_the_loop_again(start):
+    start()
+    assert "change the limit of job.epochs()" in start().stderr
+    assert results_in(start("--epochs=6").out)[0].startswith("steps=24 ")
+
+
+TWO_TRAININGS = """
+import torch, resilient
+@resilient.train
+def main(job, stops):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = job.loader(torch.ones(1, 1), batch_size=1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(1):
+        for batch in loader:
+            stops and job.stop()
+            model(batch).sum().backward()
+            optimizer.step()
+    return job.step
+print(main(True), flush=True)
+print(main(False))
+"""
+
+
+@pytest.mark.slow
+def test_a_stop_in_the_last_step_holds_for_the_next_training(launch, launcher):
+    for expected in (75, "1\n"), (0, "1\n1\n"):
+        script = launcher.script(TWO_TRAININGS)
+        run = launch("--checkpoint-dir=state", script=script, num_ranks=1).wait()
+        assert (run.code, run.stdout) == expected, run.text()
