@@ -18,6 +18,7 @@ from fnmatch import fnmatchcase
 
 import msgspec
 
+from resilient import migration
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.protocol.anomalies import EmptyPass, Spike, StepSpans, describe_steps, has_steps
 from resilient.protocol.model import ResumeKind, ResumePoint
@@ -37,7 +38,7 @@ _KEEP_MORE = (
 
 def write_request(directory: str, spike: Spike) -> None:
     """Write a request durably. Equal requests of many ranks make one file. Raises OSError."""
-    data = msgspec.json.encode(msgspec.structs.replace(spike, is_new=False))
+    data = msgspec.json.encode(migration.with_version(msgspec.structs.replace(spike, is_new=False)))
     place_of(directory).put(f"{_PREFIX}{hashlib.sha256(data).hexdigest()[:16]}.json", data)
 
 
@@ -126,7 +127,8 @@ class RollBacks:
             names = [its for its in place.names() if fnmatchcase(its, f"{_PREFIX}*.json")]
         for name in names:
             try:
-                spike = msgspec.json.decode(place.read(name), type=Spike)
+                data = migration.request(place.read(name), str(place / name))
+                spike = msgspec.json.decode(data, type=Spike)
             except FileNotFoundError:  # another rank of this node has removed it
                 continue
             except (OSError, msgspec.MsgspecError) as error:
