@@ -11,6 +11,9 @@ import os
 import sys
 from contextlib import suppress
 
+MAX_TRACEBACK_CHARS = 100_000
+"""The longest traceback on the console or in a file. An error may have all its data in its text."""
+
 
 def say(line: str) -> None:
     """Write one line that begins with the name of the package.
@@ -46,6 +49,14 @@ def write(text: str) -> None:
     with suppress(Exception):
         sys.stderr.write(f"{text}\n")  # in one piece: other processes write there, too
         sys.stderr.flush()
+
+
+def shortened(text: str, max_chars: int) -> str:
+    """Return a long text without its middle, and a short one as it is."""
+    if len(text) <= max_chars:
+        return text
+    half = max_chars // 2
+    return f"{text[:half]}\n  [... {len(text) - 2 * half} characters ...]\n{text[-half:]}"
 
 
 def one_line(text: str) -> str:

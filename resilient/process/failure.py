@@ -27,6 +27,7 @@ from resilient.patches import around, patch
 from resilient.protocol.model import BadBatch, BadCheckpoint, ErrorInfo, Harm
 from resilient.services.waiting import service_of
 from resilient.state.moving import transfer
+from resilient.stderr import shortened
 from resilient.torch_private import gloo, waits
 
 MAX_TEXT_CHARS = 16_000
@@ -55,9 +56,7 @@ def describe(
         text = "".join(traceback.format_exception(error))
     except Exception:  # the method __str__ of the script's exception has failed
         text = f"{kind.__module__}.{kind.__qualname__}\n"
-    if len(text) > MAX_TEXT_CHARS:
-        half = MAX_TEXT_CHARS // 2
-        text = f"{text[:half]}\n  [... {len(text) - 2 * half} characters ...]\n{text[-half:]}"
+    text = shortened(text, MAX_TEXT_CHARS)
 
     return ErrorInfo(
         f"{kind.__module__}.{kind.__qualname__}"[:_MAX_NAME_CHARS],

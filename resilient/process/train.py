@@ -109,7 +109,7 @@ from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoint
 from resilient.state.objects import fills
 from resilient.state.protect import Protected
 from resilient.state.small_state.record import by_sections, record_of
-from resilient.stderr import say, write
+from resilient.stderr import MAX_TRACEBACK_CHARS, say, shortened, write
 from resilient.torch_private import compiler, gloo, lazy_gloo
 from resilient.torch_private.names import ARENA, FILLS, RECOMPILE_LIMITS, REHEARSAL
 from resilient.torch_private.tensors import deterministic_kernels, is_profiling
@@ -290,7 +290,7 @@ def _exit_forked_child(error: BaseException) -> NoReturn:
     try:
         if not isinstance(error, SystemExit):
             failure.strip_own_frames(error)
-            write("".join(traceback.format_exception(error)).rstrip())
+            write(_traceback_of(error))
         elif isinstance(error.code, int | None):
             status = error.code or 0
         else:
@@ -298,6 +298,10 @@ def _exit_forked_child(error: BaseException) -> NoReturn:
         sys.stdout.flush()
     finally:
         os._exit(status)
+
+
+def _traceback_of(error: BaseException) -> str:
+    return shortened("".join(traceback.format_exception(error)).rstrip(), MAX_TRACEBACK_CHARS)
 
 
 def _warn_if_not_called(fn: Callable[..., Any], calls: list[None]) -> None:
@@ -1400,7 +1404,7 @@ class _Worker:
             ev.WorkerFailed(wire.SELF, start.generation, step, info, False, (), persisted)
         )
         failure.strip_own_frames(error)
-        write("".join(traceback.format_exception(error)).rstrip())
+        write(_traceback_of(error))
         self._exit(f"the device is lost ({info.harm.value})")
 
     def _clean_up(self, call: TrainCall | None, error: BaseException, harm: Harm) -> None:

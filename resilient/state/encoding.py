@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import ctypes
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import cache
 from typing import Any
 
@@ -46,6 +46,10 @@ _PLAIN_INT = _PLAIN | {int}
 _KEYS = frozenset({str, int})
 _SMALL_INTS = range(-(1 << 63), 1 << 64)
 """MessagePack has integers of up to 64 bits, but numpy generators use 128 bits."""
+_MAX_DECIMAL_BITS = 2000
+"""Python may refuse to convert a longer integer to decimal digits, and needs quadratic time."""
+_MAX_PATH_CHARS = 60
+_FEW = 16  # a shorter list is faster without a look at all of its types
 _DENSE = frozenset({torch.Tensor, torch.nn.Parameter})
 _SEQUENCES: dict[type, int] = {
     list: _LIST,
@@ -176,7 +180,9 @@ def pack(value: Any, path: str, put: Put) -> Node:
     if kind in _PLAIN:
         return value
     if kind is int:
-        return value if value in _SMALL_INTS else [_BIG, str(value)]
+        if value in _SMALL_INTS:
+            return value
+        return [_BIG, str(value) if value.bit_length() <= _MAX_DECIMAL_BITS else hex(value)]
     if (
         kind is dict
         and _PLAIN_INT.issuperset(map(type, value.values()))
@@ -192,8 +198,13 @@ def pack(value: Any, path: str, put: Put) -> Node:
         node: list[Any] = [tag]
         if tag in (_SET, _FROZENSET):  # the order of a set differs between processes
             value = sorted(value, key=repr)
-        for index, item in enumerate(value):
-            node.append(item if type(item) in _PLAIN else pack(item, f"{path}.{index}", put))
+        if len(value) > _FEW and _are_nodes(value):
+            return [tag, *value]
+        try:
+            for index, item in enumerate(value):
+                node.append(item if type(item) in _PLAIN else pack(item, f"{path}.{index}", put))
+        except RecursionError:
+            raise _too_deep(path) from None
         return node
     if isinstance(value, torch.Tensor):
         check_tensor(value, path)
@@ -204,10 +215,28 @@ def pack(value: Any, path: str, put: Put) -> Node:
 
 def _pack_items(node: list[Any], value: Any, path: str, put: Put) -> Node:
     """Append the keys and values of a dict to its node."""
-    for key, item in value.items():
-        node.append(key if type(key) in _PLAIN else pack(key, f"{path} (key {key!r})", put))
-        node.append(item if type(item) in _PLAIN else pack(item, f"{path}.{key}", put))
+    try:
+        for key, item in value.items():
+            node.append(key if type(key) in _PLAIN else pack(key, f"{path} (key {key!r})", put))
+            node.append(item if type(item) in _PLAIN else pack(item, f"{path}.{key}", put))
+    except RecursionError:
+        raise _too_deep(path) from None
     return node
+
+
+def _are_nodes(items: Collection[Any]) -> bool:
+    """Return whether each of these values is its own node, without a loop in Python."""
+    kinds = set(map(type, items))
+    if kinds == {int}:
+        return min(items) in _SMALL_INTS and max(items) in _SMALL_INTS
+    return kinds <= _PLAIN
+
+
+def _too_deep(path: str) -> ConfigError:
+    return ConfigError(
+        f"{path[:_MAX_PATH_CHARS]}... contains itself, or has more than {path.count('.')} levels: "
+        "keep a flat list in its place"
+    )
 
 
 def _pack_rare(value: Any, path: str, put: Put) -> Node:
@@ -263,9 +292,11 @@ def unpack(node: Node, get: Get) -> Any:
     if tag == _DEQUE:
         return deque((unpack(item, get) for item in node[2:]), node[1])
     if tag in _SEQUENCES.values():
+        if _PLAIN_INT.issuperset(map(type, node)):
+            return _TYPES[tag](node[1:])
         return _TYPES[tag]([unpack(item, get) for item in node[1:]])
     if tag == _BIG:
-        return int(node[1])
+        return int(node[1], 0)
     if tag == _COMPLEX:
         return complex(node[1], node[2])
     if tag == _DEVICE:
@@ -313,7 +344,13 @@ def encode(value: Any, place_of: Callable[[Any], Any] | None = None) -> bytes:
         if place_of is not None:
             return msgspec.msgpack.encode(value, enc_hook=place_of)
         return _encoder.encode(value)
-    except (OverflowError, UnicodeEncodeError, TypeError) as error:
+    except (
+        OverflowError,
+        UnicodeEncodeError,
+        TypeError,
+        RecursionError,
+        msgspec.EncodeError,
+    ) as error:
         raise ConfigError(f"the state cannot be encoded: {error}") from None
 
 

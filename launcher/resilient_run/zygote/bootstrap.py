@@ -41,7 +41,7 @@ from resilient.patches import patch
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import startup, wire
 from resilient.protocol.page import Page
-from resilient.stderr import write
+from resilient.stderr import MAX_TRACEBACK_CHARS, shortened, write
 from resilient_run.workers import diagnostics
 from resilient_run.workers.environment import OF_A_RANK
 from resilient_run.zygote import scratch
@@ -416,9 +416,20 @@ def _report(error: BaseException, ran_s: float) -> None:
     try:
         # Print earlier output first, as at a normal end.
         sys.stdout.flush()
-        sys.excepthook(type(error), error, error.__traceback__)
+        _print_traceback(error)
     except (OSError, ValueError):
         pass  # a full disk or a closed stream; the agent reads the error file
+
+
+def _print_traceback(error: BaseException) -> None:
+    """Call the hook of the script. If the traceback is too long, print only both of its ends."""
+    if sum(map(len, traceback.format_exception(error))) <= MAX_TRACEBACK_CHARS:
+        sys.excepthook(type(error), error, error.__traceback__)
+        return
+    with contextlib.redirect_stderr(io.StringIO()) as printed:
+        sys.excepthook(type(error), error, error.__traceback__)
+    if text := printed.getvalue().rstrip():
+        write(shortened(text, MAX_TRACEBACK_CHARS))
 
 
 def strip_own_frames(error: BaseException) -> None:
@@ -468,7 +479,7 @@ def _write_error_file(error: BaseException, *, at_import: bool) -> None:
     if not path or (os.path.exists(path) and os.path.getsize(path) > 0):
         return
     extra = {
-        "py_callstack": "".join(traceback.format_exception(error)),
+        "py_callstack": shortened("".join(traceback.format_exception(error)), MAX_TRACEBACK_CHARS),
         "timestamp": str(int(time.time())),
         "type_name": f"{type(error).__module__}.{type(error).__qualname__}",
         "frame": imports.user_line(error),
@@ -476,6 +487,7 @@ def _write_error_file(error: BaseException, *, at_import: bool) -> None:
         "outage": outage_of(error),
         "pid": os.getpid(),
     }
-    message = {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}
+    text = shortened(f"{type(error).__name__}: {error}", MAX_TRACEBACK_CHARS)
+    message = {"message": text, "extraInfo": extra}
     with open(path, "w") as file:
         json.dump({"message": message}, file)

@@ -174,7 +174,10 @@ class ValueReader:
         if id(value) in names:
             return TAG, "parameter", names[id(value)]
         if depth > MAX_DEPTH:
-            raise ConfigError(f"{path} contains itself, which cannot be kept as state")
+            raise ConfigError(
+                f"{path} contains itself, or lies more than {MAX_DEPTH} levels deep, which is the "
+                "limit in an optimizer"
+            )
         if isinstance(value, Tensor):
             return self.plain_tensor(value, TensorPlace(path, parameter, False), depth)
         if kind in _MAPPINGS or kind in _SEQUENCES:

@@ -17,7 +17,8 @@ import math
 import random
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from copy import copy
 from enum import Enum
 from pathlib import Path, PurePath
 from types import SimpleNamespace
@@ -46,8 +47,15 @@ from resilient.state.objects.walk import ATOMS, CONTAINERS, GENERATORS, OPAQUE, 
 from resilient.state.snapshot import on_device
 from resilient.torch_private.tensors import is_dtensor
 
-MAX_DEPTH = 20
-"""Values that are nested more deeply are taken for a cycle."""
+MAX_DEPTH = 64
+"""The levels of containers and objects in one value. Each takes up to six frames of Python."""
+
+USUAL_DEPTH = 20
+"""A value with more levels is measured before it is converted."""
+
+MAX_DEEP_PARTS = 100_000
+"""The containers and objects in such a value. A part is copied for each path that leads to it, so
+each level of shared parts can double their number."""
 
 MAX_VISITS = 4
 """An anchor enters an object only under so many paths, because a graph has countless ones."""
@@ -57,6 +65,10 @@ ELEMENT_SIZE, CONTAINER_SIZE, MIN_ARRAY_SIZE = 1 << 6, 1 << 8, 1 << 12
 
 _KIND = "\0kind"  # the key that tags a dict which stands for an object
 _BUILTIN_FACTORIES = (None, int, float, list, dict, set, str)
+
+
+class _Deep(Exception):
+    """A value has more levels than its conversion was allowed to enter."""
 
 
 class Converter:
@@ -100,6 +112,8 @@ class Converter:
                 return
             if self.learns and (is_plain_object(value) or isinstance(value, (Enum, tuple))):
                 self._name_of(type(value), path)
+            if isinstance(value, (list, tuple, deque)) and len(value) > MAX_COMPARED:
+                return
             if not self.is_foreign(value) and len(parts := self._parts_of(value)) <= MAX_COMPARED:
                 for key, part in parts.items():
                     note(f"{path}.{key}", part, depth + 1)
@@ -116,16 +130,30 @@ class Converter:
         parts = parts_of(value)
         return self._aliases.name_keys(parts) if isinstance(value, dict) else parts
 
-    def to_plain(self, value: Any, path: str, depth: int = 0) -> Any:
+    def to_plain(self, value: Any, path: str) -> Any:
         """Return the value with a tagged dict in place of each object. Tensors are not copied.
 
         Raises:
-            ConfigError: a new process could not create one of the objects.
+            ConfigError: a new process could not create one of the objects, or they lie too deep.
         """
         if type(value) in ATOMS:
             return value
-        if depth > MAX_DEPTH:
-            raise ConfigError(f"{path} contains itself: protect its parts instead")
+        try:
+            return self._plain(value, path, USUAL_DEPTH)
+        except _Deep:
+            pass  # only such a value is worth a measurement
+        check_shape(value, path, lambda its: {} if self.is_foreign(its) else parts_of(its))
+        try:
+            return self._plain(value, path, MAX_DEPTH)
+        except _Deep:  # the cycle leads through an object that is restored in another way
+            raise ConfigError(f"{path} contains itself: protect its parts instead") from None
+
+    def _plain(self, value: Any, path: str, depth: int) -> Any:
+        """Return `to_plain` for a part, which may have `depth` further levels."""
+        if type(value) in ATOMS:
+            return value
+        if depth < 0:
+            raise _Deep
         anchor = next((name for name, its in self._anchors.items() if its.get(path) is value), None)
         # A restore can come before the script has reached a later anchor.
         is_from_set_up = anchor == next(iter(self._anchors), "")
@@ -157,7 +185,7 @@ class Converter:
             return value
         parts = self._parts_of(value)
         if not ATOMS.issuperset(map(type, parts.values())):
-            parts = {k: self.to_plain(its, f"{path}.{k}", depth + 1) for k, its in parts.items()}
+            parts = {k: self._plain(its, f"{path}.{k}", depth - 1) for k, its in parts.items()}
         if kind is deque:
             return deque(parts.values(), value.maxlen)
         if kind in (list, tuple):
@@ -187,6 +215,8 @@ class Converter:
             ConfigError: the value names a class that must not be created.
         """
         if type(value) in (list, tuple, deque):
+            if ATOMS.issuperset(map(type, value)):
+                return copy(value)
             items = [self.from_plain(item, f"{path}.{index}") for index, item in enumerate(value)]
             return deque(items, value.maxlen) if type(value) is deque else type(value)(items)
         if not isinstance(value, dict):
@@ -274,6 +304,48 @@ def fill(there: Any, value: Any) -> Any:
     return there
 
 
+def check_shape(value: Any, path: str, parts_of: Callable[[Any], Mapping[Any, Any]]) -> None:
+    """Raise ConfigError if a value contains itself, or has too many levels or parts.
+
+    This enters each part once, and needs no recursion.
+    """
+    measured: dict[int, tuple[int, int, Any]] = {}  # levels, parts, and the object, by its id
+    entered: set[int] = set()
+    stack: list[tuple[Any, Any, list[Any], Iterator[tuple[Any, Any]]]] = []
+
+    def enter(key: Any, part: Any) -> None:
+        inner = {name: its for name, its in parts_of(part).items() if type(its) not in ATOMS}
+        entered.add(id(part))
+        stack.append((key, part, [*inner.values()], iter(inner.items())))
+
+    enter(path, value)
+    while stack:
+        _, whole, inner, rest = stack[-1]
+        key, part = next(((key, its) for key, its in rest if id(its) not in measured), (None, None))
+        if part is None:
+            below = [measured[id(its)] for its in inner]
+            num_levels = 1 + max((its[0] for its in below), default=0)
+            measured[id(whole)] = num_levels, min(1 + sum(its[1] for its in below), 2**63), whole
+            stack.pop()
+        elif id(part) in entered:
+            place = ".".join([*(str(its[0]) for its in stack[:USUAL_DEPTH]), str(key)])
+            raise ConfigError(f"{place} contains itself: protect its parts instead")
+        else:
+            enter(key, part)
+    num_levels, num_parts, _ = measured[id(value)]
+    if num_levels > MAX_DEPTH:
+        raise ConfigError(
+            f"{path} has {num_levels:,} levels, and the limit for a protected value is "
+            f"{MAX_DEPTH}: keep a flat list in its place"
+        )
+    if num_parts > MAX_DEEP_PARTS:
+        raise ConfigError(
+            f"{path} has {num_levels} levels with {num_parts:,} parts, because a shared part "
+            f"counts at each of its places. The limit for a value of more than {USUAL_DEPTH} "
+            f"levels is {MAX_DEEP_PARTS:,}: keep each part in one place"
+        )
+
+
 def content_of(plain: Any, tensor_at: Callable[[str], Any]) -> Any:
     """Return a result of `Converter.to_plain` without its tags, and so without any classes.
 
@@ -300,14 +372,13 @@ def dump(value: Any, path: str, max_bytes: float = math.inf) -> bytes:
     Returns:
         b"" if its tensors and arrays have more than `max_bytes`, or if one of them is a DTensor.
     """
-    packed = pack_small(value, path, max_bytes)
+    is_small = max_bytes == math.inf or num_bytes_in(value) <= max_bytes
+    packed = pack_small(value, path) if is_small else None
     return encode([packed[0], list(map(node_of_tensor, packed[1]))]) if packed else b""
 
 
-def pack_small(value: Any, path: str, max_bytes: float) -> tuple[Node, list[Tensor]] | None:
-    """Return the node and the tensors that `dump` encodes, or None if it returns b""."""
-    if type(value) not in ATOMS and num_bytes_in(value) > max_bytes:
-        return None
+def pack_small(value: Any, path: str) -> tuple[Node, list[Tensor]] | None:
+    """Return the node and the tensors that `dump` encodes, or None if one is a DTensor."""
     tensors: list[Tensor] = []
 
     def put(key: str, tensor: Tensor) -> str:
@@ -324,7 +395,7 @@ def load(data: bytes) -> Any:
     return unpack(node, lambda key, kind: on_device(tensor_of_node(tensors[int(key)]), kind))
 
 
-def num_bytes_in(value: Any, depth: int = 2 * MAX_DEPTH) -> int:
+def num_bytes_in(value: Any, depth: int = 2 * USUAL_DEPTH) -> int:
     """Return the size of the tensors and arrays in a container."""
     if isinstance(value, (Tensor, numpy.ndarray)):
         return int(value.nbytes)

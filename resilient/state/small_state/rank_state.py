@@ -66,6 +66,7 @@ from resilient.state.owners import object_of
 from resilient.state.small_state.buffers import PREFIX, ModuleBuffers, old_values_in
 from resilient.state.small_state.gradients import CARRIED
 from resilient.state.small_state.left_out import HOOKS, PARTLY_LOADED, LeftOutValues, Unsaved
+from resilient.state.small_state.limits import why_too_large
 from resilient.state.small_state.open_record import OpenRecord
 from resilient.state.small_state.record import (
     GENERATOR_KEYS,
@@ -216,6 +217,7 @@ class RankState:
         self._left_out: LeftOutValues | None = None
         self._has_unseen = False  # a step was committed without a `look`
         self._named_left_out: set[str] = set()
+        self._unlimited: set[str] = set()  # fields that were restored beyond the limit of size
         self._first: Values = {}  # before the objects were restored
         self._new: Values = {}  # see `find_new_fields`
         self._restored: _Restored  # set by `restore`
@@ -398,7 +400,10 @@ class RankState:
             for field, node in own_nodes.items():
                 plains[field] = unpack(node, lambda key, kind: on_device(others[key].clone(), kind))
             for field, plain in plains.items():
-                new[field] = self._converter.from_plain(plain, f"{name}.{field}" if field else name)
+                key = f"{name}.{field}" if field else name
+                if why_too_large(plain, key):  # what a checkpoint holds must continue
+                    self._unlimited.add(key)
+                new[field] = self._converter.from_plain(plain, key)
             fields.write(new)
 
     # ------------------------------------------------------------ in each step
@@ -586,8 +591,15 @@ class RankState:
             tensors[key] = tensor
             return key
 
+        self._check_sizes(large)
         nodes = {name: pack(value, name, put) for name, value in large.items()}
         return RankSnapshot(record, nodes, tensors)
+
+    def _check_sizes(self, large: Mapping[str, Any]) -> None:
+        """Raise ConfigError if a field is too large to be encoded."""
+        for key, plain in large.items():
+            if key not in self._unlimited and (why := why_too_large(plain, key)):
+                raise ConfigError(why)
 
     def _draft(
         self, values: Mapping[str, bytes | OpenValue], is_complete: bool, num_sections: int = 0
@@ -661,6 +673,7 @@ class RankState:
     def compare(self, group: Any) -> list[str]:
         """Find out which values differ between the ranks. Return the large ones. Collective."""
         values, large = self._read()
+        self._check_sizes(large)
         checksums = {key: zlib.crc32(data) for key, data in _without_buffers(values).items()}
         for key, value in large.items():
             checksums[key] = zlib.crc32(encode(with_checksums(value, key)))

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from resilient.errors import CheckpointCorrupt
+from resilient.protocol.page import AREA_BYTES
 from resilient.state.encoding import Node, encode, open_node_of
 from resilient.state.fingerprint import digest_of
 from resilient.state.manifest import Metadata
@@ -31,12 +32,14 @@ from resilient.state.objects.plain import MAX_SMALL_BYTES
 from resilient.state.objects.values import pack_small
 from resilient.state.small_state.gradients import OpenWitnesses
 from resilient.state.small_state.left_out import Unsaved
+from resilient.state.small_state.limits import sizes_of
 from resilient.state.small_state.partial_loads import PartSums
 from resilient.state.small_state.rng import Generators
 
 _DRAFT = b"\xc1"  # begins a head. MessagePack never uses this byte.
 _HEAD = struct.Struct("<cQ")  # `_DRAFT`, and the length of the encoded draft
 _HOLE = struct.Struct("<QQ")  # its start and its end in the tail
+_NUMBERS = frozenset({type(None), bool, int, float})
 _MAX_REPEATED_BYTES = 1 << 14  # a smaller hole is copied again, which needs no further kernel
 
 Values = dict[str, bytes]
@@ -163,11 +166,21 @@ class Draft(msgspec.Struct, frozen=True, array_like=True):
 
 
 def open_value_of(plain: Any, path: str) -> bytes | OpenValue:
-    """Return the same as `dump` for a field, but leave holes for its tensors on a device."""
-    if (packed := pack_small(plain, path, MAX_SMALL_BYTES)) is None:
+    """Return the same as `dump` for a field, but leave holes for its tensors on a device.
+
+    Returns:
+        b"" for a large field. A record with it would not fit on the page, and die with its process.
+    """
+    if type(plain) not in _NUMBERS:
+        array_bytes, num_characters, num_items = sizes_of(plain)
+        if array_bytes > MAX_SMALL_BYTES or num_characters + num_items > AREA_BYTES:
+            return b""
+    if (packed := pack_small(plain, path)) is None:
         return b""
     node = [packed[0], list(map(open_node_of, packed[1]))]
-    return encode(node) if all(tensor.is_cpu for tensor in packed[1]) else OpenValue(node)
+    if packed[1] and not all(tensor.is_cpu for tensor in packed[1]):
+        return OpenValue(node)
+    return data if len(data := encode(node)) <= AREA_BYTES else b""
 
 
 def draft_of(record: RankRecord, values: Mapping[str, bytes | OpenValue]) -> Draft:

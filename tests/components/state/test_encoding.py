@@ -136,6 +136,13 @@ def test_tensors_that_are_not_their_bytes_are_refused(tensor):
         check_tensor(tensor, "model.w")
 
 
+def test_a_state_dict_that_contains_itself_is_named():
+    value = {"parts": []}
+    value["parts"] += [value, value]
+    with pytest.raises(ConfigError, match=r"^state\.parts\.0.* contains itself"):
+        round_trip(value)
+
+
 def test_damaged_bytes():
     with pytest.raises(CheckpointCorrupt):
         decode(b"\xc1")

@@ -24,13 +24,13 @@ from torch import nn
 import resilient
 from resilient.errors import ConfigError
 from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.page import Page
+from resilient.protocol.page import AREA_BYTES, Page
 from resilient.protocol.peer_page import RecordSender
 from resilient.state.manifest import Metadata
 from resilient.state.objects.attributes import Attributes
 from resilient.state.objects.values import _KIND, Converter
 from resilient.state.protect import Protected
-from resilient.state.small_state import rank_state
+from resilient.state.small_state import limits, rank_state
 from resilient.state.small_state.rank_state import RankState
 from resilient.state.snapshot import StateSnapshot
 from tests.components.ranks import run_ranks
@@ -91,6 +91,67 @@ def restored(make, change):
 def test_a_value_comes_back_with_its_type(value):
     _, new = restored(lambda: resilient.State(x=0), lambda old: setattr(old, "x", value))
     assert new.x == value and type(new.x) is type(value)
+
+
+def nested(num_levels, wrap=lambda inner: [inner]):
+    return reduce(lambda inner, _: wrap(inner), range(num_levels), 0)
+
+
+def with_cycle():
+    value = {}
+    value["self"] = [value]
+    return value
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: -(10**5000),
+        lambda: nested(64),
+        lambda: nested(64, Slots),
+        lambda: [2**64, *range(100)],
+        lambda: [0.5] * 2_000_000,
+        lambda: {"text": bytes(17 << 20)},
+    ],
+    ids=["integer", "deep list", "deep object", "integers", "long list", "bytes"],
+)
+def test_a_value_of_an_unusual_size_comes_back_with_a_record_that_fits(make):
+    old, new = resilient.State(x=0), resilient.State(x=0)
+    before = attached({"stats": old})
+    old.x = make()
+    snapshot = committed(before)
+    attached({"stats": new}).restore(snapshot, before.by_step[5])
+    is_same = new.x == make()  # pytest would print the values
+    assert is_same and len(before.by_step[5]) < AREA_BYTES
+
+
+@pytest.mark.parametrize(
+    ("make", "line"),
+    [
+        (lambda: bytes(300 << 20), "stats.x has 300 MiB of strings"),
+        (lambda: {"lines": ["x" * 2**20] * 300}, "stats.x has 300 MiB of strings"),
+        (lambda: nested(5000), "stats.x has 5,000 levels, and the limit for a protected value"),
+        (lambda: nested(40, lambda its: [its, its]), f"has 40 levels with {2**40 - 1:,} parts"),
+        (with_cycle, "stats.x.self.0 contains itself"),
+    ],
+    ids=["bytes", "strings", "deep", "shared", "cycle"],
+)
+def test_a_value_beyond_a_limit_is_refused_with_its_path_and_its_size(make, line):
+    stats = resilient.State(x=0)
+    state = attached({"stats": stats})
+    stats.x = make()
+    with pytest.raises(ConfigError, match=line):
+        state.commit(5)
+
+
+def test_a_restored_value_beyond_the_limit_continues(monkeypatch):
+    old, new = resilient.State(x=bytes(17 << 20)), resilient.State(x=0)
+    before = attached({"stats": old})
+    snapshot = committed(before)
+    monkeypatch.setattr(limits, "MAX_ENCODED_BYTES", 16 << 20)
+    after = attached({"stats": new})
+    after.restore(snapshot, before.by_step[5])
+    assert len(committed(after, 6).metadata.fields["stats.x"]) == 17 << 20
 
 
 @pytest.mark.parametrize("size", [1, 4, 1 << 19], ids=["one", "small", "large"])

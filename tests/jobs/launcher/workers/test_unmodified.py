@@ -124,6 +124,16 @@ def test_command(launch: Launcher) -> None:
     assert "1 of 2\n" in run.stdout
 
 
+@pytest.mark.slow
+def test_a_huge_message_is_shortened(launch: Launcher) -> None:
+    launch.script("raise ValueError('first' + 'x' * 10**7 + 'last')\n")
+    run = launch("script.py")
+    assert run.wait() == 1
+    for text in run.stderr, (run.logs / "attempt_0/0/error.json").read_text():
+        assert len(text) < 300_000
+        assert "ValueError: firstx" in text and "xlast" in text
+
+
 @pytest.mark.parametrize("method", ["fork", slow("spawn")])
 def test_traceback_begins_with_the_script_and_is_kept(launch: Launcher, method: str) -> None:
     launch.script("def f():\n    raise ValueError('no such luck')\nprint('first')\nf()\n")

@@ -92,3 +92,30 @@ def test_lightning_goes_on_with_another_split_of_its_batch(launch, unbroken, tmp
     run = finish(launch, "lightning", *arguments_for("lightning", 4, 2, max_steps=21), faults=given)
     whole = reference(unbroken, "lightning", *arguments_for("lightning", 8, 1, max_steps=21))
     assert_close(run, whole)
+
+
+@pytest.mark.slow
+def test_the_trainer_stays_ended_after_an_early_stop(launch, tmp_path):
+    """The first evaluation counts as the best, so the callback stops ten evaluations later."""
+    given, out = [f"--checkpoint-dir={tmp_path}/c"], tmp_path / "out"
+    out.mkdir()
+    arguments = options(greater_is_better=True, eval_steps=2, save_steps=2), f"--out={out}"
+    states = []
+    for _ in range(2):
+        finish(launch, "trainer", *arguments, faults=given)
+        states.append(final_state(out))
+    assert states[0]["steps"] == states[1]["steps"] < 52
+    torch.testing.assert_close(states[1]["model"], states[0]["model"], rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_lightning_stays_ended_after_an_early_stop(launch, tmp_path):
+    given, out = [f"--checkpoint-dir={tmp_path}/c"], tmp_path / "out"
+    out.mkdir()
+    arguments = options(max_epochs=20, val_check_interval=2), f"--out={out}"
+    states = []
+    for _ in range(2):
+        finish(launch, "lightning", *arguments, faults=given)
+        states.append(final_state(out))
+    assert states[0]["steps"] == states[1]["steps"] < 500
+    torch.testing.assert_close(states[1]["model"], states[0]["model"], rtol=0, atol=0)
