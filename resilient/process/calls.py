@@ -126,6 +126,11 @@ def _parts_of(path: str, value: Any) -> list[tuple[str, Any]] | None:
         value = sorted((its for its in value if isinstance(its, _PLAIN)), key=repr)
     if isinstance(value, list | tuple) or kind.__name__ == "ListConfig":  # of OmegaConf
         return [(f"{path}[{index}]", its) for index, its in enumerate(islice(value, MAX_PARTS))]
+    return _attributes_of(path, value)
+
+
+def _attributes_of(path: str, value: Any) -> list[tuple[str, Any]] | None:
+    kind = type(value)
     if isinstance(value, functools.partial):
         attributes = {"func": value.func, "args": value.args, **value.keywords}
     elif isinstance(value, _RECORDS) or dataclasses.is_dataclass(kind):

@@ -196,7 +196,7 @@ def train(
         calls.append(None)
         arguments = _arguments_of(fn, args, kwargs)
         refusal = _note_call(fn, arguments)
-        if refusal is None and _is_before_training() and _trainings.is_at_finished:
+        if refusal is None and _is_past_training():
             return _take_result()
         preamble.end()
         CODE.reach_train_function()
@@ -239,9 +239,7 @@ def train(
             except ConfigError as mistake:
                 # Raise it in a generation, so that the agent prints it once for all ranks.
                 _run(functools.partial(_raise_at, mistake, sys._getframe(1)), True, False, None)
-            if refusal is not None:
-                refuse = functools.partial(_raise_at, refusal, sys._getframe(1), is_on_all=False)
-                _run(refuse, init_process_group, exact, meshes)
+            _end_if_refused(refusal, sys._getframe(1), init_process_group, exact, meshes)
             with deterministic_kernels() if exact else nullcontext():
                 worker = _run(function, init_process_group, exact, meshes, (fn, arguments))
                 if worker is not None:
@@ -325,6 +323,12 @@ def _raise_at(
     if is_on_all:
         call.steps.votes.wait_for_all()  # a rank that still connects would print errors of torch
     raise mistake.with_traceback(types.TracebackType(None, frame, frame.f_lasti, frame.f_lineno))
+
+
+def _end_if_refused(refusal: ConfigError | None, frame: types.FrameType, *options: Any) -> None:
+    """Raise the error in a generation, which the other ranks may enter with the train function."""
+    if refusal is not None:
+        _run(functools.partial(_raise_at, refusal, frame, is_on_all=False), *options)
 
 
 def _arguments_of(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
@@ -419,6 +423,11 @@ _trainings = Trainings()
 def _is_before_training() -> bool:
     """Return whether this is a worker that has not called a train function yet."""
     return bool(_waited) or startup.HANDOVER in os.environ
+
+
+def _is_past_training() -> bool:
+    """Return whether this is a new worker whose call belongs to a finished training."""
+    return _is_before_training() and _trainings.is_at_finished
 
 
 def _note_call(fn: Any, arguments: dict[str, Any]) -> ConfigError | None:
