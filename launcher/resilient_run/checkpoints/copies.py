@@ -123,12 +123,12 @@ class CheckpointCopies:
 
     async def _look(self) -> tuple[int, bool]:
         """Return the step to which `--resume-from` has yet to go back or 0, and whether a roll-back
-        has given up checkpoints since the last transfer."""
+        has given up checkpoints since the last transfer. The step is -1 if the directory fails."""
 
         def look() -> tuple[int, bool]:
             with suppress(OSError, CheckpointError):
                 return self._checkpoints.chosen_step(), bool(read_returns(self._checkpoints.place))
-            return self._checkpoints.resume_from, False
+            return -1, False
 
         return await asyncio.wrap_future(in_thread(look))
 
@@ -139,7 +139,7 @@ class CheckpointCopies:
                 continue
             # Until the job has gone back, the newest checkpoint is one that it gives up.
             chosen, has_returned = await self._look()
-            if chosen or (step == copied and not has_returned):
+            if chosen > 0 or (step == copied and not has_returned):
                 continue
             error = await self._transfer("upload", self._checkpoints, self._url)
             if error and error != last_error:
@@ -153,7 +153,7 @@ class CheckpointCopies:
     ) -> str:
         """Return why the last upload has failed, or ""."""
         await running
-        if (await self._look())[0]:
+        if (await self._look())[0] > 0:
             return ""
         loop, wait_s = asyncio.get_running_loop(), POLL_S
         deadline_s = loop.time() + retry_s

@@ -76,31 +76,37 @@ def _newest_complete(directory: Place) -> Folder | None:
 def upload(options: CheckpointOptions, storage: Place) -> None:
     """Upload the newest checkpoint if the storage does not have it. Then remove old ones."""
     returns = read_returns(options.place)
-    if (newest := _newest_complete(options.place)) is None:
+    if options.chosen_step() or (newest := _newest_complete(options.place)) is None:
         return
-    # The storage must keep a checkpoint that counts, so the newer ones are set aside afterwards.
-    _give_up(options.place, storage, returns, newest.step)
-    stored = checkpoint_catalog.find(storage, newest.step)
-    if not stored or stored.index_if_complete() != check_files(newest.place):
-        try:
-            copy(newest, storage)
-        except CheckpointCorrupt:
-            if _newest_complete(options.place) == newest:
-                raise
-            return upload(options, storage)  # the job has removed it, because there are newer ones
-    _finish_returns(options.place, storage, returns)
+    try:
+        _copy_if_missing(newest, storage)
+    except CheckpointCorrupt:
+        if _newest_complete(options.place) == newest:
+            raise
+        return upload(options, storage)  # the job has removed it, because there are newer ones
+    _give_up(options.place, storage, returns)  # only now, so that a checkpoint counts at any time
     checkpoint_retention.prune(storage, options.keep, options.keep_every)
 
 
-def _give_up(directory: Place, storage: Place, returns: list[int], last_step: float) -> None:
-    """Set aside the copies up to a step that roll-backs have given up, so that no start uses them.
+def _copy_if_missing(folder: Folder, storage: Place) -> None:
+    index, stored = check_files(folder.place), checkpoint_catalog.find(storage, folder.step)
+    if stored and (other := stored.index_if_complete()):
+        if other.files == index.files:
+            return
+        if other.num_sections >= index.num_sections:  # it has another state of the same step
+            checkpoint_retention.set_aside([stored], folder.step)
+    copy(folder, storage)
+
+
+def _give_up(directory: Place, storage: Place, returns: list[int]) -> None:
+    """Set aside the copies that roll-backs have given up, so that no start uses them.
 
     Args:
         returns: the result of `read_returns` before the transfer.
     """
 
     def is_given_up(folder: Folder) -> bool:
-        if not min(returns) < folder.step <= last_step:
+        if folder.step <= min(returns):
             return False
         own = checkpoint_catalog.find(directory, folder.step)
         is_own = own and own.index_if_complete() == folder.index_if_complete()
@@ -109,10 +115,6 @@ def _give_up(directory: Place, storage: Place, returns: list[int], last_step: fl
     if returns and (found := [*filter(is_given_up, checkpoint_catalog.folders_in(storage))]):
         with suppress(FileNotFoundError):  # another node was faster
             checkpoint_retention.set_aside(found, min(returns))
-
-
-def _finish_returns(directory: Place, storage: Place, returns: list[int]) -> None:
-    _give_up(directory, storage, returns, float("inf"))
     if returns and read_returns(directory) == returns:
         directory.remove(GIVEN_UP)
 
@@ -124,7 +126,7 @@ def download(options: CheckpointOptions, storage: Place) -> None:
         ConfigError: the job would begin at step 0, although the storage has had a checkpoint.
     """
     directory, damaged = options.place, list[Folder]()
-    _finish_returns(directory, storage, read_returns(directory))
+    _give_up(directory, storage, read_returns(directory))
     # If several nodes share the directory, the first one downloads for all of them.
     with locked(directory, ".download-lock", waits=True):
         newest = _newest_complete(directory)

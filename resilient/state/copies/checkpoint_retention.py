@@ -27,7 +27,7 @@ from resilient.state.copies.checkpoint_catalog import (
     folders_in,
     published,
 )
-from resilient.state.copies.checkpoint_files import FOLDER, INDEX, read_index
+from resilient.state.copies.checkpoint_files import FOLDER, HIDDEN, INDEX, read_index
 from resilient.storage import Location, Place, place_of
 
 _LEFT_RECORD = re.compile(r"\.rank-step-(?P<step>\d{8,})(?:\+(?P<sections>\d+))?-.*")
@@ -89,7 +89,8 @@ def _remove_unless_kept(folder: Folder) -> None:
 def remove(folder: Place) -> None:
     """Remove a folder. After a kill, what is left of it does not look like a damaged checkpoint."""
     directory = folder.parent
-    if directory.can_rename():
+    # A hidden name shows that renaming works. To try it out would fail on a full disk.
+    if folder.name.startswith(HIDDEN) or directory.can_rename():
         hidden = directory / f"{_REMOVING}{folder.name}"
         hidden.clear()
         with suppress(FileNotFoundError):  # another writer has just removed it
@@ -106,8 +107,8 @@ def clear(directory: Location, last: tuple[float, float], *, is_complete: bool =
     """Remove the unfinished folders and the records that ranks have left, up to this step and this
     number of sections. Raises OSError or CheckpointError.
 
-    A writer on another node may be about to publish one of these folders. That is harmless where a
-    rename takes the folder from it. Elsewhere, a folder goes only if a later step is complete.
+    A writer on another node may be about to publish one of these folders. That is harmless for a
+    hidden one, which a rename takes from it. Any other goes only if a later step is complete.
 
     Args:
         is_complete: the checkpoint of `last` is complete.
@@ -124,7 +125,7 @@ def clear(directory: Location, last: tuple[float, float], *, is_complete: bool =
             (place / name).clear()
         elif (match := FOLDER.fullmatch(name)) and is_old(match):
             folder = Folder(int(match["step"]), place / name)
-            may_go = (is_complete and folder.step < last[0]) or place.can_rename()
+            may_go = (is_complete and folder.step < last[0]) or match["hidden"]
             if may_go and folder.status() is FolderStatus.UNFINISHED:
                 remove(folder.place)
 

@@ -31,6 +31,7 @@ from resilient.protocol.wire import FROZEN, checkpoint_name
 from resilient.state.copies import checkpoint_retention
 from resilient.state.copies.checkpoint_catalog import FolderStatus, folders_in, is_superseded
 from resilient.state.copies.checkpoint_files import (
+    HIDDEN,
     INDEX,
     LAST,
     DiskRequest,
@@ -156,14 +157,11 @@ def _write_file(folder: Place, name: str, pieces: Sequence[Piece]) -> Measures:
 
 def _make_room(request: DiskRequest, step: int) -> None:
     """Remove what earlier orders for the last checkpoint have left. The disk may be full."""
-    own = _folder_of(request, step).place
-    if own.parent.can_rename():  # see `checkpoint_retention.clear`
-        for folder in folders_in(own.parent):
-            is_earlier = (
-                folder.step == step and folder.place != own and folder.place.name.endswith(LAST)
-            )
-            if is_earlier and folder.status() is FolderStatus.UNFINISHED:
-                checkpoint_retention.remove(folder.place)
+    for folder in folders_in(request.directory):
+        name = folder.place.name  # only a hidden one may go; see `checkpoint_retention.clear`
+        is_earlier = name.startswith(HIDDEN) and name.endswith(LAST) and request.attempt not in name
+        if folder.step == step and is_earlier and folder.status() is FolderStatus.UNFINISHED:
+            checkpoint_retention.remove(folder.place)
 
 
 # ---------------------------------------------------------------- the publisher

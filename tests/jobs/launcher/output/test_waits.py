@@ -82,7 +82,7 @@ def test_a_slow_import_and_an_unmodified_script_may_take_any_time(launch: Launch
 def test_the_waits_of_a_job_from_its_download_to_its_end(launch: Launcher, download_lock) -> None:
     launch.script(WAITS_TWICE)
     run = launch("--spares=0", *COPIES, "script.py")
-    wait_reminded(run, "the storage of --checkpoint-copy-to")
+    wait_reminded(run, "the storage of the checkpoints")
     download_lock.close()
     wait_reminded(run, "the script to call its train function")
     (launch.base / "call").touch()
@@ -108,7 +108,7 @@ def test_a_stopped_transfer_ends_with_a_killed_agent(launch: Launcher, download_
         commands = {pid: Path(f"/proc/{pid}/cmdline") for pid in children_of(run.pid)[1:]}
         return [pid for pid, path in commands.items() if b"download" in path.read_bytes()]
 
-    wait_reminded(run, "the storage of --checkpoint-copy-to")
+    wait_reminded(run, "the storage of the checkpoints")
     (transfer,) = wait_until(transfers, "the download has begun")
     run.signal(signal.SIGSTOP)  # otherwise the agent would give the transfer up
     os.kill(transfer, signal.SIGSTOP)

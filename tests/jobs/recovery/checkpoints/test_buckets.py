@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -17,11 +19,31 @@ from resilient_run.commands import run as run_command
 from resilient_run.commands import tools
 from resilient_run.options import read_values
 from tests.components.storage.places import content_of, flip_byte
-from tests.jobs.recovery.harness import assert_same_state, at_gate, final_state
+from tests.jobs.recovery.harness import Run, assert_same_state, at_gate, final_state
+from tests.jobs.recovery.stopping.test_starts import SCRIPT as STARTS
 from tests.jobs.recovery.stopping.test_starts import Starts, lines_with
 from tests.support.forms import slow
 
 ROOT = Path(__file__).parents[4]
+TRAININGS = """
+import os, torch, resilient
+
+@resilient.train
+def train(job, first, rate):
+    weight = torch.nn.ParameterList([torch.zeros(1)])
+    optimizer = torch.optim.SGD(weight.parameters(), lr=rate)
+    job.protect(weight=weight, optimizer=optimizer)
+    for step in range(first + job.step, first + 5):
+        print(step)
+        weight[0].grad = torch.ones(1)
+        optimizer.step()
+        if step == int(os.environ["STOP_AT"]) > 0:
+            job.stop()
+        job.commit()
+    return weight[0].item()
+
+print(train(0, 1.0), train(10, 2.0))
+"""
 
 
 class StartsInBucket(Starts):
@@ -51,6 +73,7 @@ def test_a_job_stops_recovers_and_continues(start, tmp_path):
     faults = "--inject=kill:rank=0,step=14", "--checkpoint-every=4"
     run = start({}, *faults)
     assert run.plans()[0].resume_point.step == 5, run.text()
+    assert "new process" not in run.stderr, "the client of the storage has cost the survivor"
     start.assert_same_as_torch(run.out, {})
     assert steps_in(start.directory)[0] == 24 and not list(tmp_path.rglob("s3:"))
     assert find(start.directory, 24).place.name != "step-00000024", "a directory was renamed"
@@ -100,6 +123,36 @@ def test_a_job_that_is_killed_in_an_upload_continues_from_the_one_before(
     assert run.code == 0 and run.plans()[0].resume_point.step == 4, run.text()
     assert_same_state(run, unbroken(num_ranks=2))
     assert len(place_of(s3.url).names()) == 1
+
+
+@pytest.mark.slow
+def test_each_node_sends_and_fetches_its_own_shard(s3, launcher, references, etcd, tmp_path):
+    def start(number, settings):
+        job = "--nnodes=2", "--rdzv-backend=etcd3", f"--rdzv-endpoint={etcd.endpoint}"
+        options = f"--rdzv-id=start-{number}", f"--checkpoint-dir={s3.url}", "--spares=0"
+        script = STARTS, f"--out={tmp_path}", "--fsdp", f"--settings={json.dumps(settings)}"
+        agents = [launcher(*job, *options, *script, env=s3.environment) for _ in range(2)]
+        return Run.of_agents(agents, tmp_path)
+
+    assert (run := start(1, {"stop_at": 5})).code == 75, run.text()
+    assert (run := start(2, {})).code == 0, run.text()
+    Starts(None, references, tmp_path, "--fsdp").assert_same_as_torch(tmp_path, {})
+    pattern = r"(PUT|GET) /runs/a/step-00000005[^/]*/(shard-\d+)\.safetensors"
+    found = [match.groups() for line in s3.requests() if (match := re.match(pattern, line))]
+    assert sorted(found) == [(how, f"shard-0000{n}") for how in ("GET", "PUT") for n in (0, 1)]
+
+
+@pytest.mark.slow
+def test_a_script_with_several_trainings_keeps_its_results_in_the_bucket(s3, launcher):
+    script = launcher.script(TRAININGS)
+    lines = []
+    for stop_at, code in (13, 75), (0, 0), (0, 0):
+        options = "--standalone", "--spares=0", f"--checkpoint-dir={s3.url}"
+        run = launcher(*options, script, env={**s3.environment, "STOP_AT": str(stop_at)})
+        assert run.wait() == code, run.stderr
+        lines.append(run.stdout.split())
+    steps = [*map(str, range(5)), *map(str, range(10, 15))]
+    assert lines == [steps[:9], [steps[9], "-5.0", "-10.0"], ["-5.0", "-10.0"]]
 
 
 @pytest.mark.slow

@@ -209,6 +209,15 @@ def test_the_copies_that_a_roll_back_gives_up_are_set_aside(storage, tmp_path: P
     assert before <= set(content_of(storage).values())
 
 
+def test_another_state_of_the_same_step_does_not_pass_for_the_upload(storage, tmp_path) -> None:
+    for name, value in ("other", -1), ("own", 5):
+        save(tmp_path / name, 5, value=value)
+        upload(tmp_path / name, storage)
+    assert downloaded_step(storage, tmp_path / "empty") == 5
+    other = find(tmp_path / "other", 5).place.read(tensors_name(0))
+    assert other in content_of(storage).values()
+
+
 def test_the_uploads_of_an_earlier_release_are_used_and_stay(storage, tmp_path: Path) -> None:
     """It has named them by the time, and has renamed the index of those that no longer count."""
     for step, index_name in (1, INDEX), (2, f"{INDEX}.given-up"), (3, f"{INDEX}.damaged"):
