@@ -112,10 +112,10 @@ def test_the_trainer_stays_ended_after_an_early_stop(launch, tmp_path):
 def test_lightning_stays_ended_after_an_early_stop(launch, tmp_path):
     given, out = [f"--checkpoint-dir={tmp_path}/c"], tmp_path / "out"
     out.mkdir()
-    arguments = options(max_epochs=20, val_check_interval=2), f"--out={out}"
+    arguments = options(val_check_interval=2), "--min-delta=1000", f"--out={out}"
     states = []
     for _ in range(2):
         finish(launch, "lightning", *arguments, faults=given)
         states.append(final_state(out))
-    assert states[0]["steps"] == states[1]["steps"] < 500
+    assert states[0]["steps"] == states[1]["steps"] < 13  # within the first epoch
     torch.testing.assert_close(states[1]["model"], states[0]["model"], rtol=0, atol=0)

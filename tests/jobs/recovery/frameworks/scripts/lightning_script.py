@@ -35,6 +35,7 @@ parser.add_argument("--batch-size", type=int, default=8)
 parser.add_argument("--default-mesh", action="store_true", help="which is tensor-parallel")
 parser.add_argument("--manual", action="store_true")
 parser.add_argument("--resume", type=Path)
+parser.add_argument("--min-delta", type=float, default=0.0)
 parser.add_argument("--no-stop", action="store_true", help="train all epochs")
 parser.add_argument("--test-best", action="store_true", help="load the best weights at the end")
 parser.add_argument("--no-dropout", action="store_true")
@@ -208,7 +209,7 @@ def main(job: resilient.Job) -> None:
         logger=Memory(),
         callbacks=[
             checkpoint,
-            EarlyStopping("val_loss", patience=99 if ARGS.no_stop else 3),
+            EarlyStopping("val_loss", ARGS.min_delta, patience=99 if ARGS.no_stop else 3),
             *[often] * bool(ARGS.save_every),
         ],
         **{**options, **ARGS.options},
