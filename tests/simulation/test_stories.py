@@ -107,6 +107,12 @@ def a_calm_job_has_many_writers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SimulatedDisk, "error_rate", lambda disk, copies: 0.1)
 
 
+@story(Outcome.SCRIPT_FAILED)
+def the_ranks_of_a_calm_job_die_after_their_training(patch: pytest.MonkeyPatch) -> None:
+    """The check expects a success, although the code after the training was killed."""
+    patch.setattr(OutcomeChecks, "on_fault", lambda checks: None)
+
+
 @story(Outcome.DONE)
 def a_drain_is_repeated_after_its_refusal(patch: pytest.MonkeyPatch) -> None:
     """The repeat counts as a new command, so a node leaves that was said to stay."""

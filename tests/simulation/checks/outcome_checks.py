@@ -56,6 +56,10 @@ class OutcomeChecks:
         self._newest_steps_before: list[int] = []
         self._was_lost: dict[int, bool] = {}  # by term
         self._has_lacked_nodes = False  # when a leader gave up, since the last plan
+        self._has_late_fault = False  # it has come after the last step
+
+    def on_fault(self) -> None:
+        self._has_late_fault = self._has_late_fault or self._newest_step == self.cluster.length
 
     def on_change(self, change: ch.Change) -> None:
         if isinstance(change, (ch.NodeArrived, ch.NodeGone)):
@@ -130,8 +134,7 @@ class OutcomeChecks:
         outcome, config = closed.outcome, self.cluster.settings.config
         if self.cluster.roll_backs.checks.explains(outcome):
             return
-        is_excused = outcome is Outcome.UNRECOVERABLE and self.cluster.arenas.has_failed_early
-        if self.cluster.settings.is_calm and outcome is not Outcome.DONE and not is_excused:
+        if self.cluster.settings.is_calm and not self._may_end_calm_job(outcome):
             self.checks.fail("a calm job is done", f"{outcome}: {closed.reason}")
         why = {
             Outcome.DONE: lambda: self._is_done() or self._succeeded_as_script(),
@@ -149,6 +152,11 @@ class OutcomeChecks:
         }
         if outcome is None or outcome not in why or not why[outcome]():
             self.checks.fail("legitimate end", f"{outcome}: {closed.reason}")
+
+    def _may_end_calm_job(self, outcome: Outcome | None) -> bool:
+        if outcome is Outcome.UNRECOVERABLE:
+            return self.cluster.arenas.has_failed_early
+        return self._has_late_fault if outcome is Outcome.SCRIPT_FAILED else outcome is Outcome.DONE
 
     def _is_done(self) -> bool:
         """Return whether every rank of the last plan has finished, and all have the same state."""

@@ -65,6 +65,7 @@ class FaultInjector:
         if cluster.is_healed or cluster.store.closed is not None:
             return
         cluster.note("fault", show(fault))
+        cluster.checks.outcome_checks.on_fault()
         getattr(self, f"_{fault.kind}")(fault)
         cluster.poke()
 
