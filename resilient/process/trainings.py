@@ -143,8 +143,15 @@ class Trainings:
         rank = preamble.read_rank(f"the script calls training {number}")
         try:
             stored = _read_result(number, rank)
-        except (OSError, CheckpointCorrupt):
+        except (FileNotFoundError, CheckpointCorrupt):
             return None
+        except OSError as error:
+            if preamble.is_late:  # the first processes of this start have compared the call
+                return None
+            return ConfigError(
+                f"this call cannot be compared with the one of training {number}, because its "
+                f"result cannot be read ({error}). Repair the storage, and start the job again"
+            )
         if not call.difference_from(stored.call):
             return None
         # Within one start, only the process can have changed a name, as with the time of day. A
@@ -170,11 +177,15 @@ class Trainings:
         return None
 
     def refusal_at(self, step: int) -> ConfigError | None:
-        """Return an error if this training has finished with another call, and at this step."""
+        """Return an error if this training has finished with another call, and at this step.
+
+        Raises:
+            OSError: the storage has failed, so the call cannot be compared.
+        """
         number, settings = self.num_passed + 1, startup.read_settings()
         try:
             last: _LastCall = _load(number, _LAST_CALL, _LastCall)
-        except (OSError, CheckpointCorrupt):
+        except (FileNotFoundError, CheckpointCorrupt):
             return None
         only_numbers = last.start == settings.job_directory != "" or settings.adapts
         path = self._call.difference_from(last.call, only_numbers=only_numbers)
@@ -431,5 +442,5 @@ def _write_file(number: int, name: str, data: bytes) -> None:
 
 def _place_of(number: int) -> Place:
     if not (directory := startup.read_settings().results_directory):
-        raise OSError("the job has no temporary directory")
+        raise FileNotFoundError("the job has no temporary directory")
     return place_of(startup.place_of_training(directory, number))

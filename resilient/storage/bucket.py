@@ -83,10 +83,11 @@ class Bucket(Place):
         return io.BufferedReader(_Ranges(self, name, size), min(size + 1, _RANGE_BYTES))
 
     def read(self, name: str) -> bytes:
-        if self._size(name) > MAX_WHOLE_BYTES:
+        if (size := self._size(name)) > MAX_WHOLE_BYTES:
             raise OSError(errno.EFBIG, "it is too large", str(self / name))
         with self._using(name) as (client, path):
-            return bytes(client.cat_file(path))
+            # Without a range, the client of S3 would ask for the size again.
+            return bytes(client.cat_file(path, start=0, end=MAX_WHOLE_BYTES)) if size else b""
 
     # ------------------------------------------------------------ writing
 

@@ -98,11 +98,7 @@ class Disk(Place):
         unfinished = self._free(f"{name}-{secrets.token_hex(8)}")
         try:
             _write(unfinished, [data], is_durable=is_durable)
-            try:
-                os.replace(unfinished, path)
-            except OSError as error:
-                if error.errno not in _UNSUPPORTED:
-                    raise
+            if not _move(os.replace, unfinished, path):
                 # This is a mounted bucket, where a file appears only when it is closed.
                 _write(self._free(name), [data], is_durable=is_durable)
         finally:
@@ -124,11 +120,13 @@ class Disk(Place):
     def can_rename(self) -> bool:
         return _can_rename(self)
 
-    def rename(self, name: str, target: str) -> None:
+    def rename(self, name: str, target: str) -> bool:
         (path := self._path(target)).parent.mkdir(exist_ok=True)
-        os.rename(self._path(name), path)
+        if not _move(os.rename, self._path(name), path):
+            return False
         for directory in {path.parent, Path(self.location)}:
             _sync(directory)
+        return True
 
 
 @functools.cache
@@ -136,16 +134,21 @@ def _can_rename(disk: Disk) -> bool:
     names = [f".trial-{secrets.token_hex(8)}" for _ in range(2)]
     try:
         _write(disk._free(f"{names[0]}/file"), [], is_durable=False)  # some rename only empty ones
-        try:
-            os.rename(*map(disk._path, names))
-        except OSError as error:
-            if error.errno not in _UNSUPPORTED:
-                raise
-            return False
-        return True
+        return _move(os.rename, *map(disk._path, names))
     finally:
         for name in names:
             (disk / name).clear()
+
+
+def _move(function: Callable[[Path, Path], None], source: Path, target: Path) -> bool:
+    """Rename with this function. Return False if the file system lacks this operation."""
+    try:
+        function(source, target)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+        return False
+    return True
 
 
 def _uncached(function: Callable[[Path], Result], path: Path) -> Result:

@@ -133,9 +133,10 @@ class Place(ABC):
         """Return whether the directories in this place can be renamed."""
         return False
 
-    def rename(self, name: str, target: str) -> None:
-        """Give a directory another name at once, unless a directory with files has this name."""
-        raise OSError(errno.ENOTSUP, os.strerror(errno.ENOTSUP))
+    def rename(self, name: str, target: str) -> bool:
+        """Give a directory a name that no directory with files has. Return False if the storage
+        refuses to rename it. Some do so only for a directory with many files."""
+        return False
 
     def each(
         self,

@@ -362,6 +362,8 @@ class Agent:
         makes up for a failure, so that the other nodes need not wait."""
         self.reminder.begin("the upload of the last checkpoint")
         options, outcome = self.options, end.outcome or Outcome.UNRECOVERABLE
+        if outcome is Outcome.DONE:
+            self.copies.note_finish()
         if outcome not in SUCCESSFUL or self.next_training is not None:
             await self.copies.finish(0)
         else:

@@ -15,10 +15,13 @@ from contextlib import suppress
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from resilient.errors import CheckpointError, ConfigError
+from resilient.protocol.model import Outcome
 from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
 from resilient.storage import Place, place_of
+from resilient_run.exit_codes import CannotBegin
 from resilient_run.health.threads import in_thread
 from resilient_run.lifeline import Lifeline
 from resilient_run.waits import wait_until_stuck
@@ -30,7 +33,7 @@ PATIENCE_S = 5.0
 LAST_UPLOAD_S = 1800.0
 """How long the other nodes wait for the last upload of a training, if another one follows."""
 
-DONE, FAILED = "done", "failed: "  # the beginnings of the last line of a transfer process
+DONE, FAILED, OUTAGE = "done", "failed: ", "outage: "  # they begin the last line of a transfer
 STORED = "stored: "  # the beginning of a line with the newest complete step in the storage
 
 
@@ -71,7 +74,7 @@ class CheckpointCopies:
         self._newest, self._say, self._stored = newest, say, stored
         self.stored_step: int | None = None
         self._task: asyncio.Task[Any] | None = None  # the one that uploads
-        self._is_cancelled = self.writes_last = False
+        self._is_cancelled = self._has_outage = self.writes_last = False
 
     async def start(self) -> None:
         """Download the newest checkpoint if the disk has only older ones. Then start to upload.
@@ -81,7 +84,8 @@ class CheckpointCopies:
         """
         if self._url:
             if error := await self._transfer("download", self._checkpoints, self._url):
-                raise ConfigError(f"--checkpoint-copy-to {self._url}: {error}")
+                outcome = Outcome.OUTAGE if self._has_outage else Outcome.MISCONFIGURED
+                raise CannotBegin(f"--checkpoint-copy-to {self._url}: {error}", outcome)
             chosen, _ = await self._look()
             if 0 < chosen < (self.stored_step or 0):
                 raise ConfigError(
@@ -114,6 +118,11 @@ class CheckpointCopies:
                 f"{self._checkpoints.directory}. Start the job again to copy it"
             )
         return not error
+
+    def note_finish(self) -> None:
+        """Note that the training is complete. It has gone back for `--resume-from`, although rank 0
+        removes the file that says so."""
+        self._checkpoints = replace(self._checkpoints, resume_from=0)
 
     def cancel(self) -> None:
         """Stop all uploads."""
@@ -171,7 +180,7 @@ class CheckpointCopies:
 
     async def _upload_each(self, earlier: Sequence[tuple[str, str]]) -> str:
         for directory, url in earlier:
-            options = msgspec.structs.replace(self._checkpoints, directory=str(place_of(directory)))
+            options = replace(self._checkpoints, directory=str(place_of(directory)), resume_from=0)
             if error := await self._transfer("upload", options, url):
                 return error
         if error := await self._transfer("upload", self._checkpoints, self._url):
@@ -211,7 +220,7 @@ class CheckpointCopies:
             )
             async for data in lines:
                 line = data.decode(errors="replace").rstrip("\n")
-                if line.startswith((DONE, FAILED)):
+                if line.startswith((DONE, FAILED, OUTAGE)):
                     result = line
                 elif line.startswith(STORED):
                     if url == self._url:
@@ -222,4 +231,5 @@ class CheckpointCopies:
         finally:
             watch.cancel()
             lifeline.close()  # this kills the process, if this task was cancelled
-        return "" if result == DONE else result.removeprefix(FAILED)
+        self._has_outage = result.startswith(OUTAGE)
+        return result.partition(": ")[2]

@@ -18,6 +18,7 @@ from contextlib import ExitStack, suppress
 import msgspec
 
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
+from resilient.outages import outage_of
 from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
 from resilient.protocol.wire import FROZEN
 from resilient.state.copies import checkpoint_catalog, checkpoint_retention
@@ -28,7 +29,7 @@ from resilient.stderr import one_line
 from resilient.storage import Disk, Place, place_of
 from resilient.storage.place import try_out
 from resilient_run.checkpoints.access import locked
-from resilient_run.checkpoints.copies import DONE, FAILED, STORED, read_returns
+from resilient_run.checkpoints.copies import DONE, FAILED, OUTAGE, STORED, read_returns
 
 _MAX_FILES = 4
 """The files that travel at the same time. The client of S3 keeps up to 500 MB of each in memory."""
@@ -64,8 +65,12 @@ def copy(source: Folder, directory: Place) -> None:
                     compare(index, name, *measure(file, index.files[name][0]))
 
         stack.callback(target.discard)
-        with target.signs_of_life("copy"):
-            (directory if is_local else folder).each(send, index.files, _MAX_FILES)
+        target.begin("copy")
+        (directory if is_local else folder).each(send, index.files, _MAX_FILES)
+        rival = checkpoint_catalog.find(directory, source.step)
+        other = (rival.index_if_complete() if rival else None) or index
+        if rival and other.num_sections == index.num_sections and other.files != index.files:
+            checkpoint_retention.set_aside([rival], source.step)  # it has another state
         target.publish(index, text)
 
 
@@ -86,16 +91,24 @@ def upload(options: CheckpointOptions, storage: Place) -> None:
         return upload(options, storage)  # the job has removed it, because there are newer ones
     _give_up(options.place, storage, returns)  # only now, so that a checkpoint counts at any time
     checkpoint_retention.prune(storage, options.keep, options.keep_every)
+    if options.keep_every:
+        _copy_kept_steps(options, storage)
 
 
 def _copy_if_missing(folder: Folder, storage: Place) -> None:
-    index, stored = check_files(folder.place), checkpoint_catalog.find(storage, folder.step)
-    if stored and (other := stored.index_if_complete()):
-        if other.files == index.files:
-            return
-        if other.num_sections >= index.num_sections:  # it has another state of the same step
-            checkpoint_retention.set_aside([stored], folder.step)
-    copy(folder, storage)
+    stored = checkpoint_catalog.find(storage, folder.step)
+    index = stored.index_if_complete() if stored else None
+    if index is None or index.files != check_files(folder.place).files:
+        copy(folder, storage)
+
+
+def _copy_kept_steps(options: CheckpointOptions, storage: Place) -> None:
+    """Copy the steps of `--checkpoint-keep-every` that a newer checkpoint has overtaken."""
+    stored = set(checkpoint_catalog.steps_in(storage))
+    for folder in checkpoints_in(options.place):
+        if folder.step % options.keep_every == 0 and folder.step not in stored:
+            with suppress(CheckpointCorrupt):  # no further attempt would help
+                copy(folder, storage)
 
 
 def _give_up(directory: Place, storage: Place, returns: list[int]) -> None:
@@ -179,7 +192,7 @@ def main(arguments: Sequence[str]) -> None:
         print(DONE)
     except Exception as error:
         text = getattr(error, "strerror", None) or str(error) or type(error).__name__
-        print(f"{FAILED}{one_line(text)}")
+        print(f"{OUTAGE if outage_of(error) else FAILED}{one_line(text)}")
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ writers never touch the same file. **A folder is published when it has `index.js
 it has the directory `.unfinished`. A folder with neither is a damaged checkpoint.
 
 Where directories can be renamed, a folder is hidden while it is written, and is called
-`step-00000500` afterwards. Nothing depends on this but the user's convenience.
+`step-00000500` afterwards. It counts under either name.
 
 This module does not import torch.
 """

@@ -51,9 +51,13 @@ class NewFolder:
         self.place = directory / (HIDDEN * directory.can_rename() + self._name)
         self.notes = self.place / UNFINISHED
 
+    def begin(self, writer: str) -> None:
+        """Mark the folder as unfinished. Each writer does so before its first file."""
+        self.notes.put(f"{writer}-alive-0", b"", is_durable=False)
+
     @contextmanager
     def signs_of_life(self, writer: str) -> Iterator[None]:
-        """Mark the folder as unfinished, and change the names in `notes` while the block runs.
+        """Call `begin`, and change the names in `notes` while the block runs.
 
         Other nodes see no growing file in a bucket, so they could not tell slow from dead.
         """
@@ -67,7 +71,7 @@ class NewFolder:
                     self.notes.remove(f"{writer}-alive-{count}")
                 count += 1
 
-        self.notes.put(f"{writer}-alive-0", b"", is_durable=False)
+        self.begin(writer)
         thread = threading.Thread(target=sign, name="resilient-sign", daemon=True)
         thread.start()
         try:

@@ -27,7 +27,7 @@ from resilient.state.copies.checkpoint_catalog import (
     folders_in,
     published,
 )
-from resilient.state.copies.checkpoint_files import FOLDER, HIDDEN, INDEX, read_index
+from resilient.state.copies.checkpoint_files import FOLDER, INDEX, read_index
 from resilient.storage import Location, Place, place_of
 
 _LEFT_RECORD = re.compile(r"\.rank-step-(?P<step>\d{8,})(?:\+(?P<sections>\d+))?-.*")
@@ -88,13 +88,13 @@ def _remove_unless_kept(folder: Folder) -> None:
 
 def remove(folder: Place) -> None:
     """Remove a folder. After a kill, what is left of it does not look like a damaged checkpoint."""
-    directory = folder.parent
-    # A hidden name shows that renaming works. To try it out would fail on a full disk.
-    if folder.name.startswith(HIDDEN) or directory.can_rename():
-        hidden = directory / f"{_REMOVING}{folder.name}"
-        hidden.clear()
-        with suppress(FileNotFoundError):  # another writer has just removed it
-            directory.rename(folder.name, hidden.name)
+    hidden = folder.parent / f"{_REMOVING}{folder.name}"
+    hidden.clear()
+    try:
+        is_hidden = folder.parent.rename(folder.name, hidden.name)
+    except FileNotFoundError:
+        return  # another writer has just removed it
+    if is_hidden:
         hidden.clear()
     else:
         folder.put(f"{UNFINISHED}/removing", b"")
@@ -141,13 +141,13 @@ def set_aside(folders: Sequence[Folder], after_step: int) -> str:
         after_step: the older step from which the job continues.
     """
     directory = folders[0].place.parent
-    if not directory.can_rename():  # to move a checkpoint would mean to copy it
-        for folder in folders:
-            folder.place.put(SET_ASIDE, f"after step {after_step}\n".encode())
-        return f"marked by a file {SET_ASIDE!r} in {directory}"
     first, taken = f"{SET_ASIDE}-after-{checkpoint_name(after_step)}", directory.names()
     names = itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2)))
     name = next(its for its in names if its not in taken)
+    where = f"in {directory / name}"
     for folder in folders:
-        directory.rename(folder.place.name, f"{name}/{folder.place.name}")
-    return f"in {directory / name}"
+        old = folder.place.name
+        if not (directory.can_rename() and directory.rename(old, f"{name}/{old}")):
+            folder.place.put(SET_ASIDE, f"after step {after_step}\n".encode())
+            where = f"marked by a file {SET_ASIDE!r} in {directory}"
+    return where

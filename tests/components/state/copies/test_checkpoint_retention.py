@@ -3,7 +3,9 @@ proved to be superseded."""
 
 from __future__ import annotations
 
+import errno
 import json
+import os
 
 import pytest
 
@@ -89,6 +91,23 @@ def test_a_checkpoint_that_is_set_aside_does_not_count_and_forbids_step_0(place,
     assert tools.main(["checkpoints", "--verify", str(place)]) == 0
     assert tools.main(["checkpoints", f"{place}/step-00000005"]) == 0
     assert capsys.readouterr().out.count("complete") == 2
+
+
+def test_a_mount_that_renames_only_small_directories(tmp_path, monkeypatch):
+    """gcsfuse has such a limit."""
+    rename = os.rename
+
+    def limited(source, target):
+        if len(os.listdir(source)) > 2:
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        rename(source, target)
+
+    monkeypatch.setattr(os, "rename", limited)
+    for step in (1, 2, 3):
+        save(tmp_path, step)
+    checkpoint_retention.set_aside([find(tmp_path, 3)], 2)
+    assert steps_in(tmp_path) == [2] and len(folders_in(tmp_path)) == 2
+    assert value_in(tmp_path, 2) == 2
 
 
 class Killed(BaseException):

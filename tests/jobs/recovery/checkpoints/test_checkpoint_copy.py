@@ -218,6 +218,22 @@ def test_another_state_of_the_same_step_does_not_pass_for_the_upload(storage, tm
     assert other in content_of(storage).values()
 
 
+def test_a_kept_step_that_a_newer_one_has_overtaken_is_uploaded(storage, tmp_path) -> None:
+    for step in (2, 3, 4, 5):
+        save(tmp_path / "own", step, keep_every=2)
+    transfer.upload(CheckpointOptions(str(tmp_path / "own"), 1, 1, 2), storage)
+    assert steps_in(storage) == [5, 4, 2]
+
+
+@pytest.mark.slow
+def test_a_job_that_goes_back_uploads_its_result(launch: Callable[..., Launch], tmp_path) -> None:
+    options = (f"--checkpoint-dir={tmp_path}/own", f"--checkpoint-copy-to={tmp_path}/storage")
+    for more, steps in ((), 3), (("--resume-from=3", "--checkpoint-keep=1"), 5):
+        run = launch(*options, *more, arguments=(f"--steps={steps}",), num_ranks=1).wait()
+        assert run.code == 0 and steps_in(tmp_path / "storage")[0] == steps, run.text()
+    assert find(tmp_path / "storage", 3).place.has("keep")
+
+
 def test_the_uploads_of_an_earlier_release_are_used_and_stay(storage, tmp_path: Path) -> None:
     """It has named them by the time, and has renamed the index of those that no longer count."""
     for step, index_name in (1, INDEX), (2, f"{INDEX}.given-up"), (3, f"{INDEX}.damaged"):
