@@ -81,7 +81,7 @@ class _Comparison(NamedTuple):
     final: str
 
 
-class Place(NamedTuple):
+class Surroundings(NamedTuple):
     """The surroundings of the checks in one call of the train function.
 
     Attributes:
@@ -129,7 +129,7 @@ class Repetitions:
         self._loan: _Loan | None = None  # that of the step in progress
         self._named: set[str] = set()
 
-    def begin_step(self, place: Place, step: int, *, is_repeated: bool) -> None:
+    def begin_step(self, place: Surroundings, step: int, *, is_repeated: bool) -> None:
         """Prepare for the next step."""
         self._local, self.inputs, self._loan = {}, None, None
         if not is_repeated:
@@ -146,7 +146,7 @@ class Repetitions:
         self._local.setdefault(name, []).append(checksum(gradient))
 
     def compare(
-        self, step: int, gradients: Tensors, place: Place
+        self, step: int, gradients: Tensors, place: Surroundings
     ) -> FirstResult | WrongStep | None:
         """Return why the ranks must leave the generation, or None if they may go on. Collective."""
         context = place.context
@@ -177,7 +177,7 @@ class Repetitions:
         problem = f"the script has raised {type(error).__name__} with the batch of another rank"
         return replace(first, then=NextRun.LAST, problem=problem)
 
-    def name_limit(self, problem: str, place: Place) -> None:
+    def name_limit(self, problem: str, place: Surroundings) -> None:
         """Say once on rank 0 why a check has no partners. `problem` may be empty."""
         first = place.context.resume_point.precautions.first_result
         if first is not None and first.partners is Partners.RANK_BOUND:
@@ -194,7 +194,7 @@ class Repetitions:
 
     # ------------------------------------------------------------ the runs of the partners
 
-    def _lend(self, result: FirstResult, run: _Run, place: Place) -> FirstResult:
+    def _lend(self, result: FirstResult, run: _Run, place: Surroundings) -> FirstResult:
         """Send the inputs of the first run to the partner, if all ranks can do so. Collective."""
         if not isinstance(recording := self.inputs, OwnInputs):
             return result
@@ -212,7 +212,9 @@ class Repetitions:
             problem = NO_LOADER
         return _keep_loan(loan, replace(result, then=NextRun.FIRST_PARTNER), place, problem)
 
-    def _compare_with_owner(self, first: FirstResult, place: Place) -> FirstResult | WrongStep:
+    def _compare_with_owner(
+        self, first: FirstResult, place: Surroundings
+    ) -> FirstResult | WrongStep:
         """Compare the gradients for the inputs of other ranks with those before. Collective."""
         context, loan, problem = place.context, self._loan, ""
         last, num_replicas = replace(first, then=NextRun.LAST), context.replica[1]
@@ -240,7 +242,7 @@ class Repetitions:
         votes = [decode(its, tuple[list[list[int]], str]) for its in gather(own, None)]
         return _judge(votes, replace(last, is_disputed=True), context)
 
-    def _conclude(self, first: FirstResult, place: Place) -> WrongStep | None:
+    def _conclude(self, first: FirstResult, place: Surroundings) -> WrongStep | None:
         """End a check in which each device has agreed with itself."""
         if first.is_disputed:
             everybody = ((0, place.context.world_size - 1),)
@@ -249,7 +251,7 @@ class Repetitions:
         return None
 
 
-def _obstacle(place: Place) -> str:
+def _obstacle(place: Surroundings) -> str:
     """Return why all ranks know in advance that there are no partners, or ""."""
     if not place.context.has_peers or place.context.replica[1] == 1:
         return "the job has only one replica, so no other device has the same parameters"
@@ -308,7 +310,9 @@ def _other_gradient(one: _Run, other: _Run) -> str:
     return ""
 
 
-def _keep_loan(loan: _Loan, result: FirstResult, place: Place, problem: str = "") -> FirstResult:
+def _keep_loan(
+    loan: _Loan, result: FirstResult, place: Surroundings, problem: str = ""
+) -> FirstResult:
     """Keep a loan for the next run, unless any rank has a problem with its own. Collective.
 
     The first rank that returns ends the generation. All have their loans by then.
@@ -321,7 +325,7 @@ def _keep_loan(loan: _Loan, result: FirstResult, place: Place, problem: str = ""
     return replace(result, then=NextRun.LAST, problem=problem) if problem else result
 
 
-def _read_loan(place: Place, first: FirstResult) -> _Loan | None:
+def _read_loan(place: Surroundings, first: FirstResult) -> _Loan | None:
     """Return the loan of this rank for this run, if it is on this node."""
     with suppress(OSError, CheckpointCorrupt):
         result, loan = decode(place.loan_path.read_bytes(), tuple[FirstResult, _Loan])

@@ -154,6 +154,11 @@ class Trainings:
             )
         if not call.difference_from(stored.call):
             return None
+        return self._find_other(stored, rank, is_first_job)
+
+    def _find_other(self, stored: _ResultFile, rank: int, is_first_job: bool) -> ConfigError | None:
+        """Go on with `begin` for a call that differs from the one of the next training."""
+        call, number, settings = self._call, self.num_passed + 1, startup.read_settings()
         # Within one start, only the process can have changed a name, as with the time of day. A
         # different number may be that of a random search.
         is_same_start = preamble.is_late or stored.start == settings.job_directory != ""

@@ -5,11 +5,11 @@ from __future__ import annotations
 
 import os
 
-from resilient.storage.bucket import Bucket
-from resilient.storage.disk import Disk
+from resilient.storage.bucket import BucketPlace
+from resilient.storage.disk import DiskPlace
 from resilient.storage.place import Place
 
-__all__ = ["Bucket", "Disk", "Location", "Place", "is_url", "place_of"]
+__all__ = ["BucketPlace", "DiskPlace", "Location", "Place", "is_url", "place_of"]
 
 Location = str | os.PathLike[str] | Place
 """A path, a URL of fsspec, or a place."""
@@ -24,4 +24,4 @@ def place_of(location: Location) -> Place:
     if isinstance(location, Place):
         return location
     text = os.fspath(location).removeprefix("file://")
-    return Bucket(text.rstrip("/")) if is_url(text) else Disk(os.path.abspath(text))
+    return BucketPlace(text.rstrip("/")) if is_url(text) else DiskPlace(os.path.abspath(text))

@@ -22,7 +22,7 @@ from resilient.storage.place import MAX_REQUESTS, MAX_WHOLE_BYTES, FileStatus, I
 _RANGE_BYTES = 8 << 20
 
 
-class Bucket(Place):
+class BucketPlace(Place):
     @contextmanager
     def _using(self, name: str = "") -> Iterator[tuple[Any, str]]:
         """Yield the client and the path of a name. Any error of the block becomes an OSError.
@@ -162,7 +162,7 @@ class Bucket(Place):
 class _Ranges(io.RawIOBase):
     """A file in a bucket, of which each read fetches only the bytes that it returns."""
 
-    def __init__(self, bucket: Bucket, name: str, size: int) -> None:
+    def __init__(self, bucket: BucketPlace, name: str, size: int) -> None:
         self._bucket, self._name, self._size, self._position = bucket, name, size, 0
 
     def readable(self) -> bool:

@@ -27,7 +27,7 @@ _UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EPERM, errno.EXDEV, errno.EIN
 for the rename of a directory."""
 
 
-class Disk(Place):
+class DiskPlace(Place):
     def _path(self, name: str) -> Path:
         return Path(self.location, name)
 
@@ -130,7 +130,7 @@ class Disk(Place):
 
 
 @functools.cache
-def _can_rename(disk: Disk) -> bool:
+def _can_rename(disk: DiskPlace) -> bool:
     names = [f".trial-{secrets.token_hex(8)}" for _ in range(2)]
     try:
         _write(disk._free(f"{names[0]}/file"), [], is_durable=False)  # some rename only empty ones

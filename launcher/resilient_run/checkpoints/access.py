@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from resilient.errors import ConfigError
 from resilient.outages import outage_of
 from resilient.protocol.model import Outcome
-from resilient.storage import Disk, Place, place_of
+from resilient.storage import DiskPlace, Place, place_of
 from resilient.storage.place import try_out
 from resilient_run.exit_codes import CannotBegin
 
@@ -28,7 +28,7 @@ def naming_errors(directory: str, *, has_peers: bool = False) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        if has_peers and isinstance(place_of(directory), Disk):
+        if has_peers and isinstance(place_of(directory), DiskPlace):
             outcome = Outcome.UNFIT  # perhaps only the mount of this node is broken
         else:
             outcome = Outcome.OUTAGE if outage_of(error) else Outcome.MISCONFIGURED
@@ -68,7 +68,7 @@ def locked(place: Place, name: str, *, waits: bool) -> Iterator[None]:
     """Hold a lock on a file of this name, and remove the file afterwards. The block also runs if
     the place has no locks."""
     path, fd = os.path.join(place.location, name), None
-    if isinstance(place, Disk):
+    if isinstance(place, DiskPlace):
         with suppress(OSError):
             place.make()
             fd = _lock(path, waits)

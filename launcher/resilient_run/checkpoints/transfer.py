@@ -26,7 +26,7 @@ from resilient.state.copies.checkpoint_catalog import Folder, FolderStatus, chec
 from resilient.state.copies.checkpoint_files import INDEX, check_files, compare, measure, reading
 from resilient.state.copies.checkpoint_folder import NewFolder
 from resilient.stderr import one_line
-from resilient.storage import Disk, Place, place_of
+from resilient.storage import DiskPlace, Place, place_of
 from resilient.storage.place import try_out
 from resilient_run.checkpoints.access import locked
 from resilient_run.checkpoints.copies import DONE, FAILED, OUTAGE, STORED, read_returns
@@ -44,7 +44,7 @@ def copy(source: Folder, directory: Place) -> None:
     """
     index, folder = check_files(source.place), source.place
     target = NewFolder(directory, source.step, index.num_sections, f"{time.time_ns():019d}")
-    is_local = isinstance(folder, Disk)
+    is_local = isinstance(folder, DiskPlace)
     with ExitStack() as stack:
         with reading("a file"):
             text = folder.read(INDEX)

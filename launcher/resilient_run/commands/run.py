@@ -408,19 +408,22 @@ def _make_launch(args: argparse.Namespace) -> zygote.Launch:
     python = os.environ.get("PYTHON_EXEC")
     if python and kind != "command":
         method = "spawn"  # this process cannot fork another interpreter
-    preload = tuple(args.preload)
-    if args.checkpoint_dir.startswith("s3://") and importlib.util.find_spec("s3fs"):
-        preload += ("s3fs",)  # or each new process would import it during a recovery
     return zygote.Launch(
         kind=kind,
         target=target,
         arguments=tuple(args.training_script_args),
         start_method=method,
         python=python or sys.executable,
-        preload=preload,
+        preload=(*args.preload, *_storage_modules(args.checkpoint_dir)),
         numa_binding=args.numa_binding or "",
         scratch=scratch.new_path(),
     )
+
+
+def _storage_modules(directory: str) -> list[str]:
+    """Return the client of the storage, if the zygote may import it. Otherwise each new process
+    would import it during a recovery."""
+    return ["s3fs"] if directory.startswith("s3://") and importlib.util.find_spec("s3fs") else []
 
 
 def _find_module(name: str) -> str:

@@ -130,16 +130,7 @@ def _checkpoints(arguments: argparse.Namespace) -> int:
         if not arguments.json:
             if not found:
                 print(_CHECKPOINT_ROW.format("step", "age", "size", "ranks", "state"))
-            row = _CHECKPOINT_ROW.format(
-                summary.step,
-                "?"
-                if summary.written_unix_s is None
-                else _age_text(time.time() - summary.written_unix_s),
-                "?" if summary.num_bytes is None else _size_text(summary.num_bytes),
-                "?" if summary.num_ranks is None else summary.num_ranks,
-                summary.problem or "complete",
-            )
-            print(printable(row), flush=True)  # to read the next one can take minutes
+            print(_row_of(summary), flush=True)  # to read the next one can take minutes
         found.append(summary)
     if not found:
         why = "has no checkpoint" if place_of(arguments.directory).exists() else "does not exist"
@@ -154,6 +145,18 @@ def _checkpoints(arguments: argparse.Namespace) -> int:
         summary.problem not in {its.value for its in FolderStatus} for summary in found
     )
     return 1 if arguments.verify and is_damaged else 0
+
+
+def _row_of(summary: CheckpointSummary) -> str:
+    written_unix_s = summary.written_unix_s
+    row = _CHECKPOINT_ROW.format(
+        summary.step,
+        "?" if written_unix_s is None else _age_text(time.time() - written_unix_s),
+        "?" if summary.num_bytes is None else _size_text(summary.num_bytes),
+        "?" if summary.num_ranks is None else summary.num_ranks,
+        summary.problem or "complete",
+    )
+    return printable(row)
 
 
 def _age_text(seconds: float) -> str:

@@ -143,7 +143,7 @@ class Record(Struct, frozen=True, omit_defaults=True):
         return cls(now_s, event, decision.state.phase, decision.effects, decision.reason, *facts)
 
 
-class _Versioned(Struct):
+class _HeaderVersion(Struct):
     """The part of the header that is the same in all versions."""
 
     version: int
@@ -305,7 +305,7 @@ def _neither(path: str) -> str:
 def parse_header(line: bytes, path: str) -> Header:
     """Return the first line of a journal. Raise ConfigError if it is not one of this version."""
     try:
-        version = msgspec.json.decode(line, type=_Versioned).version
+        version = msgspec.json.decode(line, type=_HeaderVersion).version
         migration.check_version(version, VERSION, VERSION, f"the journal {path!r}")
         return msgspec.json.decode(line, type=Header)
     except UnsupportedFormat:

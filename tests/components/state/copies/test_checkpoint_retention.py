@@ -13,7 +13,7 @@ from resilient.errors import CheckpointError, ConfigError
 from resilient.state.copies import checkpoint_catalog, checkpoint_reader, checkpoint_retention
 from resilient.state.copies.checkpoint_catalog import find, folders_in, steps_in
 from resilient.state.copies.checkpoint_files import INDEX, tensors_name
-from resilient.storage import Disk, place_of
+from resilient.storage import DiskPlace, place_of
 from resilient_run.commands import tools
 from tests.components.storage.places import (
     KINDS,
@@ -128,7 +128,7 @@ def test_a_writer_may_end_before_any_of_its_operations(request, monkeypatch, kin
 
         return call
 
-    for name in ("create", "put", "remove", "clear", *["rename"] * isinstance(place, Disk)):
+    for name in ("create", "put", "remove", "clear", *["rename"] * isinstance(place, DiskPlace)):
         monkeypatch.setattr(type(place), name, mortal(getattr(type(place), name)))
     save(place, newest := 1, 2, keep=1)
     left[0] = 1000
