@@ -261,6 +261,12 @@ def a_node_returns_with_shards_and_a_stuck_worker(patch: pytest.MonkeyPatch) -> 
     patch.setattr(recovery, "_replace_late_readers", lambda *_: ())
 
 
+@story(Outcome.DONE)
+def a_returned_node_counts_only_for_the_minimum(patch: pytest.MonkeyPatch) -> None:
+    """It gets no worker, so the job waits in turn for nodes and for a frozen worker, for ever."""
+    patch.setattr(recovery, "_unstarted", lambda state: ())
+
+
 # ---------------------------------------------------------------- broken machines
 
 

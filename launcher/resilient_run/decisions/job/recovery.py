@@ -371,6 +371,10 @@ def _get_more(
         by_s = now_s + worker_timeout_s(state)
         if state.may_grow:  # These workers had the whole time to get ready, so they are stuck.
             yield KillLate([w for w, k in _unranked(state) if k.status is not Status.READY])
+        if unstarted := _unstarted(state):
+            yield StartWorkers(unstarted)
+            yield _for_workers(by_s)
+            return
     if not too_few(state, chosen, chosen.coming):
         # There are enough nodes together with the standby nodes that are still starting.
         yield StartWorkers(chosen.to_start, standby=True)
@@ -391,6 +395,12 @@ def _get_more(
         yield RetestNodes()
         return
     yield _for_more_nodes(state, now_s, shortage, broken | suspects)
+
+
+def _unstarted(state: JobState) -> tuple[Slot, ...]:
+    """Return the slots that have had no worker when the time for the workers is over. The mesh
+    could do without them, but their nodes count for the minimum."""
+    return best_members(state).to_start
 
 
 def _for_more_nodes(state: JobState, now_s: float, shortage: str, bad: frozenset[str]) -> Action:
