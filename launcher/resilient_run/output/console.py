@@ -213,6 +213,9 @@ class Console:
             if not after.managed or kinds.isdisjoint(_TOLD_SEPARATELY):
                 self.say(f"step {step}: " * after.managed + decision.reason)
                 self._told |= kinds - {FaultKind.HUNG}  # the place of a hang is found later
+        elif before.phase is Phase.RUNNING and after.phase is Phase.COLLECTING:
+            if reason := before.generation.pause_reason:  # all ranks have paused in one event
+                self.say(f"step {step}: {reason}")
         for fault in decision.faults:
             self._tell_raised(before.plan, fault, step)
         if after.managed and after.outcome is None:  # otherwise the report names the fault

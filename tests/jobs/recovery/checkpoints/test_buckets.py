@@ -73,7 +73,7 @@ def test_a_job_stops_recovers_and_continues(start, tmp_path):
     faults = "--inject=kill:rank=0,step=14", "--checkpoint-every=4"
     run = start({}, *faults)
     assert run.plans()[0].resume_point.step == 5, run.text()
-    assert "new process" not in run.stderr, "the client of the storage has cost the survivor"
+    assert "needs a new process" not in run.stderr, "the client of the storage costs a survivor"
     start.assert_same_as_torch(run.out, {})
     assert steps_in(start.directory)[0] == 24 and not list(tmp_path.rglob("s3:"))
     assert find(start.directory, 24).place.name != "step-00000024", "a directory was renamed"
