@@ -81,7 +81,7 @@ class _Comparison(NamedTuple):
     final: str
 
 
-class Surroundings(NamedTuple):
+class CheckSite(NamedTuple):
     """The surroundings of the checks in one call of the train function.
 
     Attributes:
@@ -129,7 +129,7 @@ class Repetitions:
         self._loan: _Loan | None = None  # that of the step in progress
         self._named: set[str] = set()
 
-    def begin_step(self, place: Surroundings, step: int, *, is_repeated: bool) -> None:
+    def begin_step(self, place: CheckSite, step: int, *, is_repeated: bool) -> None:
         """Prepare for the next step."""
         self._local, self.inputs, self._loan = {}, None, None
         if not is_repeated:
@@ -146,7 +146,7 @@ class Repetitions:
         self._local.setdefault(name, []).append(checksum(gradient))
 
     def compare(
-        self, step: int, gradients: Tensors, place: Surroundings
+        self, step: int, gradients: Tensors, place: CheckSite
     ) -> FirstResult | WrongStep | None:
         """Return why the ranks must leave the generation, or None if they may go on. Collective."""
         context = place.context
@@ -177,7 +177,7 @@ class Repetitions:
         problem = f"the script has raised {type(error).__name__} with the batch of another rank"
         return replace(first, then=NextRun.LAST, problem=problem)
 
-    def name_limit(self, problem: str, place: Surroundings) -> None:
+    def name_limit(self, problem: str, place: CheckSite) -> None:
         """Say once on rank 0 why a check has no partners. `problem` may be empty."""
         first = place.context.resume_point.precautions.first_result
         if first is not None and first.partners is Partners.RANK_BOUND:
@@ -194,7 +194,7 @@ class Repetitions:
 
     # ------------------------------------------------------------ the runs of the partners
 
-    def _lend(self, result: FirstResult, run: _Run, place: Surroundings) -> FirstResult:
+    def _lend(self, result: FirstResult, run: _Run, place: CheckSite) -> FirstResult:
         """Send the inputs of the first run to the partner, if all ranks can do so. Collective."""
         if not isinstance(recording := self.inputs, OwnInputs):
             return result
@@ -212,9 +212,7 @@ class Repetitions:
             problem = NO_LOADER
         return _keep_loan(loan, replace(result, then=NextRun.FIRST_PARTNER), place, problem)
 
-    def _compare_with_owner(
-        self, first: FirstResult, place: Surroundings
-    ) -> FirstResult | WrongStep:
+    def _compare_with_owner(self, first: FirstResult, place: CheckSite) -> FirstResult | WrongStep:
         """Compare the gradients for the inputs of other ranks with those before. Collective."""
         context, loan, problem = place.context, self._loan, ""
         last, num_replicas = replace(first, then=NextRun.LAST), context.replica[1]
@@ -242,7 +240,7 @@ class Repetitions:
         votes = [decode(its, tuple[list[list[int]], str]) for its in gather(own, None)]
         return _judge(votes, replace(last, is_disputed=True), context)
 
-    def _conclude(self, first: FirstResult, place: Surroundings) -> WrongStep | None:
+    def _conclude(self, first: FirstResult, place: CheckSite) -> WrongStep | None:
         """End a check in which each device has agreed with itself."""
         if first.is_disputed:
             everybody = ((0, place.context.world_size - 1),)
@@ -251,7 +249,7 @@ class Repetitions:
         return None
 
 
-def _obstacle(place: Surroundings) -> str:
+def _obstacle(place: CheckSite) -> str:
     """Return why all ranks know in advance that there are no partners, or ""."""
     if not place.context.has_peers or place.context.replica[1] == 1:
         return "the job has only one replica, so no other device has the same parameters"
@@ -311,7 +309,7 @@ def _other_gradient(one: _Run, other: _Run) -> str:
 
 
 def _keep_loan(
-    loan: _Loan, result: FirstResult, place: Surroundings, problem: str = ""
+    loan: _Loan, result: FirstResult, place: CheckSite, problem: str = ""
 ) -> FirstResult:
     """Keep a loan for the next run, unless any rank has a problem with its own. Collective.
 
@@ -325,7 +323,7 @@ def _keep_loan(
     return replace(result, then=NextRun.LAST, problem=problem) if problem else result
 
 
-def _read_loan(place: Surroundings, first: FirstResult) -> _Loan | None:
+def _read_loan(place: CheckSite, first: FirstResult) -> _Loan | None:
     """Return the loan of this rank for this run, if it is on this node."""
     with suppress(OSError, CheckpointCorrupt):
         result, loan = decode(place.loan_path.read_bytes(), tuple[FirstResult, _Loan])

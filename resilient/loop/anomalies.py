@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from resilient.checks.repetition import NO_LOADER, Surroundings
+from resilient.checks.repetition import NO_LOADER, CheckSite
 from resilient.checks.watch import StepWatch
 from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
@@ -68,7 +68,7 @@ class Anomalies:
         self._must_repeat = False  # the step in progress is computed again
         self._scanned_step = -1
         generators = self._protected.rank_state.generators
-        self._place = Surroundings(generation_context, device, context.node_directory, generators)
+        self._place = CheckSite(generation_context, device, context.node_directory, generators)
         context.repetitions.inputs = None  # they belong to an interrupted step
         places = context.checkpoints, context.node_directory
         self._roll_backs = RollBacks(self._protected, *places, generation_context.resume_point)

@@ -12,7 +12,7 @@ import torch.distributed as dist
 
 from resilient.checks import repetition
 from resilient.checks.loans import BorrowedInputs
-from resilient.checks.repetition import Repetitions, Surroundings
+from resilient.checks.repetition import CheckSite, Repetitions
 from resilient.devices.generation import GenerationContext
 from resilient.protocol.anomalies import FirstResult, NextRun, Partners, Precautions, WrongStep
 from resilient.protocol.mesh.axes import Axes
@@ -32,7 +32,7 @@ def alone(**precautions) -> GenerationContext:
 def test_a_step_without_an_optimizer_compares_the_gradients_of_its_backward_pass(second, tmp_path):
     repetitions, result = Repetitions(), None
     for value in 1.0, second:
-        place = Surroundings(alone(first_result=result), CPU, str(tmp_path))
+        place = CheckSite(alone(first_result=result), CPU, str(tmp_path))
         repetitions.begin_step(place, 5, is_repeated=True)
         repetitions.see_gradient("weight", torch.full((4,), value))
         result = repetitions.compare(5, {}, place)
@@ -76,7 +76,7 @@ def check(
             precautions = Precautions(first_result=result, partners=partners)
             point = ResumePoint(ResumeKind.MEMORY, 5, precautions=precautions)
             context = GenerationContext(num_runs, rank, rank, NUM_RANKS, point, axes=axes)
-            place = Surroundings(context, CPU, directory)
+            place = CheckSite(context, CPU, directory)
             if (rank, num_runs) == (0, loses_loan_in):
                 place.loan_path.unlink()
             repetitions.begin_step(place, 5, is_repeated=True)
@@ -143,7 +143,7 @@ def test_an_error_belongs_to_the_script_unless_the_batch_was_that_of_another_ran
 ):
     first = FirstResult(5, (1, 1, 1), 0, NextRun.FIRST_PARTNER)
     repetitions, context = Repetitions(), alone(first_result=first)
-    repetitions.begin_step(Surroundings(context, CPU, str(tmp_path)), 5, is_repeated=True)
+    repetitions.begin_step(CheckSite(context, CPU, str(tmp_path)), 5, is_repeated=True)
     if has_other_batch:
         repetitions.inputs = BorrowedInputs([], {})
     result = repetitions.after_error(KeyError(), context)

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 
-from resilient.checks.repetition import Repetitions, Surroundings
+from resilient.checks.repetition import CheckSite, Repetitions
 from resilient.checks.verifier import Verifier
 from resilient.devices.generation import GenerationContext
 from resilient.protocol.anomalies import Precautions
@@ -29,7 +29,7 @@ def verify(rank: int) -> dict[str, tuple[object, bool]]:
         point = ResumePoint(ResumeKind.MEMORY, 0, precautions=Precautions(first_result=first))
         context = GenerationContext(1, rank, rank, SIZE, point)
         gradients = {"weight": torch.tensor([float(value)])}
-        return repetitions.compare(0, gradients, Surroundings(context, torch.device("cpu"), ""))
+        return repetitions.compare(0, gradients, CheckSite(context, torch.device("cpu"), ""))
 
     with patch.object(gather, "_gather_by_doubling", wraps=gather._gather_by_doubling) as spy:
         for step, (case, value) in enumerate({"equal": 0, "unequal": rank == 2}.items()):
