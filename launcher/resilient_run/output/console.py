@@ -208,14 +208,14 @@ class Console:
         only if it turns out to be the root cause.
         """
         after, kinds = decision.state, {fault.kind for fault in decision.faults}
+        is_paused_at_once = (before.phase, after.phase) == (Phase.RUNNING, Phase.COLLECTING)
         if after.phase is Phase.STOPPING and before.phase is not Phase.STOPPING:
             self._error = None
             if not after.managed or kinds.isdisjoint(_TOLD_SEPARATELY):
                 self.say(f"step {step}: " * after.managed + decision.reason)
                 self._told |= kinds - {FaultKind.HUNG}  # the place of a hang is found later
-        elif before.phase is Phase.RUNNING and after.phase is Phase.COLLECTING:
-            if reason := before.generation.pause_reason:  # all ranks have paused in one event
-                self.say(f"step {step}: {reason}")
+        elif is_paused_at_once and before.generation.pause_reason:
+            self.say(f"step {step}: {before.generation.pause_reason}")
         for fault in decision.faults:
             self._tell_raised(before.plan, fault, step)
         if after.managed and after.outcome is None:  # otherwise the report names the fault
