@@ -64,7 +64,7 @@ class Call(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, name: str, arguments: Mapping[str, Any]) -> Call:
-        leaves = dict(_leaves_of(arguments))
+        leaves = dict(leaf for item in arguments.items() for leaf in _leaves_of(dict([item])))
         found = {path: its for path, its in leaves.items() if isinstance(its, numbers.Real)}
         world_size, now_s = int(os.environ.get("WORLD_SIZE", "1")), time.time()
         incidental = (
@@ -136,8 +136,11 @@ def _attributes_of(path: str, value: Any) -> list[tuple[str, Any]] | None:
     elif isinstance(value, _RECORDS) or dataclasses.is_dataclass(kind):
         names = vars(value) if hasattr(value, "__dict__") else value.__dataclass_fields__
         attributes = {name: getattr(value, name) for name in names}
-    elif hasattr(kind, "model_fields") or _is_record_of_script(kind):  # the first is of pydantic
+    elif hasattr(kind, "model_fields"):  # of pydantic
         attributes = {name: its for name, its in vars(value).items() if not name.startswith("_")}
+    elif _is_record_of_script(kind):
+        holders = *reversed(kind.__mro__), value  # the class may have the settings
+        attributes = {k: v for holder in holders for k, v in vars(holder).items() if k[0] != "_"}
     else:
         return None
     return [(f"{path}.{name}", its) for name, its in attributes.items()]

@@ -333,7 +333,9 @@ def _end_if_refused(refusal: ConfigError | None, frame: types.FrameType, *option
 
 def _arguments_of(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
     with suppress(TypeError):  # see `_check_arguments`
-        return inspect.signature(fn).bind(None, *args, **kwargs).arguments
+        bound = inspect.signature(fn).bind(None, *args, **kwargs)
+        bound.apply_defaults()  # a default may be a setting of the script, too
+        return bound.arguments
     return {}
 
 

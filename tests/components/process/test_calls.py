@@ -45,6 +45,7 @@ KINDS = {
     "further key": lambda n: dict.fromkeys(range(n)),
     "slots": Slotted,
     "object": Settings,
+    "class attribute": lambda n: type("Config", (), {"lr": n, "__module__": "__main__"})(),
 }
 
 
@@ -56,6 +57,11 @@ def call_with(value):
 def test_a_setting_is_compared(make):
     assert not call_with(make(1)).difference_from(call_with(make(1)))
     assert "value" in call_with(make(2)).difference_from(call_with(make(1)))
+
+
+def test_a_long_argument_hides_no_other_one():
+    one, other = (Call.of("main", {"fold": [*range(1200)], "cfg": {"lr": n}}) for n in (1, 2))
+    assert one.difference_from(other) == "cfg['lr']"
 
 
 def test_what_belongs_to_the_process_is_not_compared(monkeypatch):
