@@ -62,7 +62,7 @@ from resilient.setup.first_values import FirstValues, restored_ids
 from resilient.setup.loop_changes import LoopChanges
 from resilient.state.copies.checkpoint_reader import newest_objects
 from resilient.state.encoding import note_device
-from resilient.state.gather import make_own_group, maxima, reduce_words
+from resilient.state.gather import distinct_words, make_own_group, maxima, reduce_words
 from resilient.state.manifest import Mesh
 from resilient.state.objects.fills import Fills
 from resilient.state.objects.nested import SEPARATOR, with_nested
@@ -792,6 +792,16 @@ class TrainCall:
         another reason to return, such as an early stopping in the same step.
         """
         return self.epochs.may_follow_signal or self._stop_place == self._place_in_loop
+
+    def return_if_left_for_stop(self) -> None:
+        """End the train function before a further loop, if the script has left the last one for a
+        stop. The checkpoint would otherwise belong to the further loop. Collective after a `break`.
+        """
+        if not self.epochs.is_in_loop:
+            return
+        own = (int(self.epochs.has_told_of_stop or self._stop_place == self._place_in_loop),)
+        if (1,) in (distinct_words(own, None) if self.generation_context.has_peers else {own}):
+            raise epochs.AlreadyReturned
 
     def _stop_if_due(self) -> None:
         """Carry out `stop`, or the exit of a signal handler. An exit without a code is a stop."""

@@ -121,7 +121,7 @@ class Epochs(Replicated):
         self._protected, self._rank_state = context.protected, context.protected.rank_state
         self._replay, self._changes = context.protected.replay, context.protected.changes
         self._is_in_epoch = False
-        self._is_in_loop = False  # the script has not asked for the epoch after the current one
+        self.is_in_loop = False  # the script has not asked for the epoch after the current one
         self._was_left = False  # the train function has returned without asking for it
         self._is_over = False  # it has done so for good, also in an earlier job
         self._max_steps: int | None = None  # of the loop in which the current epoch began
@@ -154,7 +154,7 @@ class Epochs(Replicated):
     @property
     def place(self) -> tuple[bool, bool]:
         """A value that changes when the batches of the epoch, or the loop, come to their end."""
-        return self.has_ended_pass, self._is_in_loop
+        return self.has_ended_pass, self.is_in_loop
 
     @property
     def may_follow_signal(self) -> bool:
@@ -240,9 +240,9 @@ class Epochs(Replicated):
             self._max_steps = max_steps
             self._show_total(num_epochs, max_steps)
             self._begin()
-            self._is_in_loop = True
+            self.is_in_loop = True
             yield self.num_ended
-            self._is_in_loop = False
+            self.is_in_loop = False
         self._end_loop(is_sure=True)
 
     def _stays_ended(self, num_epochs: int | None, max_steps: int | None) -> bool:
@@ -458,7 +458,7 @@ class Epochs(Replicated):
                 "the train function has returned before it came to the loop over job.epochs() in "
                 "which the training was. Enter all loops in each call, also the finished ones"
             )
-        self._was_left = self._is_in_loop
+        self._was_left = self.is_in_loop
         self._end(has_returned=True, is_stopped=is_stopped)
 
     def advice_for_more(self) -> str:

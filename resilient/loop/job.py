@@ -372,6 +372,7 @@ class Job:
         Raises:
             ConfigError: no loader was passed to `protect`.
         """
+        self._call.return_if_left_for_stop()
         return self._call.epochs.numbers(num_epochs, max_steps, sys._getframe(1).f_lineno)
 
     def protect(self, *unnamed: Any, **objects: Any) -> None:

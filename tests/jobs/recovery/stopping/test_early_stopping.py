@@ -106,3 +106,35 @@ def test_a_stop_in_the_last_step_holds_for_the_next_training(launch, launcher):
         script = launcher.script(TWO_TRAININGS)
         run = launch("--checkpoint-dir=state", script=script, num_ranks=1).wait()
         assert (run.code, run.stdout) == expected, run.text()
+
+
+TWO_PHASES = """
+import sys, torch, resilient
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = job.loader(torch.ones(4, 1), batch_size=1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    def train(phase, epoch):
+        for batch in loader:
+            model(batch).sum().backward()
+            optimizer.step()
+        job.rank or print(phase, epoch)
+    for epoch in job.epochs(3):
+        train("a", epoch)
+        if epoch == 0:
+            job.rank and job.stop()
+            break
+    for epoch in job.epochs(4):
+        train("b", epoch)
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_loop_that_was_left_for_a_stop_continues_before_the_next_one(launch, launcher):
+    for expected in (75, "a 0\n"), (0, "a 1\na 2\nb 3\n"):
+        script = launcher.script(TWO_PHASES)
+        run = launch("--checkpoint-dir=state", script=script, num_ranks=2).wait()
+        assert (run.code, run.stdout) == expected, run.text()
