@@ -127,6 +127,7 @@ def _probe(loader: DataLoader[Any]) -> Iterator[int]:
     if isinstance(data, IterableDataset) or _is_whole(loader.batch_sampler, data):
         yield 0
     else:
+        _seed(loader)
         sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
         batches = itertools.islice(sampler, _NUM_BATCHES)
         yield 1 + checksum_of([repr(indices) for indices in batches])
@@ -139,8 +140,12 @@ def _probe(loader: DataLoader[Any]) -> Iterator[int]:
 
 
 def _is_whole(batches: Any, data: Any) -> bool:
+    """Return whether a pass has as many indices as the data set. An endless sampler may claim this
+    length, although it divides the data."""
     with suppress(TypeError):  # a sampler needs no length
-        return type(batches) is BatchSampler and len(batches.sampler) == len(data)  # type: ignore[arg-type]
+        if type(batches) is BatchSampler and len(sampler := batches.sampler) == len(data):  # type: ignore[arg-type]
+            is_of_torch = type(sampler).__module__.startswith("torch.")
+            return is_of_torch or not list(itertools.islice(sampler, len(data), len(data) + 1))
     return False
 
 

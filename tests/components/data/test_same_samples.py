@@ -65,6 +65,11 @@ class OwnOrder:
         return iter(random.Random(self.seed).sample(range(len(DATA)), len(self)))
 
 
+class EndlessShare(OwnOrder):
+    def __iter__(self):
+        return itertools.cycle(range(self.seed, len(DATA), 2))
+
+
 class Prefetcher:
     def __init__(self, loader, step=1, **attributes):
         vars(self).update(attributes, loader=loader, step=step)
@@ -123,6 +128,7 @@ DIVIDED = {
     ),
     "a share of the indices": lambda rank: DataLoader(DATA, 4, sampler=range(rank, 64, 2)),
     "a random share": lambda rank: DataLoader(DATA, 4, sampler=OwnOrder(rank, 2)),
+    "an endless share": lambda rank: DataLoader(DATA, 4, sampler=EndlessShare(rank)),
     "a subset": lambda rank: DataLoader(Subset(DATA, range(rank, 64, 2)), 4, shuffle=True),
     "own data": lambda rank: DataLoader(torch.randn(64, 1), 4),
     "own data with noise": lambda rank: DataLoader(
