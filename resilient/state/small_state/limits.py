@@ -43,6 +43,8 @@ def sizes_of(plain: Any) -> tuple[int, int, int]:
                 continue  # it was not converted, so it may have a cycle; `pack` refuses it
             parts = value.values() if kind in _MAPPINGS else value
             num_items += len(parts)
+            if kind in _MAPPINGS:
+                num_characters += sum(map(length_hint, value))
             if _NUMBERS.issuperset(map(type, parts)):
                 continue
             if ATOMS.issuperset(map(type, parts)):
