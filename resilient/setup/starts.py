@@ -80,6 +80,8 @@ def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
         return
     elif point.is_start and options.goes_back and not options.must_go_back():
         _say_gone_back(options, point.step)
+    if point.is_start:
+        checkpoint_retention.adopt_rule(options.place, options.keep_every)
     if point.is_start and not options.goes_back:
         _forget_choice(options)
 

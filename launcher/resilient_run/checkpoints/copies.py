@@ -33,6 +33,7 @@ PATIENCE_S = 5.0
 LAST_UPLOAD_S = 1800.0
 """How long the other nodes wait for the last upload of a training, if another one follows."""
 
+NO_TIME = "a second signal has come, or --shutdown-timeout is too short for the upload"
 DONE, FAILED, OUTAGE = "done", "failed: ", "outage: "  # they begin the last line of a transfer
 STORED = "stored: "  # the beginning of a line with the newest complete step in the storage
 
@@ -112,7 +113,7 @@ class CheckpointCopies:
         if not (await asyncio.wait([last], timeout=PATIENCE_S))[0]:
             self._say(f"waiting for the upload of the last checkpoint to {self._url}")
             await asyncio.wait([last])
-        if error := "there was no time left" if last.cancelled() else last.result():
+        if error := NO_TIME if last.cancelled() else last.result():
             self._say(
                 f"the last checkpoint was not copied to {self._url}: {error}. It is in "
                 f"{self._checkpoints.directory}. Start the job again to copy it"

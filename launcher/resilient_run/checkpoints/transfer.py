@@ -166,6 +166,7 @@ def download(options: CheckpointOptions, storage: Place) -> None:
     elif damaged:  # they would otherwise count as complete, and displace the intact ones
         with suppress(FileNotFoundError):
             checkpoint_retention.set_aside(damaged, newest.step)
+    checkpoint_retention.adopt_rule(storage, options.keep_every)
     if chosen := options.chosen_step() and checkpoint_catalog.find(storage, options.resume_from):
         checkpoint_retention.keep_for_ever(chosen)
 

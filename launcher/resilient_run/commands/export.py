@@ -59,6 +59,8 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
     Raises:
         ConfigError: an argument is wrong, the checkpoint is damaged, or the file cannot be written.
     """
+    if is_url(out):
+        raise ConfigError(f"{out} must be a local file: upload it afterwards")
     if Path(out).suffix not in (".safetensors", ".pt", ".pth"):
         raise ConfigError(f"{out} must end with .safetensors, .pt or .pth")
     path = place_of(checkpoint if is_url(checkpoint) else Path(checkpoint).resolve())

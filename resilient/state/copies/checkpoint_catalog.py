@@ -25,6 +25,7 @@ from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError, Un
 from resilient.protocol.wire import checkpoint_name
 from resilient.state.copies.checkpoint_files import (
     FOLDER,
+    HIDDEN,
     INDEX,
     FileIndex,
     check_files,
@@ -67,14 +68,14 @@ class Folder(NamedTuple):
                 return FolderStatus.SET_ASIDE
             if self.place.has(INDEX):
                 return FolderStatus.PUBLISHED
-            names: list[str] = []
-            with suppress(NotADirectoryError):
-                names = self.place.names()
+            if self.place.name.startswith(HIDDEN):
+                return FolderStatus.UNFINISHED
+            # Some servers list a directory long after its last file has been removed.
+            names = [name.partition("/")[0] for name in self.place.files()]
         if migration.is_set_aside(names):
             return FolderStatus.SET_ASIDE
-        is_in_work = UNFINISHED in names or self.place.name.startswith(".")
         is_gone = not names and not self.has_plain_name
-        if INDEX not in names and (is_in_work or is_gone):
+        if INDEX not in names and (UNFINISHED in names or is_gone):
             return FolderStatus.UNFINISHED
         return FolderStatus.PUBLISHED
 
@@ -213,10 +214,11 @@ def summaries(directory: Location, check: Callable[[Place], object]) -> Iterator
     """
     try:
         only = folder_at(directory)
-        for folder in [only] if only else folders_in(directory):
+        for folder in [only] if only and only.place.exists() else folders_in(directory):
             summary = _summary_of(folder, check)
             with storage_errors(folder.place):
-                is_there = folder.place.exists()  # a running job may just have removed it
+                # A running job may just have removed it.
+                is_there = not summary.problem or folder.has_plain_name or folder.place.files()
             if is_there:
                 yield summary
     except CheckpointError as error:

@@ -64,6 +64,20 @@ def test_what_is_damaged_kept_set_aside_or_unknown_is_never_removed(place):
     assert steps_in(place)[9:] == [6, 5, 3, 2, 1]
 
 
+def test_what_a_second_start_keeps_survives_a_third_one(place):
+    for step in (3, 4):
+        save(place, step)
+    checkpoint_retention.adopt_rule(place, 2)
+    for step in (5, 6, 7):
+        save(place, step)
+    assert steps_in(place) == [7, 6, 4]
+
+
+def test_the_empty_directories_that_a_server_still_lists_are_no_checkpoint(tmp_path):
+    (tmp_path / "step-00000009-0000000000000001-0" / "metadata").mkdir(parents=True)
+    assert steps_in(tmp_path) == [] and not [*checkpoint_catalog.summaries(tmp_path, print)]
+
+
 def test_a_step_is_written_again(place):
     save(place, 5, value=1)
     save(place, 5, value=2)
