@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec.msgpack import decode, encode
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from resilient.errors import UnsupportedFormat
 
@@ -311,6 +311,9 @@ def declared_digest_in_5(registry: ProtectedObjects, numbers: list[int]) -> int:
             forms.append((key, registry.entries[key].shape, registry.entries[key].axes))
         elif path == "weights.0":
             forms += ((k, (*t.shape,), ()) for k, t in _scalars_of(name, engines[name]).items())
+    for name in engines:
+        moved = _masters_of(name, registry).items()
+        forms += ((old, registry.entries[new].shape, ()) for old, new in moved if old != new)
     layouts = [shard.layout for shard in registry.shards.values()]
     return digest_in_5(encode([numbers, (layouts, forms)]))
 
@@ -347,19 +350,33 @@ def _scalars_of(name: str, shard: Any) -> dict[str, Any]:
     }
 
 
+def _masters_of(name: str, registry: ProtectedObjects) -> dict[str, str]:
+    """Return the name that each master weight of an engine has today, by its stored name. They
+    differ for ZeRO 3 in float32, where the master weights are the shares."""
+    (optimizer,) = (one for one in registry.optimizers if one.name == f"{name}/optimizer")
+    return {f"{optimizer.name}.param.{index}": key for index, key in enumerate(optimizer.names)}
+
+
 def _with_weights(saved: Part, registry: ProtectedObjects, name: str, shard: Any) -> Part:
     """Return a part in which an engine has its share of the weights, and not only the scalars."""
-    (optimizer,) = (one for one in registry.optimizers if one.name == f"{name}/optimizer")
+    masters = _masters_of(name, registry)
     shares = {f"{name}.{path}": share.detach() for path, share in shard.tensors().items()}
-    for share, master in zip(shares.values(), optimizer.names, strict=True):
+    for share, master in zip(shares.values(), masters, strict=True):
         share.copy_(saved.tensors[master])
     for key, scalar in (scalars := _scalars_of(name, shard)).items():
         scalar.copy_(saved.tensors[key])  # it has the memory of a share
-    saved = saved.select(lambda key: key not in scalars)
-    entries = saved.manifest.entries | {key: registry.entries[key] for key in shares}
+    saved = saved.select(lambda key: key not in scalars and masters.get(key, key) == key)
+    entries = {
+        key: replace(entry, parameter=masters.get(entry.parameter, entry.parameter))
+        for key, entry in saved.manifest.entries.items()
+    } | {key: registry.entries[key] for key in shares}
+    old = saved.metadata.optimizers[key := f"{name}/optimizer"]
+    groups = [replace(one, parameters=[masters[k] for k in one.parameters]) for one in old.groups]
+    new = replace(old, groups=groups, state={masters[k]: node for k, node in old.state.items()})
+    optimizers = saved.metadata.optimizers | {key: new}
     objects = saved.metadata.objects | {f"{name}/internals": None}
     return saved._replace(
-        manifest=msgspec.structs.replace(saved.manifest, entries=entries),
-        metadata=msgspec.structs.replace(saved.metadata, objects=objects),
+        manifest=replace(saved.manifest, entries=entries),
+        metadata=replace(saved.metadata, objects=objects, optimizers=optimizers),
         tensors=saved.tensors | {key: share.to("cpu", copy=True) for key, share in shares.items()},
     )

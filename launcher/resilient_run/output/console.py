@@ -34,7 +34,7 @@ from resilient.protocol.ranks import describe, from_ranks, from_spans, iterate
 from resilient.protocol.resume_point import lost_text
 from resilient.stderr import one_line, printable
 from resilient_run.decisions.cluster.parts import NodePlan
-from resilient_run.decisions.faults.policy import CONFIG_ERROR, explain, root_cause
+from resilient_run.decisions.faults.policy import CONFIG_ERRORS, explain, root_cause
 from resilient_run.decisions.hardware.machines import RENEWED
 from resilient_run.decisions.hardware.standing import NODE_EXCLUDED
 from resilient_run.decisions.job.coordinator import UNVERIFIED
@@ -235,7 +235,7 @@ class Console:
         elif fault.error is not None and fault.error.checkpoint is not None:
             self.say(fault.error.checkpoint.problem)
             self._told.add(fault.kind)
-        elif is_raised and fault.error is not None and fault.error.type_name != CONFIG_ERROR:
+        elif is_raised and fault.error is not None and fault.error.type_name not in CONFIG_ERRORS:
             self._tell_error(_who(plan, fault.worker), fault.error, step)
             self._told.add(fault.kind)
 

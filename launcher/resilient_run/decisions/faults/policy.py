@@ -40,6 +40,7 @@ from resilient_run.decisions.members.waits import describe_nodes
 from resilient_run.decisions.state import JobState
 
 CONFIG_ERROR = "resilient.errors.ConfigError"
+CONFIG_ERRORS = (CONFIG_ERROR, "resilient.errors.UnsupportedFormat")
 MISSING_COPY = "resilient.errors.CheckpointMissing"
 INJECTED_ERROR = "resilient.loop.injector.InjectedError"
 HANG = "hang"
@@ -108,7 +109,7 @@ def judge(state: JobState) -> FaultVerdict:
     if (verdict := _judge_outage(state) or _judge_checkpoint(state)) is not None:
         return verdict
     error = cause.error if cause is not None and cause.kind in _RAISED else None
-    if error is not None and error.type_name == CONFIG_ERROR:
+    if error is not None and error.type_name in CONFIG_ERRORS:
         return FaultVerdict(state, Outcome.MISCONFIGURED, config_error_text(error))
     # A process may raise an error only because it calls the train function for the second time.
     # Then the ranks get new processes, which may not raise it.
@@ -538,7 +539,7 @@ def explain(state: JobState, fault: Fault) -> Fault:
 
 def config_error_text(error: ErrorInfo) -> str:
     """Return the line of the script that must be changed, and what to do."""
-    message = error.text.rstrip().rpartition(f"{CONFIG_ERROR}: ")[2]
+    message = error.text.rstrip().rpartition(f"{error.type_name}: ")[2]
     return f"{error.frame}: {message}" if error.frame else message
 
 
