@@ -99,3 +99,18 @@ def test_a_file_of_a_later_release_is_neither_read_nor_changed(path):
     with pytest.raises(UnsupportedFormat):
         update(path, ev.ListMachine("b", "bad"))
     assert path.read_text() == text
+
+
+def test_a_file_that_commit_e51145ab_has_written_is_read(path, monkeypatch):
+    monkeypatch.setattr(machine_file, "KEEP_DAYS", 100_000)  # or its records would expire
+    path.write_text(
+        "# The machines that resilient-run has excluded. Delete the line of a repaired machine.\n"
+        "n7  # by hand\n"
+        "n2  # 2027-01-05 faults=0 usual=0.00000 needs=repair a bad link\n"
+        "# n1  # 2027-01-05 faults=1 usual=0.00000\n"
+        "# n3  # 2027-01-05 faults=0 usual=1.00000\n"
+    )
+    found = machine_file.read(str(path))
+    assert machine_file.listed(str(path)) == ["n2", "n7"]
+    assert found["n2"] == Machine("n2", "a bad link", needs_repair=True)
+    assert (found["n1"], found["n3"]) == (Machine("n1", "", 1), Machine("n3", "", 0, 1.0))
