@@ -217,6 +217,26 @@ def test_the_requeue_waits_for_a_controller_that_does_not_answer(slurm, expected
 
 
 @pytest.mark.slow
+def test_a_stop_requeues_only_its_own_task_of_an_array(slurm):
+    """The last task has the number of the whole array. The first one is done, and one runs."""
+    (slurm.work / "array.sh").write_text(
+        "#!/bin/bash\n"
+        "case $SLURM_ARRAY_TASK_ID in 0) exit;; 1) exec sleep infinity;; esac\n"
+        'test -n "$SLURM_RESTART_COUNT" ||\n'
+        "  resilient-srun --no-python sh -c 'touch began; exec sleep infinity'\n"
+    )
+    job = slurm.submit("sbatch --requeue --array=0-2 array.sh")
+    assert slurm.wait_ended(f"{job}_0") == (*COMPLETED, 0)
+    slurm.wait_until((slurm.work / "began").exists, "the last task runs")
+    assert slurm.job(f"{job}_2")["JobId"] == job
+    slurm.ask(f"scancel --signal=TERM {job}_2.0")
+    slurm.wait_until(lambda: slurm.job(f"{job}_2")["Restarts"] == "1", "this task is requeued")
+    others = [slurm.job(f"{job}_{task}") for task in (0, 1)]
+    states = [(fields["JobState"], fields["Restarts"]) for fields in others]
+    assert states == [("COMPLETED", "0"), ("RUNNING", "0")], slurm.seen()
+
+
+@pytest.mark.slow
 def test_a_cancelled_job_saves_its_step_and_is_not_requeued(slurm):
     job = start(slurm, "FSDP2")
     slurm.ask(f"scancel {job}")

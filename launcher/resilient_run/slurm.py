@@ -103,12 +103,18 @@ def first_host(hosts: str) -> str:
 
 
 def _running_job(job: str) -> tuple[str, str]:
-    """Return the number and the first host of another job. An array task has another name."""
-    found = _ask("squeue", "--noheader", "--states=RUNNING", "--format=%A %N", f"--jobs={job}")
-    if not found:
-        raise ConfigError(f"RESILIENT_JOIN={job}: this job does not run")
-    number, hosts = found.split()[:2]
-    return number, first_host(hosts)
+    """Return the number and the first host of the job with this number or name.
+
+    For the number of an array, Slurm lists all of its tasks.
+    """
+    found = _ask("squeue", "--noheader", "--states=RUNNING", "--format=%A %i %N", f"--jobs={job}")
+    for number, name, hosts in map(str.split, found.splitlines()):
+        if job in (number, name):
+            return number, first_host(hosts)
+    raise ConfigError(
+        f"RESILIENT_JOIN={job}: this job does not run. Name it as squeue does, such as 1234, or "
+        "1234_5 for a task of an array"
+    )
 
 
 def _secret_file() -> Path:
@@ -174,7 +180,7 @@ def main() -> int:
     If the first argument is `adapt`, run `resilient adapt` instead. Requeue a batch job that was
     asked to stop. Return the exit code of the whole job.
     """
-    arguments, job = sys.argv[1:], os.environ.get("SLURM_JOB_ID")
+    arguments, job = sys.argv[1:], _own_job()
     # Slurm also signals the agents. This process stays, because it must wait for their end.
     for signum in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signum, lambda signum, frame: None)
@@ -204,6 +210,24 @@ def main() -> int:
         except ConfigError as error:
             write(f"resilient-srun: the next start may get excluded machines: {error}")
     return code
+
+
+def _own_job() -> str | None:
+    """Return the name of this batch job for `scontrol`, or None outside of a job.
+
+    One task of each array has the number of the array, and this number stands for all tasks.
+    """
+    if "SLURM_ARRAY_TASK_ID" in os.environ:
+        return "{SLURM_ARRAY_JOB_ID}_{SLURM_ARRAY_TASK_ID}".format_map(os.environ)
+    return os.environ.get("SLURM_JOB_ID")
+
+
+def _fields_of(job: str) -> dict[str, str]:
+    """Return what Slurm knows of a job.
+
+    The first value of a name counts, because free texts follow, such as the comment of the job.
+    """
+    return dict(reversed(re.findall(r"(\w+)=(\S*)", _ask("scontrol", "show", "job", job))))
 
 
 def _run_step(arguments: list[str]) -> tuple[int, bool, str]:
@@ -249,10 +273,11 @@ def _run_step(arguments: list[str]) -> tuple[int, bool, str]:
 
 def _requeue(job: str) -> None:
     """Have a batch job requeued exactly once, unless it was cancelled or must not be requeued."""
-    fields = _ask("scontrol", "show", "job", job).split()
-    if not {"JobState=RUNNING", "BatchFlag=1", "Requeue=1"} <= set(fields):
+    fields = _fields_of(job)
+    # BatchFlag is a counter, which Slurm raises after each failed launch.
+    if fields["JobState"] != "RUNNING" or "0" in (fields["BatchFlag"], fields["Requeue"]):
         return
-    if not any(re.fullmatch(r"PreemptTime=\d.*", field) for field in fields):
+    if not fields.get("PreemptTime", "")[:1].isdigit():
         write("resilient-srun: the job was asked to stop, and is requeued")
         _ask("scontrol", "requeue", job)
         return
@@ -270,7 +295,7 @@ def _avoid(job: str, listed: Sequence[str]) -> None:
     """
     if not listed:
         return
-    fields = dict(re.findall(r"(\w+)=(\S*)", _ask("scontrol", "show", "job", job)))
+    fields = _fields_of(job)
     is_bound = any(fields.get(key, "(null)") != "(null)" for key in ("ReqNodeList", "Reservation"))
     if fields["Restarts"] == os.environ.get("SLURM_RESTART_COUNT", "0") or is_bound:
         return  # the job was not requeued, or the user has chosen its nodes
