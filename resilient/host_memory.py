@@ -25,17 +25,24 @@ def free_memory_bytes() -> int:
 
 
 def total_and_free_bytes() -> tuple[int, int]:
+    """Return the smallest limit and the least free memory of the machine and of all cgroups.
+
+    An outer cgroup may have less room than an inner one with the same limit. For example, that of a
+    Slurm job also counts the batch script and the other steps.
+    """
     machine = psutil.virtual_memory()
     total, free = machine.total, machine.available
     for group in memory_cgroups():
-        limit = _number(group.path / ("memory.max" if group.is_v2 else "memory.limit_in_bytes"))
-        if limit is None or limit >= total:
+        # Above memory.high, the kernel kills nothing, but it brings the processes to a standstill.
+        names = ("memory.max", "memory.high") if group.is_v2 else ("memory.limit_in_bytes",)
+        limit = min(_number(group.path / name) or machine.total for name in names)
+        if limit >= machine.total:
             continue  # the agent asks ten times a second, and the statistics are slow to read
         used = _number(group.path / ("memory.current" if group.is_v2 else "memory.usage_in_bytes"))
         if used is not None:
             # The kernel can free the memory of the page cache.
             cached = _cached(group.path / "memory.stat", "" if group.is_v2 else "total_")
-            total, free = limit, min(free, max(0, limit - used + cached))
+            total, free = min(total, limit), min(free, max(0, limit - used + cached))
     return total, free
 
 

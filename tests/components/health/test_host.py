@@ -82,6 +82,27 @@ def test_files_in_memory_are_free_memory(tmp_path: Path, monkeypatch, is_v2: boo
     assert (found.memory_bytes, found.memory_free_bytes) == (64 << 20, 61 << 20)
 
 
+@pytest.mark.parametrize(
+    ("of_job", "of_step", "expected_mib"),
+    [
+        ({"max": 100, "current": 80}, {"max": 100, "current": 10}, (100, 20)),
+        ({"max": 120, "current": 90}, {"max": 100, "current": 10}, (100, 30)),
+        ({"max": 120, "current": 10}, {"max": 100, "current": 10}, (100, 90)),
+        ({"max": 120, "high": 90, "current": 10}, {"current": 10}, (90, 80)),
+    ],
+)
+def test_each_cgroup_around_a_process_counts(tmp_path, monkeypatch, of_job, of_step, expected_mib):
+    """The cgroup of a Slurm job also has the files that its batch script has put in /dev/shm."""
+    groups = [host_memory.Cgroup(tmp_path / name, True) for name in ("step", "job")]
+    for group, values in zip(groups, (of_step, of_job), strict=True):
+        group.path.mkdir()
+        for name in ("max", "high", "current"):
+            text = f"{values[name] << 20}\n" if name in values else "max\n"
+            (group.path / f"memory.{name}").write_text(text)
+    monkeypatch.setattr(host_memory, "memory_cgroups", lambda: groups)
+    assert tuple(size >> 20 for size in host_memory.total_and_free_bytes()) == expected_mib
+
+
 EATER = "data = bytearray(1)\nwhile True: data += b'x' * (1 << 20)\n"
 
 
