@@ -702,8 +702,6 @@ def _raise_if_final(error: grpc.RpcError, address: str) -> None:
         )
     if code in (codes.UNAVAILABLE, codes.DEADLINE_EXCEEDED, codes.CANCELLED, codes.ABORTED):
         return
-    if code is codes.UNKNOWN and details.startswith(("context ", "Stream removed")):
-        return  # this member has no leader
     if code in (codes.UNAUTHENTICATED, codes.PERMISSION_DENIED) or any(
         text in details
         for text in ("user name is empty", "authentication failed", "invalid auth token")
@@ -716,17 +714,19 @@ def _raise_if_final(error: grpc.RpcError, address: str) -> None:
         raise EtcdCompacted(f"etcd at {address}: {details}")
     if "too large" in details or "larger than max" in details:
         raise EtcdError(f"etcd at {address}: {details}")
-    if code in (codes.RESOURCE_EXHAUSTED, codes.INTERNAL):
-        return  # etcd is full or busy, or the network has a problem
+    # etcd has a code for each mistake in a request. The other errors concern the member: it is
+    # full, busy or damaged, has no leader, or is a stale leader ("not a primary lessor").
+    if code in (codes.RESOURCE_EXHAUSTED, codes.INTERNAL, codes.DATA_LOSS, codes.UNKNOWN):
+        return
     raise EtcdError(f"etcd at {address}: {details or code.name}")
 
 
 def _was_not_done(error: grpc.RpcError) -> bool:
     """Return whether the request was certainly not carried out."""
     details = _details(error)
-    # The database or the queue of etcd is full.
     if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
-        return True
+        # A full database is no proof, because etcd applies the write that exceeds its quota.
+        return "too many requests" in details
     return error.code() is grpc.StatusCode.UNAVAILABLE and (
         "failed to connect" in details.lower()
         or "DNS resolution failed" in details

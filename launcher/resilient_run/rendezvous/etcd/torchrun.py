@@ -107,7 +107,9 @@ class EtcdBackend(RendezvousBackend):
             try:
                 self._client.txn([is_unchanged], [put], timeout_s=self._timeout_s)
             except OutcomeUnknown:
-                pass  # The next read shows whether etcd has written the state.
+                # The next read shows whether etcd has written the state. The next write asks for a
+                # new lease, so that a full etcd ends with its error, and not in an endless loop.
+                self._ttl_s = 0
         found = self._read()
         if found is None:
             return None

@@ -8,12 +8,14 @@ import math
 import signal
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import grpc
 import pytest
 
 from resilient.errors import ConfigError
@@ -226,6 +228,53 @@ def test_nobody_answers(monkeypatch: pytest.MonkeyPatch) -> None:
         client.get(b"x", timeout_s=1000)
     assert min(pauses_s[-4:]) >= 0.25, "it must not burn a core while it waits"
     client.close()
+
+
+@contextmanager
+def refusing_member(code: grpc.StatusCode, text: str) -> Iterator[str]:
+    """Yield the endpoint of a member that answers each call with this error."""
+
+    class Handler(grpc.GenericRpcHandler):
+        def service(self, details: Any) -> Any:
+            return grpc.stream_stream_rpc_method_handler(lambda _, call: call.abort(code, text))
+
+    with ThreadPoolExecutor(1) as pool:
+        member = grpc.server(pool, [Handler()])
+        port = member.add_insecure_port("127.0.0.1:0")
+        member.start()
+        try:
+            yield f"127.0.0.1:{port}"
+        finally:
+            member.stop(None).wait()
+
+
+@pytest.mark.parametrize(
+    ("code", "text", "is_write_repeated"),
+    [
+        (grpc.StatusCode.UNKNOWN, "not a primary lessor", False),
+        (grpc.StatusCode.UNKNOWN, "raft proposal dropped", False),
+        (grpc.StatusCode.DATA_LOSS, "etcdserver: corrupt cluster", False),
+        (grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded", False),
+        (grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: too many requests", True),
+    ],
+)
+def test_the_trouble_of_one_member_leads_to_the_next(server, key, code, text, is_write_repeated):
+    """The write that fills the database is applied, and gets the same error as the later ones."""
+    with (
+        refusing_member(code, text) as endpoint,
+        closing(EtcdAdmin([endpoint, server.endpoint])) as client,
+    ):
+        client._current = 1
+        lease = client.grant(ENDLESS_S, timeout_s=ENDLESS_S)
+        client._current = 0
+        assert client.keep_alive(lease, timeout_s=ENDLESS_S) > 0
+        client._current = 0
+        if is_write_repeated:
+            client.put(key, b"x")
+        else:
+            with pytest.raises(ec.OutcomeUnknown, match=text):
+                client.put(key, b"x")
+        assert len(client.get(key, timeout_s=ENDLESS_S).kvs) == is_write_repeated
 
 
 def test_a_name_that_does_not_resolve() -> None:
