@@ -1,21 +1,35 @@
-"""The grammar of a time in an option, such as 90s, 10m or 1h30m."""
+"""The grammar of a time in every option, key and variable: 90, 500ms, 10m or 1h30m."""
 
 from __future__ import annotations
 
+import contextlib
+import math
 import re
 
-_UNITS_S = {"ms": 0.001, "sec": 1, "s": 1, "min": 60, "m": 60, "h": 3600, "d": 86400}
-_TERM = rf" *([0-9]{{1,8}}(?:\.[0-9]+)?|\.[0-9]+) *({'|'.join(_UNITS_S)})"
+EXAMPLES = "90, 500ms, 10m or 2h"
+"""The forms that a message shows to the user."""
+_UNITS_S = {
+    **dict.fromkeys(("ms", "msec"), 0.001),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
+    **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60),
+    **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600),
+    **dict.fromkeys(("d", "day", "days"), 86400),
+}
+_TERM = r"\s*([0-9]{1,8}(?:\.[0-9]+)?|\.[0-9]+)\s*([a-z]+)"
 _MAX_LENGTH = 40
 
 
 def seconds_in(text: str) -> float | None:
-    """Return the seconds of a time, or None if the text is no time.
+    """Return the seconds of a time, which are finite and at least 0. None: the text is no time.
 
-    Each number needs a unit, because a bare one means steps in some options and seconds in others.
-    Units are in lower case, because 10M could also mean ten million steps.
+    A number without a unit means seconds, as it does for torchrun. Units are in lower case, because
+    10M could also mean ten million steps.
     """
-    if len(text) > _MAX_LENGTH or not re.fullmatch(f"(?:{_TERM})+ *", text):
+    with contextlib.suppress(ValueError):
+        return seconds if 0 <= (seconds := float(text)) < math.inf else None
+    if len(text) > _MAX_LENGTH or not re.fullmatch(rf"(?:{_TERM})+\s*", text):
         return None
     terms = re.findall(_TERM, text)
+    if any(unit not in _UNITS_S for _, unit in terms):
+        return None
     return sum(float(number) * _UNITS_S[unit] for number, unit in terms)

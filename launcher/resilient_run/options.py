@@ -221,7 +221,8 @@ def _steps_or_time(text: str) -> int | timedelta:
     with contextlib.suppress(ValueError):
         if int(text) >= 0:
             return int(text)
-    if (seconds := seconds_in(text)) is None:
+    # Here a number counts steps, so 1e3 or 0.5 must not become seconds.
+    if (seconds := seconds_in(text)) is None or not text.strip()[-1].isalpha():
         raise ValueError("must be a number of steps, or a time such as 90s, 10m or 2h")
     return timedelta(seconds=seconds) or 0
 

@@ -9,6 +9,7 @@ from resilient_run.durations import seconds_in
 TIMES = {
     "90s": 90, "10m": 600, "2h": 7200, "1min": 60, "500ms": 0.5, "7d": 604_800, "1h30m": 5400,
     "1.5h": 5400, ".5s": 0.5, " 10 min ": 600, "30sec": 30, "0s": 0,
+    "90": 90, "2.5": 2.5, "1e3": 1000, "0": 0, "600\r": 600, "10m\r\n": 600, "2 hours": 7200,
 }  # fmt: skip
 
 
@@ -17,7 +18,9 @@ def test_a_time_is_the_sum_of_its_terms() -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", "10", "m", "-5m", "10M", "1h30", "5 mins?", "1e3s", "infs", "1,5h", "9" * 30 + "d"]
-)
+    "text",
+    ["", "m", "-5", "-5m", "10M", "1h30", "5 mins?", "1e3s", "inf", "nan", "infs", "1,5h", "10k",
+     "10:00", "9" * 30 + "d"],
+)  # fmt: skip
 def test_anything_else_is_no_time(text: str) -> None:
     assert seconds_in(text) is None

@@ -227,7 +227,7 @@ def test_the_plot_is_written(plan, tmp_path):
     [
         ("", "give the size of the job"),
         ("--nodes 0", "must be a whole number from 1"),
-        ("--nodes 8 --save 30", "--save '30': must be a time such as 30s"),
+        ("--nodes 8 --save 30x", "--save '30x': must be a time such as"),
         ("--nodes 8 --step 0s", "must be a time above zero"),
         ("--nodes 8 --overhead 101%", "must be a share"),
         ("--nodes 8 --replica-nodes 3", "must divide the 8 nodes"),
