@@ -197,8 +197,6 @@ class Anomalies:
         if not self._must_repeat or registry is None:
             return
         self._must_repeat = False
-        if isinstance(optimizer, torch.optim.LBFGS):  # it has not computed its gradients yet
-            return
         gradients = {
             name: param.grad
             for entry in registry.optimizers

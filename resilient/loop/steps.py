@@ -95,6 +95,7 @@ from resilient.protocol.activity import Activity
 from resilient.protocol.anomalies import Anomaly, FirstResult, Rereading
 from resilient.protocol.model import Mismatch, ResumeKind
 from resilient.stderr import say
+from resilient.torch_private.closures import before_update, closure_in
 from resilient.torch_private.gloo import ConnectionWatch
 from resilient.torch_private.tensors import count_nodes, runs_step_hooks, update_cell_of
 from resilient.torch_private.waits import never_compile
@@ -388,13 +389,18 @@ class Steps:
         self.is_protected, self.optimizers = True, optimizers
         for optimizer in optimizers:
             if self.rounds is None:
-                self._hooks.append(optimizer.register_step_pre_hook(self._before_optimizer))
+                prepare = before_update(self._prepare_step)
+                self._hooks.append(optimizer.register_step_pre_hook(prepare))
                 self._hooks.append(optimizer.register_step_post_hook(self._after_optimizer))
             else:
                 self._hooks.append(optimizer.register_step_post_hook(self._after_inner_step))
 
-    def _after_optimizer(self, *_: Any) -> None:
+    def _after_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
+        if not self._has_prepared:  # it has ignored its closure
+            self._prepare_step(optimizer)
         self._gate.detach()
+        if self._context.step == 0 or self.is_after_batches:
+            self._count_uncommitted()
         self._has_trained_on = self._num_nodes not in (None, count_nodes())
 
     def _after_inner_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -424,8 +430,8 @@ class Steps:
             if self._protected.skipped.steps:
                 self._allow_skips(optimizer)
             if "optimizer" in points:
-                hook = optimizer.register_step_pre_hook(lambda *_: self.reached("optimizer"))
-                self._hooks.append(hook)
+                inject = before_update(lambda _: self.reached("optimizer"))
+                self._hooks.append(optimizer.register_step_pre_hook(inject))
             if "after-step" in points:
                 hook = optimizer.register_step_post_hook(lambda *_: self.reached("after-step"))
                 self._hooks.append(hook)
@@ -461,9 +467,9 @@ class Steps:
         def update(below: Any, called: Any, *args: Any, **kwargs: Any) -> Any:
             if called not in self.optimizers or not self.is_skipped:  # a class has only one cell
                 return below(called, *args, **kwargs)
-            closure = kwargs.get("closure", next(iter(args), None))
+            closure = closure_in(args, kwargs)
             with torch.enable_grad():
-                loss = closure() if callable(closure) else None
+                loss = None if closure is None else closure()
             self._protected.skipped.rewind_buffers()  # before an average of the model reads them
             return loss
 
@@ -590,34 +596,15 @@ class Steps:
 
         patch(torch.amp.GradScaler, "step", around(step), until=self._patches)
 
-    def _before_optimizer(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
-        """Prepare the step of a protected optimizer. This is a pre-hook of `optimizer.step()`.
-
-        A closure runs the backward pass. It is called here, because the gradients must be complete
-        on all ranks before any optimizer changes a parameter.
-
-        Returns:
-            New arguments for `optimizer.step()`; None to keep them.
-        """
-        closure = kwargs.get("closure") or next(iter(args[1:]), None)
-        if closure is None or isinstance(optimizer, torch.optim.LBFGS):
-            self._prepare_step(optimizer)
-            return None
-        with torch.enable_grad():
-            result = ClosureResult(closure(), type(optimizer).__name__)
-        self._prepare_step(optimizer)
-        return args[:1], {"closure": result}
-
     def _prepare_step(self, optimizer: Optimizer) -> None:
-        """Make sure that all gradients of the step are complete and averaged."""
+        """Make sure that all gradients of the step are complete and averaged, because a protected
+        optimizer is about to use them. With a closure, this follows each of its calls."""
         if is_capturing(self._device):
             raise ConfigError(
                 "a CUDA graph would replay optimizer.step() without the job: capture only the "
                 "forward and the backward pass, for example with torch.cuda.make_graphed_callables"
             )
         self._reopen()
-        if self._context.step == 0 or self.is_after_batches:
-            self._count_uncommitted()
         if not self.gradients.flush(optimizer):
             # The script may have caught the error of an exchange. Only the abort shows this.
             if self.gradients.are_watched and self.has_lost_connection:
@@ -1028,23 +1015,3 @@ class Steps:
 
 # If a script compiles `optimizer.step`, torch would compile the vote again in each step.
 never_compile(Steps._prepare_step, with_callees=True)
-
-
-class ClosureResult:
-    """Replaces a closure that has already run, and returns its loss. It is falsy, so that later
-    hooks do not treat it as a closure."""
-
-    def __init__(self, loss: Any, optimizer: str) -> None:
-        self._loss, self._optimizer, self._was_called = loss, optimizer, False
-
-    def __call__(self) -> Any:
-        if self._was_called:
-            raise ConfigError(
-                f"{self._optimizer} calls its closure several times in a step, which is not "
-                "supported in a train function: use another optimizer"
-            )
-        self._was_called = True
-        return self._loss
-
-    def __bool__(self) -> bool:
-        return False

@@ -4,8 +4,8 @@ Afterwards the process has everything that a first call leaves behind, above all
 `torch.compile` and the context of its GPU. So it replaces a rank as fast as a survivor continues.
 
 * **The job cannot notice it.** The process groups only pretend to communicate. The call has its own
-  `ProcessContext`, without an agent, checkpoints or metrics, and ends before an optimizer changes
-  anything.
+  `ProcessContext`, without an agent, checkpoints or metrics, and ends before an optimizer makes
+  its update.
 * **Nothing of the rehearsed rank stays,** because the worker may get another one. The groups and
   the meshes end as after a generation. Compiled code stays only if it fits any rank.
 * **An order ends it,** wherever the script is. So a recovery does not wait for its step.
@@ -45,6 +45,7 @@ from resilient.services.orders import OrderBook
 from resilient.state.protect import Protected
 from resilient.stderr import one_line, say
 from resilient.torch_private import ddp
+from resilient.torch_private.closures import before_update
 from resilient.torch_private.compiler import keeping_only_portable_code
 from resilient.torch_private.process_groups import join_fake_group
 
@@ -87,12 +88,6 @@ class _Director(NoAgent):
         self._is_over = True
         raise Interrupted("the rehearsal is over")
 
-    def before_optimizer(self, optimizer: Any, args: Any, kwargs: Any) -> NoReturn:
-        if closure := kwargs.get("closure") or next(iter(args[1:]), None):
-            with torch.enable_grad():
-                closure()  # it runs the forward and the backward pass
-        self.end()
-
     def play(self, function: Callable[[TrainCall], None], call: TrainCall) -> None:
         """Call the train function. A signal ends it for an order, because it may compile for
         minutes, or wait for something that only a real rank would do."""
@@ -114,7 +109,9 @@ class _Director(NoAgent):
                 watcher.start()
                 stack.callback(watcher.join)
                 stack.callback(has_ended.set)
-            stack.enter_context(register_optimizer_step_pre_hook(self.before_optimizer))
+            stack.enter_context(
+                register_optimizer_step_pre_hook(before_update(lambda _: self.end()))
+            )
             function(call)
 
 

@@ -44,6 +44,7 @@ from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.small_state.rank_state import (
     RankState,
 )
+from resilient.torch_private.closures import before_update
 from resilient.torch_private.waits import never_compile
 
 
@@ -189,7 +190,7 @@ class Protected:
         self._name_withheld_step(resume_point.step)
         self.live.adopt(registry, restoration.placements, resume_point.step)
         for optimizer in () if self.live.keeps_copy else registry.hooked:
-            self._hooks.append(optimizer.register_step_pre_hook(self._before_step))
+            self._hooks.append(optimizer.register_step_pre_hook(before_update(self._before_step)))
             self._hooks.append(hook := optimizer.register_step_post_hook(self.live.count_step))
             hooks: Any = hook.hooks_dict_ref()
             hooks.move_to_end(hook.id, last=False)  # a hook of the script may make late writes

@@ -219,55 +219,6 @@ def test_the_script_without_a_mistake_ends_well(capfd):
     assert "resilient:" not in capfd.readouterr().err
 
 
-class StepsTwice(torch.optim.SGD):
-    """Calls its closure a second time, as SAM does."""
-
-    def step(self, closure=None):
-        closure()
-        return super().step(closure)
-
-
-@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam, StepsTwice])
-def test_a_closure_runs_before_the_optimizer(kind, capfd):
-    """The gradients have to be complete on all ranks before a parameter changes."""
-    found = {}
-
-    def train(has_closure):
-        @resilient.train
-        def main(job):
-            torch.manual_seed(0)
-            model = DDP(nn.Linear(4, 2))
-            optimizer = kind(model.parameters(), lr=0.1)
-            loader = job.loader(DATA, 8)
-            job.protect(model=model, optimizer=optimizer, loader=loader)
-            for _ in job.epochs(2):
-                for x, y in loader:
-
-                    def closure(x=x, y=y):
-                        optimizer.zero_grad()
-                        loss = functional.cross_entropy(model(x), y)
-                        loss.backward()
-                        return loss
-
-                    if has_closure:
-                        assert isinstance(optimizer.step(closure).item(), float)
-                    else:
-                        closure()
-                        optimizer.step()
-            found[has_closure] = model.module.weight.detach().clone()
-
-        main()
-
-    if kind is StepsTwice:
-        with pytest.raises(SystemExit):
-            train(True)
-        assert "StepsTwice calls its closure several times in a step" in capfd.readouterr().err
-        return
-    train(True)
-    train(False)
-    assert torch.equal(found[True], found[False])
-
-
 def test_each_way_to_read_the_loader_trains_on_every_sample_once():
     seen: list[list[int]] = []
 

@@ -72,6 +72,7 @@ class GatedProcess(Process):
 
     def make_step(self, *, is_good: bool) -> None:
         self.steps.settle()
+        self.steps._hooks[0].remove()  # the test casts the vote
         self.steps._prepare_step = lambda optimizer: None
         verdict, optimizer = self.vote(is_good=is_good), self.training.optimizer
         with mock.patch.dict(vars(optimizer), found_inf=1.0 - verdict.on_device):

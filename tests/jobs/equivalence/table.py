@@ -82,6 +82,7 @@ def all_rows() -> dict[str, Row]:
         "loop_scripts",
         "token_scripts",
         "write_scripts",
+        "habit_scripts",
         "loader_scripts",
         "framework_scripts",
     )

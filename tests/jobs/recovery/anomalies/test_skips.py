@@ -93,7 +93,8 @@ def test_a_script_that_never_makes_its_skipped_step_is_not_done(run):
 
 
 def test_the_old_gradients_of_lbfgs_are_not_taken_for_wrong_ones(run):
-    assert run("lbfgs", "--verify-every=5", "--skip-steps=7").generations == 1
+    """Each of the two checks repeats its step once, from the first call of the closure."""
+    assert run("lbfgs", "--verify-every=5", "--skip-steps=7").generations == 3
 
 
 @pytest.mark.parametrize("layout", ["ddp", "fsdp"])
