@@ -148,7 +148,9 @@ def complete_versions(directory: Location) -> Iterator[tuple[int, int]]:
 
 def is_superseded(directory: Location, step: int, num_sections: int = 0) -> bool:
     """Return whether there is a complete checkpoint of this state or of a newer one."""
-    return next(complete_versions(directory), (-1, 0)) >= (step, num_sections)
+    # The first look misses a folder that its writer renames just then.
+    newest = (next(complete_versions(directory), (-1, 0)) for _ in range(2))
+    return any(its >= (step, num_sections) for its in newest)
 
 
 def refuse_step_0_after_set_aside(directory: Place) -> None:

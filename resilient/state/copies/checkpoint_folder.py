@@ -114,6 +114,11 @@ class NewFolder:
         check_sizes(self.place, index)  # another process may have removed the folder meanwhile
         self.place.put(INDEX, text)
         self._directory.sync()
+        try:
+            check_sizes(self.place, index)
+        except CheckpointCorrupt:  # it was removed just now, and the index has created it again
+            checkpoint_retention.remove(self.place)
+            raise
         # From here on, the checkpoint is there in any case.
         with suppress(OSError, CheckpointError):
             self.notes.clear()

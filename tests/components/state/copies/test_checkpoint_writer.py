@@ -738,6 +738,22 @@ def test_a_rank_that_died_is_no_news_when_a_newer_one_is_there(tmp_path):
     assert notes == [] and checkpoint_reader.newest_complete(tmp_path) == 12
 
 
+def test_a_writer_whose_folder_is_removed_before_its_index_leaves_nothing(tmp_path, monkeypatch):
+    """Another writer publishes the same step meanwhile, and removes the unfinished folders."""
+    checkpoint_writer.write_record(tmp_path, 10, 0, b"mine")
+    check_sizes = checkpoint_folder.check_sizes
+
+    def overtaken(*arguments):
+        check_sizes(*arguments)
+        monkeypatch.undo()
+        assert submit(tmp_path, make_part(10)) == []
+
+    monkeypatch.setattr(checkpoint_folder, "check_sizes", overtaken)
+    request = DiskRequest(str(tmp_path), attempt=attempt_name(1, LAST))
+    checkpoint_writer.write(request, make_part(10), print)
+    assert os.listdir(tmp_path) == ["step-00000010"]
+
+
 def test_two_writers_of_one_step(tmp_path, monkeypatch):
     """Neither sees the index of the other before it writes its own, and one of them stays."""
     checkpoint_writer.write_record(tmp_path, 10, 0, b"mine")
@@ -747,7 +763,7 @@ def test_two_writers_of_one_step(tmp_path, monkeypatch):
     def together(*arguments):
         check_sizes(*arguments)
         arrived.append(arguments)
-        wait_until(lambda: len(arrived) == 2, "both writers are about to write their index")
+        wait_until(lambda: len(arrived) >= 2, "both writers are about to write their index")
 
     monkeypatch.setattr(checkpoint_folder, "check_sizes", together)
     request = DiskRequest(str(tmp_path), attempt=attempt_name(1, LAST))
