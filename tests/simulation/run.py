@@ -135,7 +135,9 @@ def bound_s(chosen: Settings) -> float:
         + 2 * config.node_test_timeout_s  # a test of all nodes, and one of those that join
     )
     write_s = config.last_write_timeout_s if config.persists else 0.0
-    return 2 * recovery_s + 2 * config.grace_s + 200 * 3 * chosen.step_s + write_s
+    # Without a checkpoint, the job begins again twice for each step that it then skips.
+    num_passes = 3 + 2 * config.max_skips * (chosen.has_nan and not config.persists)
+    return 2 * recovery_s + 2 * config.grace_s + 200 * num_passes * chosen.step_s + write_s
 
 
 if __name__ == "__main__":

@@ -508,12 +508,13 @@ class Checks:
         base = self.bases[max(self.plans)]
         steps = self.cluster.lineage.steps
         own = max((steps[c] for c in self.valid_copies(process, base)), default=0)
-        others = [
-            steps[content]
+        of_others = [
+            copy
             for _, other in self.cluster.living()
             if other is not process and not other.doomed and other.agent.runs
-            for content in self.valid_copies(other, base)
+            for copy in self.trusted(other)
         ]
+        others = [0, self.newest(of_others, base)]  # their shards count together
         agents = [host.agent for host in self.cluster.hosts if host.agent and host.agent.runs]
         others.append(self.newest([its for one in agents for its in one.reported_memory], base))
         self.ensure(

@@ -158,6 +158,7 @@ class RollBackChecks:
         self.is_refused = False
         self.has_warned = False
         self._owed: list[Spike] = []  # the requests that the job has stored or fulfilled
+        self._made: list[Spike] = []
         self._num_made = 0  # of the roll-backs that count against `--max-skips`
         self._unreachable_step = -1
         self._left: int | None = None  # the newest state, until a step follows the return from it
@@ -186,7 +187,10 @@ class RollBackChecks:
         if spike:
             is_asked = any(request.target == spike.target for request in self.requests)
             text = f"{name} resumes from {point.step} for a return to {spike.target}"
-            checks.ensure(is_asked and point.step <= spike.target, "a roll-back is made", text)
+            # The ranks may have made the return, without the leader hearing of their first step.
+            is_made = spike in self._made and point.kind is ResumeKind.MEMORY
+            is_right = is_asked and (point.step <= spike.target or is_made)
+            checks.ensure(is_right, "a roll-back is made", text)
             self._left = self._left or len(self._cluster.lineage.steps) - 1
         if point.precautions.unreachable_step > self._unreachable_step:
             self._unreachable_step = point.precautions.unreachable_step
@@ -200,6 +204,7 @@ class RollBackChecks:
         self._left = None
         if spike:
             self._owed.append(spike)
+            self._made.append(spike)
             self._num_made += spike.is_new
             self.last_step = inf
         if cluster.settings.is_calm:
