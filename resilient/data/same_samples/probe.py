@@ -6,6 +6,7 @@ differs then comes from a division of the data.
 
 * Map-style data is undivided if the ranks get the same indices, or if each of them gets as many as
   the data set has. These must also mean the same samples, because a rank may have data of its own.
+  In the second case, the order in which the data set keeps its samples does not count.
 * A stream has no indices, so it is undivided if its first samples are the same.
 
 Data whose samples depend on nothing but the generators is made up or drawn at random, and has
@@ -37,6 +38,7 @@ TIMEOUT_S = 20.0
 """The time for the fork. It uses all of it if the data waits in a collective."""
 
 _NUM_SAMPLES, _NUM_BATCHES = 8, 16
+_MAX_SORTED_ITEMS, _MAX_SORTED_BYTES = 1 << 21, 256 << 20  # each rank of a node makes a copy
 _UNKNOWN, _MADE_UP = -1, -2  # a checksum is not negative
 
 
@@ -53,6 +55,8 @@ def has_same_samples(
     def is_common(word: int) -> bool:
         return are_equal(word) and word >= 0
 
+    if type(iterable).__module__.startswith("tqdm"):  # usually, only that of rank 0 is enabled
+        iterable = iterable.iterable
     loader = _loader_in(iterable)
     # Any other setting that differs may be the rank, so the fork is not needed.
     if not is_common(_UNKNOWN if loader is None else _settings_of(iterable, loader)):
@@ -124,8 +128,13 @@ def _probe(loader: DataLoader[Any]) -> Iterator[int]:
     """Yield a checksum of the order, and then one of the samples."""
     data: Any = loader.dataset
     _seed(loader)
-    if isinstance(data, IterableDataset) or _is_whole(loader.batch_sampler, data):
+    if isinstance(data, IterableDataset):
         yield 0
+    elif _is_whole(loader.batch_sampler, data):
+        yield 0
+        with suppress(Exception):  # the samples may be the same anyway
+            if len(data) <= _MAX_SORTED_ITEMS:
+                _sort_samples(data)
     else:
         _seed(loader)
         sampler = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
@@ -147,6 +156,41 @@ def _is_whole(batches: Any, data: Any) -> bool:
             is_of_torch = type(sampler).__module__.startswith("torch.")
             return is_of_torch or not list(itertools.islice(sampler, len(data), len(data) + 1))
     return False
+
+
+def _sort_samples(data: Any) -> None:
+    """Undo what a data set has derived from the seed of its rank when it was created.
+
+    This concerns only one that has a list with an item for each sample. It reads all of this list,
+    so that a seed can only serve an augmentation.
+    """
+    parts, has_list = list(parts_in(data).values()), False
+    for part in parts:
+        for name, value in attributes_in(part).items():
+            is_tuple = type(value) is tuple  # as in a TensorDataset
+            lists = value if is_tuple else (value,)
+            if lists and all(_has_length(its, len(data)) for its in lists):
+                ordered = tuple(map(_sorted, lists))
+                setattr(part, name, ordered if is_tuple else ordered[0])
+                has_list = True
+    for part in parts if has_list else ():
+        for name, value in attributes_in(part).items():
+            if type(value) is int and name.endswith("seed"):
+                setattr(part, name, 0)
+
+
+def _has_length(value: Any, length: int) -> bool:
+    return type(value) in (list, numpy.ndarray, torch.Tensor) and len(value) == length
+
+
+def _sorted(items: Any) -> Any:
+    if type(items) is list:
+        with suppress(TypeError, ValueError, RuntimeError):  # dicts and arrays have no order
+            return sorted(items)
+        return sorted(items, key=lambda item: checksum_of([item]))
+    if items.nbytes > _MAX_SORTED_BYTES:
+        return items
+    return items[numpy.argsort([checksum_of([item]) for item in items], kind="stable")]
 
 
 def _samples_of(loader: DataLoader[Any]) -> list[int]:

@@ -19,10 +19,12 @@ from torch.utils.data import (
     IterableDataset,
     Subset,
     SubsetRandomSampler,
+    TensorDataset,
     WeightedRandomSampler,
     default_collate,
     get_worker_info,
 )
+from tqdm import tqdm
 
 from resilient.data.same_samples.fork import words_of_fork
 from resilient.data.same_samples.probe import has_same_samples
@@ -116,6 +118,19 @@ UNDIVIDED = {
     "a whole pass in an own order": lambda rank: DataLoader(DATA, 4, sampler=OwnOrder(rank)),
     "a batch sampler": lambda rank: DataLoader(DATA, batch_sampler=[[0, 1], [2, 3, 4]]),
     "a prefetcher": lambda rank: Prefetcher(DataLoader(Mapped(noisy), 4, shuffle=True)),
+    "a progress bar": lambda rank: tqdm(DataLoader(Mapped(noisy), 4), disable=rank != 0),
+    "a shuffled subset": lambda rank: DataLoader(
+        Subset(Mapped(noisy), torch.randperm(64).tolist()), 4
+    ),
+    "shuffled tensors": lambda rank: DataLoader(TensorDataset(DATA[torch.randperm(64)]), 4),
+    "an augmentation with the seed of its rank": lambda rank: DataLoader(
+        Mapped(
+            lambda self, index: self.rows[index] + random.Random(self.seed + index).random(),
+            rows=list(DATA),
+            seed=rank,
+        ),
+        4,
+    ),
     "a stream": lambda rank: DataLoader(Stream(noisy_stream), 4),
     "a stream of batches": lambda rank: Stream(noisy_stream),
     "a stream in data workers": lambda rank: DataLoader(
@@ -137,6 +152,12 @@ DIVIDED = {
     ),
     "data that asks for its rank": lambda rank: DataLoader(
         Mapped(lambda self, index: DATA[index] + 64 * get_rank()), 4
+    ),
+    "data that follows from the seed of its rank": lambda rank: DataLoader(
+        Mapped(lambda self, index: random.Random(64 * self.seed + index).random(), seed=rank), 4
+    ),
+    "a shuffled share": lambda rank: DataLoader(
+        Subset(DATA, torch.randperm(64)[rank::2].tolist()), 4
     ),
     "made-up data": lambda rank: DataLoader(Mapped(lambda self, index: torch.randn(3)), 4),
     "a collate function": lambda rank: DataLoader(
