@@ -26,7 +26,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, is_dataclass
 from itertools import compress, count, repeat
 from operator import attrgetter, is_, is_not, ne
-from types import SimpleNamespace
+from types import MethodType, SimpleNamespace
 from typing import Any
 
 import numpy
@@ -430,7 +430,15 @@ class Attributes(AttributeWatch, Fields):
         """Return the attributes that have changed, and that were not left out so far."""
         self._find_changes()
         values = ((k, self._value_of(k)) for k in sorted(self._changed - self._left_out.keys()))
-        return {key: value for key, value in values if value is not _DELETED or key in self._first}
+        return {k: its for k, its in values if k in self._first or not self._is_as_absent(k, its)}
+
+    def _is_as_absent(self, key: _Key, value: Any) -> bool:
+        """Return whether an owner behaves as without this attribute. Lightning replaces `forward`
+        in each step under DDP, and then assigns the method of the class again."""
+        if type(value) is not MethodType:
+            return value is _DELETED
+        owner = self.owners[key[0]]
+        return value.__self__ is owner and value.__func__ is getattr(type(owner), key[1], None)
 
     def _restored_values(self) -> dict[_Key, Any]:
         """Return the changed attributes that can be restored, and leave out the others."""

@@ -31,6 +31,7 @@ from resilient.state.objects.optimizers import ProtectedOptimizer, with_driven
 from resilient.state.objects.protectable import Protectable, Replicated, check_methods, tensors_of
 from resilient.state.objects.schedulers import ProtectedScheduler
 from resilient.state.objects.shard import derived_ids, shards_in
+from resilient.state.objects.values import why_too_large
 from resilient.state.owners import object_of
 from resilient.state.parts import Part, as_part
 from resilient.state.snapshot import (
@@ -107,6 +108,7 @@ class ProtectedObjects:
         self._modules: dict[str, ProtectedModule] = {}
         self._buffers: dict[str, BufferSlot] = {}
         self._others: list[tuple[str, Protectable]] = []
+        self._unlimited: set[str] = set()  # what a checkpoint holds must continue
         self.schedulers: dict[str, ProtectedScheduler] = {}
         self._claimed = derived_ids(objects)
         for name, value in self.objects.items():
@@ -377,7 +379,10 @@ class ProtectedObjects:
             for key, state in module.state_dict().items():
                 nodes[f"{name}.{key}"] = pack(state, f"{name}.{key}", put)
         for name, value in self._others:
-            nodes[name] = pack(value.state_dict(), name, put)
+            nodes[name] = pack(state := value.state_dict(), name, put)  # this refuses a cycle
+            is_limited = name in self.declared and name not in self._unlimited
+            if is_limited and (why := why_too_large(state, f"{name}.state_dict()")):
+                raise ConfigError(why)
         return nodes, copies
 
     def replicated(self) -> list[Any]:
@@ -606,7 +611,10 @@ class ProtectedObjects:
         for scheduler in self.schedulers.values():
             scheduler.made_as = snapshot.metadata.made_as
         for name, value in self._others:
-            value.load_state_dict(self._unpack(snapshot, name))
+            state = self._unpack(snapshot, name)
+            if name in self.declared and why_too_large(state, name):
+                self._unlimited.add(name)
+            value.load_state_dict(state)
         for entry in self.optimizers:
             entry.load_state_dict(snapshot.metadata.optimizers[entry.name])
 

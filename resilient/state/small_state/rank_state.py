@@ -60,13 +60,12 @@ from resilient.state.objects.attributes import (
 )
 from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.plain import Fields, StateDict
-from resilient.state.objects.values import Converter, dump, is_generator, load
+from resilient.state.objects.values import Converter, dump, is_generator, load, why_too_large
 from resilient.state.objects.walk import Classifier, Fate, Ruling
 from resilient.state.owners import object_of
 from resilient.state.small_state.buffers import PREFIX, ModuleBuffers, old_values_in
 from resilient.state.small_state.gradients import CARRIED
 from resilient.state.small_state.left_out import HOOKS, PARTLY_LOADED, LeftOutValues, Unsaved
-from resilient.state.small_state.limits import why_too_large
 from resilient.state.small_state.open_record import OpenRecord
 from resilient.state.small_state.record import (
     GENERATOR_KEYS,

@@ -29,10 +29,9 @@ from resilient.state.fingerprint import digest_of
 from resilient.state.manifest import Metadata
 from resilient.state.objects.optimizers import DeviceNumbers
 from resilient.state.objects.plain import MAX_SMALL_BYTES
-from resilient.state.objects.values import pack_small
+from resilient.state.objects.values import pack_small, sizes_of
 from resilient.state.small_state.gradients import OpenWitnesses
 from resilient.state.small_state.left_out import Unsaved
-from resilient.state.small_state.limits import sizes_of
 from resilient.state.small_state.partial_loads import PartSums
 from resilient.state.small_state.rng import Generators
 

@@ -134,6 +134,15 @@ def test_a_tensor_that_has_just_begun_to_differ_does_not_spoil_the_state(tmp_pat
     assert value in (1, 2) and note.startswith("mean.bias differs between the old ranks")
 
 
+def test_a_value_beyond_the_limit_is_refused_with_its_path(monkeypatch) -> None:
+    monkeypatch.setattr("resilient.state.objects.values.MAX_ENCODED_BYTES", 1 << 20)
+    state, objects = Protected(), objects_of(net())
+    state.protect(objects, resume_point=BEGINNING, rank=0, world_size=1)
+    objects["mean"].num_updates = bytes(2 << 20)
+    with pytest.raises(ConfigError, match=r"mean\.state_dict\(\) has 2 MiB"):
+        state.commit(1)
+
+
 def test_what_a_restore_could_not_repeat_is_refused() -> None:
     class Incomplete(resilient.Protectable):
         state_dict = dict

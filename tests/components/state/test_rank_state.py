@@ -30,7 +30,7 @@ from resilient.state.manifest import Metadata
 from resilient.state.objects.attributes import Attributes
 from resilient.state.objects.values import _KIND, Converter
 from resilient.state.protect import Protected
-from resilient.state.small_state import limits, rank_state
+from resilient.state.small_state import rank_state
 from resilient.state.small_state.rank_state import RankState
 from resilient.state.snapshot import StateSnapshot
 from tests.components.ranks import run_ranks
@@ -148,7 +148,7 @@ def test_a_restored_value_beyond_the_limit_continues(monkeypatch):
     old, new = resilient.State(x=bytes(17 << 20)), resilient.State(x=0)
     before = attached({"stats": old})
     snapshot = committed(before)
-    monkeypatch.setattr(limits, "MAX_ENCODED_BYTES", 16 << 20)
+    monkeypatch.setattr("resilient.state.objects.values.MAX_ENCODED_BYTES", 16 << 20)
     after = attached({"stats": new})
     after.restore(snapshot, before.by_step[5])
     assert len(committed(after, 6).metadata.fields["stats.x"]) == 17 << 20

@@ -84,7 +84,7 @@ def test_a_training_continues_as_if_it_had_never_stopped(
     job = run(launcher, case, f"--checkpoint-dir={saved}")
     assert job.status == 0, job.stderr
     assert "changed since" not in job.stderr and "a new process cannot" not in job.stderr
-    if (version, case) == (5, "lightning"):  # this format has the flag in another object
+    if case == "lightning" and version != 6:  # the release of format 6 has not stored the flag
         assert job.stdout.count(f"step {STOP_STEP} finds is_late=True") == 2
     expected = unbroken_results(case)
     assert len(expected) == CASES[case].num_ranks
