@@ -70,7 +70,7 @@ class Options:
         farewell_path: see `Farewell`. "": `resilient adapt` has not started this agent.
         metrics: host and port of the metrics for Prometheus. None: there are no metrics.
         earlier_copies: the directory and the URL of each earlier training, if they are copied.
-        results_directory: see `WorkerSettings`.
+        results_directory, results_copy: see `WorkerSettings`.
         has_sequel: see `CheckpointOptions`.
     """
 
@@ -129,6 +129,7 @@ class Options:
     arena: str = "auto"
     earlier_copies: tuple[tuple[str, str], ...] = ()
     results_directory: str = ""
+    results_copy: str = ""
     has_sequel: bool = False
 
     @property

@@ -865,6 +865,7 @@ class TrainCall:
             adapter.end_call()
         self.steps.close()
         self.epochs.close()
+        self.epochs.at_ended_loop.clear()
         self.result.close()
         self.monitors.close()
         self.services.close()

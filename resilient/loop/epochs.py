@@ -16,13 +16,16 @@ batch and returns. Such an epoch does not count as ended, so a later job skips n
 **A loop that the script has left stays ended,** also in a later job, until its limit changes. The
 reason for a `break` may be in no protected object, and the script tests it only after a further
 step. But a script that leaves the loop because of a stop wants to continue; see `TrainCall.finish`.
+After a `return` within the loop, the code after the loop has never run, and does not run later.
 """
 
 from __future__ import annotations
 
 import dis
 import inspect
+import linecache
 import operator
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -54,19 +57,23 @@ NAME = "job.epochs"
 
 
 class AlreadyReturned(BaseException):
-    """Ends a call of the train function, which had returned None on every rank before. It also
-    ends the runs of `resilient check`."""
+    """Ends a call of the train function, which had returned this value before. It also ends the
+    runs of `resilient check`."""
+
+    def __init__(self, value: Any = None) -> None:
+        super().__init__()
+        self.value = value
 
 
 class EpochNumbers:
     """The numbers of the remaining epochs.
 
     Args:
-        at_break: is called when the script leaves a loop over them early. Each loop has an iterator
-            of its own for this, because a progress bar may keep this object for longer.
+        at_break: gets the frame that leaves a loop over them early. Each loop has an iterator of
+            its own for this, because a progress bar may keep this object for longer.
     """
 
-    def __init__(self, numbers: Iterator[int], at_break: Callable[[], None]) -> None:
+    def __init__(self, numbers: Iterator[int], at_break: Callable[[FrameType], None]) -> None:
         self._numbers, self._at_break = numbers, at_break
 
     def __iter__(self) -> Iterator[int]:
@@ -74,8 +81,8 @@ class EpochNumbers:
             for number in self._numbers:  # noqa: UP028  `yield from` would close them
                 yield number
         except GeneratorExit:
-            if is_left_by_script(sys._getframe().f_back):
-                self._at_break()
+            if (frame := _frame_of_loop(sys._getframe().f_back)) and is_left_by_script(frame):
+                self._at_break(frame)
             raise
 
     def __next__(self) -> int:
@@ -98,6 +105,9 @@ class Epochs(Replicated):
         num_ended: the number of epochs that have ended on every rank.
         loaders: the protected loaders.
         has_returned: the train function has returned on every rank after the committed step.
+        is_left_by_return: a `return` has ended the current epoch.
+        at_ended_loop: functions that are called in place of a loop whose train function has
+            returned before. They may raise `AlreadyReturned`.
         has_told_of_stop: `job.stop_requested` has returned True.
         has_ended_pass: a loop over a protected loader has come to its end in the current epoch.
         repeated_step: while the code before the batches runs again, the value that `job.step` had
@@ -131,6 +141,8 @@ class Epochs(Replicated):
         self._lines: list[int] = []  # the line of each loop of the job in the script
         self._restored_loop = 0  # the loop in which the restored step was made
         self.has_returned = self.has_ended_pass = self.has_told_of_stop = False
+        self.is_left_by_return = False
+        self.at_ended_loop: list[Callable[[], None]] = []
         self._knew_of_stop: bool | None = None  # at the `break` that has ended the current epoch
         self._start: EpochStart | None = None  # of the current epoch
         self._forward_hook: RemovableHandle | None = None
@@ -228,10 +240,12 @@ class Epochs(Replicated):
                 return
             if self.has_returned:
                 self._skip_the_rest()
+                self._call_at_ended_loop()
                 self._result.end_loop()
                 return
             if stays_ended:
                 self._end_loop(is_sure=True)
+                self._call_at_ended_loop()
                 return
             if self._loop > 1:
                 self._warn_of_newer_model("between the loops over job.epochs()")
@@ -245,12 +259,19 @@ class Epochs(Replicated):
             self.is_in_loop = False
         self._end_loop(is_sure=True)
 
+    def _call_at_ended_loop(self) -> None:
+        for call in self.at_ended_loop:
+            call()
+
     def _stays_ended(self, num_epochs: int | None, max_steps: int | None) -> bool:
         """Return whether the script has left the restored loop for good, and with these limits."""
         return self._is_over and (num_epochs, max_steps) == (self._total, self._total_steps)
 
-    def _at_break(self) -> None:
+    def _at_break(self, frame: FrameType) -> None:
         self._knew_of_stop = self.may_follow_signal
+        # The compiler can give a `break` the same instructions as a `return`.
+        line = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
+        self.is_left_by_return = bool(re.search(r"(^|[:;])\s*return\b", line.partition("#")[0]))
         # Python ignores exceptions while it closes a generator. The next call of a method of the
         # job raises the error again.
         with suppress(Interrupted, ConfigError, RuntimeError):
@@ -320,7 +341,8 @@ class Epochs(Replicated):
     def _begin(self) -> None:
         """Prepare for the code between `for epoch` and the loop over the batches."""
         self._is_in_epoch, self.has_returned, self.has_ended_pass = True, False, False
-        self._is_over, self._knew_of_stop = False, None
+        self._is_over = self.is_left_by_return = False
+        self._knew_of_stop = None
         self._steps.begin_epoch()
         self._protected.result.forget()
         self._replay.watch_writes()
@@ -508,6 +530,12 @@ class Epochs(Replicated):
             self._total, self._total_steps = state["total"], state["total_steps"]
 
 
+def _frame_of_loop(frame: FrameType | None) -> FrameType | None:
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+        frame = frame.f_back
+    return frame
+
+
 def is_left_by_script(frame: FrameType | None) -> bool:
     """Return whether the script drops an iterator because its loop is over, and not because of an
     exception or a call such as `next(iter(loader))`.
@@ -519,7 +547,6 @@ def is_left_by_script(frame: FrameType | None) -> bool:
     Args:
         frame: the frame of the iterator. Generators between it and the loop are skipped.
     """
-    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-        frame = frame.f_back
+    frame = _frame_of_loop(frame)
     name = "" if frame is None else dis.opname[frame.f_code.co_code[frame.f_lasti]]
     return name in ("POP_TOP", "POP_ITER", "FOR_ITER", "END_FOR")

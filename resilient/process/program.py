@@ -18,8 +18,8 @@ from resilient.adapter import registry as adapters
 from resilient.loop.job import call_of
 from resilient.notices import say_once
 from resilient.process import failure
-from resilient.process.calls import Call
 from resilient.process.train import job_of_trainer, train
+from resilient.process.trainings.calls import Call
 
 
 def run(execute: Callable[[], object]) -> None:

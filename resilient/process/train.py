@@ -67,9 +67,10 @@ from resilient.process import (
     unseeded,
 )
 from resilient.process.agent_client import AgentClient
-from resilient.process.calls import Call
 from resilient.process.rehearsal import Rehearsed, rehearse
-from resilient.process.trainings import IN_TRAINER, Behind, Trainings, note_finish
+from resilient.process.trainings.calls import Call
+from resilient.process.trainings.early_return import EarlyReturn
+from resilient.process.trainings.sequence import IN_TRAINER, Behind, Trainings, note_finish
 from resilient.process.watcher import Watcher
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import events as ev
@@ -216,8 +217,7 @@ def train(
                 try:
                     adapters.begin_call(call.place._replace(loop=FrameworkLoop(call, {})))
                     libraries.begin_call(call.steps.check, is_rehearsal=call.is_rehearsal)
-                    with suppress(AlreadyReturned):
-                        result = fn(Job(call), *args, **kwargs)
+                    result = _call_or_repeat(call, lambda: fn(Job(call), *args, **kwargs))
                     call.context.has_result = result is not None
                 except BaseException as error:
                     if os.getpid() != pid:
@@ -457,6 +457,21 @@ def _connect_process() -> tuple[_Process | None, bool]:
     if client is not None:
         _process = _Process(client, os.getpid())
     return _process, is_ready
+
+
+def _call_or_repeat(call: TrainCall, function: Callable[[], Any]) -> Any:
+    """Call the train function. If it has returned from within its loop before, it ends at this loop
+    with the same value."""
+    early = EarlyReturn(_trainings.num_passed + 1, call.generation_context.rank)
+    call.epochs.at_ended_loop.append(lambda: early.repeat(call.steps.step, call.device))
+    try:
+        value = function()
+    except AlreadyReturned as returned:
+        return returned.value
+    if call.epochs.is_left_by_return and not call.is_rehearsal:
+        early.note(call.steps.step + call.steps.is_made, value)
+    early.compare(value)
+    return value
 
 
 def _take_result() -> Any:
@@ -1619,7 +1634,7 @@ class _WorkerWithoutScript(_Worker):
 
 
 class _WorkerBehind(_Worker):
-    """A worker that lacks the result of an earlier training; see trainings.py.
+    """A worker that lacks the result of an earlier training; see trainings/sequence.py.
 
     It enters no generation, but it can write the state of the job to disk.
     """

@@ -923,7 +923,7 @@ def stop_reason(signum: int) -> str:
 
 
 class Training(Struct, frozen=True):
-    """A training of a script, which runs as a job of its own; see process/trainings.py.
+    """A training of a script, which runs as a job of its own; see process/trainings/.
 
     Attributes:
         number: counts the calls of train functions, from 1.

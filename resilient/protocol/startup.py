@@ -127,6 +127,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         job_directory: the temporary directory of the job on this node. "": there is none.
         training: the number of the training that this job runs.
         results_directory: has the results of the earlier trainings. "": there is none.
+        results_copy: the place of `--checkpoint-copy-to` for the first training, or "".
         desk_path, services: the socket of the desk, and the services of `--service` by name.
     """
 
@@ -149,6 +150,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     job_directory: str = ""
     training: int = 1
     results_directory: str = ""
+    results_copy: str = ""
     interrupt_timeout_s: float = Config().interrupt_timeout_s
     kill_timeout_s: float = Config().kill_timeout_s
     desk_path: str = ""

@@ -122,6 +122,7 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
             for its in range(1, number if copy_to else 1)
         ),
         results_directory=results and str(place_of(results)),
+        results_copy=copy_to and str(place_of(copy_to)),
     )
 
 

@@ -153,6 +153,7 @@ def of_settings(
         job_directory=options.launch.scratch,
         training=options.config.training.number,
         results_directory=options.results_directory,
+        results_copy=options.results_copy,
         interrupt_timeout_s=options.config.interrupt_timeout_s,
         kill_timeout_s=options.config.kill_timeout_s,
         desk_path=desk.path,

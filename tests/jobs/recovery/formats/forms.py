@@ -25,7 +25,8 @@ STORED_TYPES = {
     "data.sampling": ["DrawStart"],
     "data.stream": ["_Record"],
     "data.reader": ["PassLog", "_Bookmark"],
-    "process.trainings": ["_ResultFile", "_LastCall"],
+    "process.trainings.sequence": ["_ResultFile", "_LastCall"],
+    "process.trainings.early_return": ["_Returned"],
     "protocol.anomalies": ["Spike"],
 }
 """The types that are encoded as a whole, by their modules. The types inside them count, too."""

@@ -81,6 +81,44 @@ def test_another_limit_opens_the_loop_again(start):
     assert results_in(start("--epochs=6").out)[0].startswith("steps=24 ")
 
 
+PRUNED = """
+import os, sys, torch, resilient
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = job.loader(torch.ones(4, 1), batch_size=1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    other = model.module if "model" in sys.argv else torch.tensor(job.rank)
+    for epoch in job.epochs(3):
+        for batch in loader:
+            model(batch.to(job.device)).sum().backward()
+            optimizer.step()
+        if epoch == 1:
+            return "pruned", other
+    print("completed")
+    return "completed", other
+print("%s %s\\n" % main(), end="")
+"""
+
+
+@pytest.mark.cpu_only
+def test_the_code_after_a_loop_does_not_run_after_a_return_within_it(launch, launcher):
+    for _ in range(2):
+        run = launch("--checkpoint-dir=state", script=launcher.script(PRUNED), num_ranks=2).wait()
+        expected = ["pruned tensor(0)", "pruned tensor(1)"]
+        assert (run.code, sorted(run.stdout.splitlines())) == (0, expected), run.text()
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+def test_a_return_whose_value_cannot_be_stored_gets_no_other_value(launch, launcher):
+    keywords = {"script": launcher.script(PRUNED), "arguments": ["model"], "num_ranks": 2}
+    assert launch("--checkpoint-dir=state", **keywords).wait().code == 0
+    run = launch("--checkpoint-dir=state", **keywords).wait()
+    assert run.code == 2 and "gives another result[0]" in run.stderr, run.text()
+
+
 TWO_TRAININGS = """
 import torch, resilient
 @resilient.train

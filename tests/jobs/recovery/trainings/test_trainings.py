@@ -208,12 +208,13 @@ def main(job, lr, num_steps, about):
         model(-torch.ones(1, device=model.device)).backward()
         optimizer.step()
         job.commit()
-    return model.module.weight.item(), model.module if "model" in sys.argv else None
+    if "nothing" not in sys.argv:
+        return model.module.weight.item(), model.module if "model" in sys.argv else None
 about = {"rank": int(os.environ["RANK"]), "world_size": int(os.environ["WORLD_SIZE"])}
 about |= {"began": time.time(), "log": f"log-{os.getpid()}" if "pid" in sys.argv else "log"}
 for lr, num_steps in (its.split("x") for its in sys.argv[1].split()):
-    weight, _ = main(float(lr), int(num_steps), about)
-    print(f"{lr}x{num_steps}={weight:g}\\n", end="")
+    if result := main(int(lr) if "int" in sys.argv else float(lr), int(num_steps), about):
+        print(f"{lr}x{num_steps}={result[0]:g}\\n", end="")
 """
 
 
@@ -265,6 +266,24 @@ def test_a_single_training_does_not_answer_another_call(sweep):
     assert sweep("1x4").code == 0
     assert_refused(sweep("2x4"), 1)
     assert sweep("1x4").stdout == "1x4=4\n" * 2
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+def test_a_training_that_returns_nothing_does_not_stand_for_another_one(sweep):
+    assert sweep("1x4", "nothing", "int").code == 0
+    assert_refused(sweep("2x4", "nothing"), 1)
+    assert sweep("2x4", "nothing", "int").code == 0  # such an option may only choose an export
+    assert_refused(sweep("2x4 1x4", "nothing", "int"), 1)
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+def test_a_start_from_the_copy_compares_the_calls(sweep, tmp_path):
+    options = [f"--checkpoint-copy-to={tmp_path}/copy"]
+    assert sweep("1x4", options=options).code == 0
+    shutil.rmtree(tmp_path / "state")
+    assert_refused(sweep("2x4", options=options), 1)
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Tells the trainings of a script apart by the values of their calls; see trainings.py.
+"""Tells the trainings of a script apart by the values of their calls; see sequence.py.
 
 A value is compared by its content if it is a setting or small data. Any other object, such as a
 model or a logger, is compared only by its class, because its attributes may differ in each process.
@@ -53,6 +53,7 @@ class Call(msgspec.Struct, frozen=True):
         numbers: the paths of the arguments that are numbers.
         incidental: those that equal the number of ranks or the time of day. If this is so in two
             calls, the argument describes the process, and not the training.
+        floats: those of them that are floats, such as a learning rate.
         is_whole: False: an argument that has no checksum here may have been there all the same.
     """
 
@@ -61,6 +62,7 @@ class Call(msgspec.Struct, frozen=True):
     numbers: tuple[str, ...] = ()
     incidental: tuple[str, ...] = ()
     is_whole: bool = False
+    floats: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, name: str, arguments: Mapping[str, Any]) -> Call:
@@ -74,16 +76,21 @@ class Call(msgspec.Struct, frozen=True):
             or (type(its) is float and abs(its - now_s) < _DAY_S)
         )
         digests = {path: _digest_of(its) for path, its in leaves.items()}
-        return cls(name, digests, tuple(found), tuple(incidental), is_whole=True)
+        floats = (path for path, its in found.items() if not isinstance(its, numbers.Integral))
+        return cls(name, digests, tuple(found), tuple(incidental), True, tuple(floats))
 
-    def difference_from(self, stored: Call, *, only_numbers: bool = False) -> str:
+    def difference_from(
+        self, stored: Call, *, only_numbers: bool = False, only_floats: bool = False
+    ) -> str:
         """Return the name of something in which this call differs from a stored one, or ""."""
-        if self.name != stored.name:
+        if self.name != stored.name and not only_floats:
             return "the name of its function"
         paths = self.arguments | stored.arguments if stored.is_whole else stored.arguments
         ignored = set(self.incidental) & set(stored.incidental if stored.is_whole else paths)
         if only_numbers:
             ignored |= paths.keys() - {*self.numbers, *stored.numbers}
+        if only_floats:
+            ignored |= paths.keys() - {*self.floats, *stored.floats}
         differing = (its for its in paths if self.arguments.get(its) != stored.arguments.get(its))
         return next((path for path in differing if path not in ignored), "")
 

@@ -16,31 +16,28 @@ exist. So a call that differs from the next training, and equals a later one, is
 
 **A call never gets the result of a different one.** It is refused if it equals no training, and the
 next one has a result file. Only the last training has none, and may continue with other arguments.
-If it has finished, too, rank 0 has noted its call, and refuses another one that makes no step.
+If it has finished, too, rank 0 has noted its call, and refuses another one that makes no step. A
+single training that gives no answer may get other options, but not as the beginning of a sweep.
 """
 
 from __future__ import annotations
 
 import builtins
-import functools
 import io
 import itertools
 import os
-from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
 import msgspec
-import numpy
-import torch
 
-from resilient import migration
 from resilient.devices import groups
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.patches import around, patch
 from resilient.process import preamble
-from resilient.process.calls import Call, Digests, digests_of, first_difference
+from resilient.process.trainings import files
+from resilient.process.trainings.calls import Call, Digests, digests_of, first_difference
 from resilient.protocol import startup
 from resilient.setup import switches
 from resilient.setup.first_values import FirstValues
@@ -48,14 +45,8 @@ from resilient.setup.holders import MISSING
 from resilient.state import encoding
 from resilient.state.small_state.rng import Generators, RandomState
 from resilient.stderr import say
-from resilient.storage import Place, place_of
 
-MAX_BYTES = 16 << 20
-"""The limit for a return value. Each rank keeps a copy of it, even if no training follows."""
-
-_ITEM_BYTES = 16
-_RESULTS = "results"
-_LAST_CALL = f"{_RESULTS}/last-call"
+_LAST_CALL = "last-call"
 
 IN_TRAINER = "this result is the state of its trainer"
 """The reason for which a job with --adapt has no result files."""
@@ -90,11 +81,17 @@ class _ResultFile(msgspec.Struct, frozen=True):
 
 class _LastCall(msgspec.Struct, frozen=True):
     """The call with which a training has finished, its number of steps, and the `start` of its
-    result."""
+    result.
+
+    Attributes:
+        is_answer: False for a single training that has no argument or returns nothing. Its further
+            start is an ordinary resume, for example to evaluate or to export the model.
+    """
 
     call: Call
     step: int
     start: str
+    is_answer: bool = True
 
 
 class Behind(NamedTuple):
@@ -116,6 +113,7 @@ class Trainings:
         self._last: _ResultFile | None = None
         self._has_named_lack = False
         self._call = Call()
+        self._refusal_of_sequel: ConfigError | None = None  # it holds if a further call follows
         self._between = ExitStack()  # until the next call
 
     @property
@@ -134,6 +132,8 @@ class Trainings:
         """
         self._between.close()
         self._call, settings = call, startup.read_settings()
+        if self._refusal_of_sequel is not None:
+            return self._refusal_of_sequel
         if self._last is not None:
             self._write_result()
         number = self.num_passed + 1
@@ -189,12 +189,17 @@ class Trainings:
         """
         number, settings = self.num_passed + 1, startup.read_settings()
         try:
-            last: _LastCall = _load(number, _LAST_CALL, _LastCall)
+            last = files.load(number, _LAST_CALL, _LastCall, with_copy=True)
         except (FileNotFoundError, CheckpointCorrupt):
             return None
         only_numbers = last.start == settings.job_directory != "" or settings.adapts
         path = self._call.difference_from(last.call, only_numbers=only_numbers)
-        return _refusal(self._call, number, path) if path and last.step == step else None
+        if last.step != step or not path:
+            return None
+        if not last.is_answer:
+            self._refusal_of_sequel = _refusal(self._call, number, path)
+            path = self._call.difference_from(last.call, only_floats=True)
+        return _refusal(self._call, number, path) if path else None
 
     # ------------------------------------------------------------ in a rank that has trained
 
@@ -202,13 +207,12 @@ class Trainings:
         """Note the result of the training that has just returned, before the script changes it."""
         self.num_passed += 1
         settings = startup.read_settings()
-        # A single training that returns nothing gives no answer. Its further start is an ordinary
-        # resume, for example to evaluate or to export the model.
-        is_answer = self.num_passed > 1 or (value is not None and len(self._call.arguments) > 1)
-        if is_answer and settings.checkpoints is not None and os.environ.get("RANK") == "0":
-            last = _LastCall(self._call, step, settings.job_directory)
+        is_own = self._refusal_of_sequel is None
+        if is_own and settings.checkpoints is not None and os.environ.get("RANK") == "0":
+            is_answer = self.num_passed > 1 or (value is not None and len(self._call.arguments) > 1)
+            last = _LastCall(self._call, step, settings.job_directory, is_answer)
             with suppress(OSError):  # the result itself is on disk
-                _store(self.num_passed, _LAST_CALL, last)
+                files.store(self.num_passed, _LAST_CALL, last, with_copy=True)
         empty = _ResultFile(self._call, _world_size(), start=settings.job_directory)
         try:
             empty = msgspec.structs.replace(empty, returned=digests_of({"result": value}))
@@ -225,7 +229,7 @@ class Trainings:
         if rank == 0:
             self._compare_with_first_time(result)
         try:
-            _store(self.num_passed, f"{_RESULTS}/rank-{rank}", result)
+            files.store(self.num_passed, f"rank-{rank}", result)
         except OSError as error:
             result = msgspec.structs.replace(result, lack=f"it cannot be written ({error})")
         if rank == 0 and result.lack and not self._has_named_lack:
@@ -265,13 +269,7 @@ class Trainings:
             return Behind(number, result.lack)
         device = groups.pick_device(int(os.environ["LOCAL_RANK"]))
         encoding.note_device(device)
-
-        @functools.cache  # one tensor may have several places
-        def get(key: str, kind: str) -> torch.Tensor:
-            tensor = encoding.tensor_of_node(result.tensors[key])
-            return tensor if kind == "cpu" else tensor.to(device)
-
-        switched = encoding.unpack(result.switched, get)
+        switched = files.unpack(result.switched, result.tensors, device)
         for holder in switches.of_process():
             for name, value in switched.get(holder.path, {}).items():
                 assert holder.write is not None
@@ -279,8 +277,9 @@ class Trainings:
         RandomState().write(result.generators)
         self.num_passed = number
         with suppress(OSError):
-            self._watch_reads(_place_of(number).status(f"{_RESULTS}/rank-0").written_unix_s)
-        return encoding.unpack(result.value, get)
+            (place,) = files.places_of(number)
+            self._watch_reads(place.status(f"{files.RESULTS}/rank-0").written_unix_s)
+        return files.unpack(result.value, result.tensors, device)
 
     def _watch_reads(self, next_began_s: float) -> None:
         """Name a file that the script reads now, and that a later training has changed."""
@@ -305,7 +304,7 @@ def note_finish() -> None:
     settings = startup.read_settings()
     if settings.training > 1 and settings.checkpoints is not None:
         with suppress(OSError):  # only a script that leaves this training out needs the note
-            _write_file(settings.training, startup.FINISHED, b"")
+            files.places_of(settings.training)[0].put(startup.FINISHED, b"")
 
 
 def _world_size() -> int:
@@ -314,8 +313,9 @@ def _world_size() -> int:
 
 def _refusal(call: Call, number: int, path: str) -> ConfigError:
     advice = "Make the same calls in each process of the job"
-    if (settings := startup.read_settings()).checkpoints is not None:
-        results = f"{startup.place_of_training(settings.results_directory, number)}/{_RESULTS}"
+    if startup.read_settings().checkpoints is not None:
+        places = files.places_of(number, with_copy=True)
+        results = " and ".join(str(place / files.RESULTS) for place in places)
         advice = (
             "Make the old call, or choose another --checkpoint-dir for the new one. If the "
             f"difference has no effect on the training, remove {results}"
@@ -363,89 +363,22 @@ def _with_result(empty: _ResultFile, value: Any, first_values: FirstValues | Non
     if first_values is None:
         is_program = startup.read_settings().adapts
         raise ConfigError(IN_TRAINER if is_program else "--new-processes hides what it has changed")
-    if _is_large(value):
-        raise ConfigError(f"its result has more than {MAX_BYTES >> 20} MiB")
     switched, path = first_values.left_behind()
     unknown = (its for its in switched.get("os.environ", ()) if not its.startswith(_SETTINGS))
     if path := path or next((f"the variable {its}" for its in unknown), ""):
         raise ConfigError(f"it has changed {path}")
-    tensors: dict[str, torch.Tensor] = {}
-
-    def put(path: str, tensor: torch.Tensor) -> str:
-        if type(tensor) is not torch.Tensor:
-            raise ConfigError(f"it has returned a {type(tensor).__name__}")
-        tensors[str(id(tensor))] = tensor
-        return str(id(tensor))
-
-    def packed(value: Any, path: str) -> encoding.Node:
-        try:
-            return encoding.pack(value, path, put)
-        except ConfigError as error:  # its advice is about protected objects
-            raise ConfigError(str(error).partition(":")[0]) from None
-
+    tensors: dict[str, Any] = {}
     for path, values in switched.items():
         values.update({name: None for name, its in values.items() if its is MISSING})
-        packed(values.get(""), path)
-    node = packed(value, "its result")
+        files.pack(values.get(""), path, tensors)
     return msgspec.structs.replace(
         empty,
-        value=node,
-        tensors={key: encoding.node_of_tensor(its) for key, its in tensors.items()},
-        switched=packed(switched, ""),
+        value=files.pack(value, "its result", tensors),
+        switched=files.pack(switched, "", tensors),
+        tensors=tensors,
         generators=RandomState().read(),
     )
 
 
-def _is_large(value: Any) -> bool:
-    """Return whether a value has more than MAX_BYTES. This copies nothing, and stops early."""
-    num_bytes, parts = 0, [iter([value])]
-    while parts and num_bytes <= MAX_BYTES:
-        part = next(parts[-1], MISSING)
-        if part is MISSING:
-            parts.pop()
-        elif isinstance(part, torch.Tensor | numpy.ndarray):
-            num_bytes += part.nbytes
-        elif isinstance(part, dict | list | tuple | set | frozenset | deque):
-            parts.append(iter(part.items() if isinstance(part, dict) else part))
-            num_bytes += _ITEM_BYTES
-        else:
-            num_bytes += _ITEM_BYTES + (len(part) if isinstance(part, str | bytes) else 0)
-    return num_bytes > MAX_BYTES
-
-
 def _read_result(number: int, rank: int) -> _ResultFile:
-    """Return the file of a rank. A rank that the training did not have gets that of its last."""
-
-    def read(rank: int) -> _ResultFile:
-        found: _ResultFile = _load(number, f"{_RESULTS}/rank-{rank}", _ResultFile)
-        return found
-
-    with suppress(FileNotFoundError):
-        return read(rank)
-    return read(min(rank, read(0).world_size - 1))
-
-
-def _load(number: int, name: str, kind: type) -> Any:
-    data = migration.result(_read_file(number, name), f"the file {name} of training {number}")
-    return encoding.decode(data, kind)
-
-
-def _store(number: int, name: str, content: msgspec.Struct) -> None:
-    _write_file(number, name, encoding.encode(migration.with_version(content)))
-
-
-# ---------------------------------------------------------------- the files of a training
-
-
-def _read_file(number: int, name: str) -> bytes:
-    return _place_of(number).read(name)
-
-
-def _write_file(number: int, name: str, data: bytes) -> None:
-    _place_of(number).put(name, data)
-
-
-def _place_of(number: int) -> Place:
-    if not (directory := startup.read_settings().results_directory):
-        raise FileNotFoundError("the job has no temporary directory")
-    return place_of(startup.place_of_training(directory, number))
+    return files.load_of_rank(lambda its: files.load(number, f"rank-{its}", _ResultFile), rank)

@@ -1,0 +1,121 @@
+"""Reads and writes the files in the folder `results` of a training."""
+
+from __future__ import annotations
+
+import functools
+from collections import deque
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import msgspec
+import numpy
+import torch
+
+from resilient import migration
+from resilient.errors import ConfigError
+from resilient.protocol import startup
+from resilient.setup.holders import MISSING
+from resilient.state import encoding
+from resilient.storage import Place, place_of
+
+MAX_BYTES = 16 << 20
+"""The limit for a return value. Each rank keeps a copy of it, even if no training follows."""
+
+RESULTS = "results"
+
+_ITEM_BYTES = 16
+
+Content = TypeVar("Content", bound=msgspec.Struct)
+
+
+def places_of(number: int, *, with_copy: bool = False) -> list[Place]:
+    """Return the directory of a training.
+
+    Args:
+        with_copy: add its place in `--checkpoint-copy-to`, if there is one.
+    """
+    settings = startup.read_settings()
+    if not settings.results_directory:
+        raise FileNotFoundError("the job has no temporary directory")
+    roots = filter(None, [settings.results_directory, settings.results_copy * with_copy])
+    return [place_of(startup.place_of_training(root, number)) for root in roots]
+
+
+def store(number: int, name: str, content: msgspec.Struct, *, with_copy: bool = False) -> None:
+    """Write a file of a training. Raises OSError."""
+    data = encoding.encode(migration.with_version(content))
+    for place in places_of(number, with_copy=with_copy):
+        place.put(f"{RESULTS}/{name}", data)
+
+
+def load(number: int, name: str, kind: type[Content], *, with_copy: bool = False) -> Content:
+    """Read a file of a training. Raises OSError, CheckpointCorrupt or UnsupportedFormat."""
+    path, (own, *copies) = f"{RESULTS}/{name}", places_of(number, with_copy=with_copy)
+    data = (copies[0] if copies and not own.has(path) else own).read(path)
+    content: Content = encoding.decode(
+        migration.result(data, f"the file {path} of training {number}"), kind
+    )
+    return content
+
+
+def load_of_rank(read: Callable[[int], Content], rank: int) -> Content:
+    """Return the file of a rank. A rank that the training did not have gets that of its last."""
+    try:
+        return read(rank)
+    except FileNotFoundError:
+        return read(min(rank, read(0).world_size - 1))  # type: ignore[attr-defined]
+
+
+# ---------------------------------------------------------------- values
+
+
+def pack(value: Any, path: str, tensors: dict[str, Any]) -> encoding.Node:
+    """Return the node of a value, and add the nodes of its tensors to `tensors`.
+
+    Raises:
+        ConfigError: a file cannot hold the value. The message is the reason.
+    """
+
+    def put(path: str, tensor: torch.Tensor) -> str:
+        if type(tensor) is not torch.Tensor:
+            raise ConfigError(f"it has returned a {type(tensor).__name__}")
+        if (key := str(id(tensor))) not in tensors:
+            tensors[key] = encoding.node_of_tensor(tensor)
+            seen.append(tensor)
+        return key
+
+    seen: list[torch.Tensor] = []  # no other tensor may get one of these ids
+    if _is_large(value):
+        raise ConfigError(f"{path} has more than {MAX_BYTES >> 20} MiB")
+    try:
+        return encoding.pack(value, path, put)
+    except ConfigError as error:  # its advice is about protected objects
+        raise ConfigError(str(error).partition(":")[0]) from None
+
+
+def unpack(node: encoding.Node, tensors: dict[str, Any], device: torch.device) -> Any:
+    """Return the value of a result of `pack`."""
+
+    @functools.cache  # one tensor may have several places
+    def get(key: str, kind: str) -> torch.Tensor:
+        tensor = encoding.tensor_of_node(tensors[key])
+        return tensor if kind == "cpu" else tensor.to(device)
+
+    return encoding.unpack(node, get)
+
+
+def _is_large(value: Any) -> bool:
+    """Return whether a value has more than MAX_BYTES. This copies nothing, and stops early."""
+    num_bytes, parts = 0, [iter([value])]
+    while parts and num_bytes <= MAX_BYTES:
+        part = next(parts[-1], MISSING)
+        if part is MISSING:
+            parts.pop()
+        elif isinstance(part, torch.Tensor | numpy.ndarray):
+            num_bytes += part.nbytes
+        elif isinstance(part, dict | list | tuple | set | frozenset | deque):
+            parts.append(iter(part.items() if isinstance(part, dict) else part))
+            num_bytes += _ITEM_BYTES
+        else:
+            num_bytes += _ITEM_BYTES + (len(part) if isinstance(part, str | bytes) else 0)
+    return num_bytes > MAX_BYTES
