@@ -31,6 +31,8 @@ spec:
           valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
         - name: RESILIENT_MACHINE  # the host name is that of the pod
           valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+        - name: RESILIENT_RDZV_SECRET
+          valueFrom: {secretKeyRef: {name: resilient, key: secret}}
         command:
         - resilient-run
         - --nnodes=3:4

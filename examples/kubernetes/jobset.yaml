@@ -39,6 +39,8 @@ spec:
                 valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
               - name: RESILIENT_MACHINE
                 valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+              - name: RESILIENT_RDZV_SECRET
+                valueFrom: {secretKeyRef: {name: resilient, key: secret}}
               command:
               - resilient-run
               - --nnodes=3:4

@@ -8,7 +8,6 @@ endpoint serves. The constants below show how each key of `--rdzv-conf` is used.
 from __future__ import annotations
 
 import difflib
-import math
 import os
 import re
 import secrets
@@ -19,15 +18,19 @@ from typing import Any
 
 from resilient.errors import ConfigError
 from resilient.protocol.model import Config
-from resilient.stderr import one_line, write
+from resilient.stderr import write
 from resilient.torch_private.elastic import parse_rendezvous_config
+from resilient_run.durations import EXAMPLES, seconds_in
 from resilient_run.network.endpoints import join_host_port, split_host_port
+from resilient_run.rendezvous import secret as job_secret
 from resilient_run.rendezvous.etcd import options as etcd_options
 
 DEFAULT_PORT = 29400  # the default of torchrun's backend c10d
 DEFAULT_MASTER_PORT = 29500  # the default of torchrun's backend static
 MAX_ID_LENGTH = 200
-MIN_SECRET_LENGTH = 16  # Somebody who has recorded a connection could guess a shorter one.
+STATIC_TIMEOUT_S = 900.0
+"""How long the nodes of torchrun's backend static wait for each other by default."""
+CONNECT_TIMEOUT_S = 60.0  # the default of torchrun's read_timeout
 
 _IGNORED = (
     "close_timeout",
@@ -35,7 +38,6 @@ _IGNORED = (
     "keep_alive_interval",
     "keep_alive_max_attempt",
     "rank",
-    "read_timeout",
     "store_type",
     "use_libuv",
 )
@@ -43,13 +45,15 @@ _IGNORED = (
 _C10D_KEYS = ("is_host",)
 """Keys that only the backend c10d has."""
 _TIMES = {
-    "join_timeout": "min_nodes_timeout_s",
     "timeout": "min_nodes_timeout_s",
+    "join_timeout": "min_nodes_timeout_s",
     "last_call_timeout": "last_call_s",
     "grow_delay": "grow_delay_s",
     "orphan_timeout": "orphan_timeout_s",
 }
-"""The field of `Config` that each time in --rdzv-conf sets."""
+"""The field of `Config` that each time in --rdzv-conf sets. A later key counts more."""
+_WAITS = ("connect_timeout", "read_timeout")
+KEYS = {*_TIMES, *_WAITS, *_IGNORED, *_C10D_KEYS, *etcd_options.KEYS, *job_secret.KEYS}
 
 
 @dataclass(frozen=True)
@@ -60,7 +64,7 @@ class RendezvousOptions:
         backend: "memory" (a job on one node), "etcd3" or "c10d".
         run_id: the id of the job. It is the same on all nodes.
         spec: options that must be the same on all nodes. See resilient_run.rendezvous.JobSpec.
-        secret: the secret that the user has given to all nodes. b"": there is none.
+        secret: the secret that all nodes have outside of etcd. b"": there is none.
         etcd: the `EtcdOptions`, for etcd3.
         host, port: the endpoint, for c10d.
         is_host: whether this node serves the rendezvous, for c10d. None: it does if `host` is an
@@ -78,7 +82,7 @@ class RendezvousOptions:
     port: int = 0
     is_host: bool | None = None
     ttl_s: int = 10
-    connect_timeout_s: float = 60.0
+    connect_timeout_s: float = CONNECT_TIMEOUT_S
 
     @property
     def has_peers(self) -> bool:
@@ -104,13 +108,13 @@ def read(args: Any, secret: str | None) -> RendezvousOptions:
     if args.standalone and args.nnodes != "1:1":
         raise ConfigError(f"--standalone is for one node, but --nnodes is {args.nnodes}")
     if args.standalone or (args.nnodes == "1:1" and backend in ("static", "c10d")):
-        if args.node_rank:
+        if args.node_rank and backend == "static" and not args.standalone:
             raise ConfigError(f"--node-rank {args.node_rank}: with one node it can only be 0")
         return RendezvousOptions(run_id=run_id or _new_run_id(args))
     if backend == "etcd3":
-        options = _etcd(args, conf, run_id, secret)
+        options = _etcd(args, conf, run_id)
     elif backend in ("c10d", "static"):
-        options = _c10d(args, conf, run_id or "none", secret)
+        options = _c10d(args, conf, run_id or "none")
     elif backend in ("etcd", "etcd-v2"):
         raise ConfigError(
             f"--rdzv-backend {backend} uses the v2 API, which etcd has removed. Use etcd3"
@@ -121,8 +125,17 @@ def read(args: Any, secret: str | None) -> RendezvousOptions:
     return replace(
         options,
         ttl_s=etcd_options.parse_lease(conf.get("lease", str(etcd_options.DEFAULT_TTL_S))),
-        connect_timeout_s=_seconds("connect_timeout", conf.get("connect_timeout", "60")),
+        connect_timeout_s=_connect_timeout_s(backend, conf),
+        secret=job_secret.read(conf, secret, uses_home=backend != "etcd3"),
     )
+
+
+def _connect_timeout_s(backend: str, conf: Mapping[str, str]) -> float:
+    """Return how long a node waits for the rendezvous. Torchrun has a key for each backend."""
+    is_static = backend == "static"
+    keys = ("connect_timeout", *(("timeout", "join_timeout") if is_static else ("read_timeout",)))
+    default_s = STATIC_TIMEOUT_S if is_static else CONNECT_TIMEOUT_S
+    return next((_seconds(key, conf[key]) for key in keys if key in conf), default_s)
 
 
 def _new_run_id(args: Any) -> str:
@@ -133,23 +146,23 @@ def _new_run_id(args: Any) -> str:
     return f"{readable}-{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(2)}"
 
 
-def _etcd(args: Any, conf: Mapping[str, str], run_id: str, secret: str | None) -> RendezvousOptions:
+def _etcd(args: Any, conf: Mapping[str, str], run_id: str) -> RendezvousOptions:
     if not args.rdzv_endpoint:
         raise ConfigError("--rdzv-backend etcd3 needs --rdzv-endpoint HOST:PORT[,HOST:PORT...]")
     etcd, _ = etcd_options.etcd_options(args.rdzv_endpoint, conf)
     if not run_id:  # two jobs in one etcd would have the same id
         raise ConfigError("give the job an --rdzv-id of its own, and use it on all nodes")
     _refuse_keys(conf, _C10D_KEYS)
-    return RendezvousOptions("etcd3", run_id, secret=_secret(conf, secret), etcd=etcd)
+    return RendezvousOptions("etcd3", run_id, etcd=etcd)
 
 
-def _c10d(args: Any, conf: Mapping[str, str], run_id: str, secret: str | None) -> RendezvousOptions:
-    endpoint, is_host = args.rdzv_endpoint, None
+def _c10d(args: Any, conf: Mapping[str, str], run_id: str) -> RendezvousOptions:
+    endpoint, is_host = args.rdzv_endpoint.strip(), None
     what = f"--rdzv-endpoint {endpoint}"
     if args.rdzv_backend == "static":
         is_host = int(args.node_rank) == 0
         if not endpoint:
-            master = str(args.master_addr).strip("[]")
+            master = str(args.master_addr).strip().strip("[]")
             endpoint = join_host_port(master, args.master_port or DEFAULT_MASTER_PORT)
             what = "--master-addr and --master-port"
     if not endpoint:
@@ -158,31 +171,15 @@ def _c10d(args: Any, conf: Mapping[str, str], run_id: str, secret: str | None) -
             "HOST is the node that serves the rendezvous"
         )
     try:
-        host, port = split_host_port(endpoint, DEFAULT_PORT)
+        # Programs write the address in this form for `init_process_group`.
+        bare = re.sub("(?i)^tcp://", "", endpoint).rstrip(",/")
+        host, port = split_host_port(bare, DEFAULT_PORT)
     except ValueError:
         raise ConfigError(f"{what}: must be HOST or HOST:PORT") from None
     if "is_host" in conf:
         is_host = _yes_or_no("is_host", conf["is_host"])
     _refuse_keys(conf, [key for key in etcd_options.KEYS if key != "lease"])
-    return RendezvousOptions(
-        "c10d", run_id, secret=_secret(conf, secret), host=host, port=port, is_host=is_host
-    )
-
-
-def _secret(conf: Mapping[str, str], secret: str | None) -> bytes:
-    """Return the secret of the job, from the file in --rdzv-conf or from the environment."""
-    source = "RESILIENT_RDZV_SECRET"
-    if "secret_file" in conf:
-        source = f"--rdzv-conf secret_file={conf['secret_file']}"
-        secret = etcd_options.first_line("secret_file", conf["secret_file"])
-    if secret is None:
-        return b""
-    if len(secret) < MIN_SECRET_LENGTH:
-        raise ConfigError(
-            f"{source}: the secret has fewer than {MIN_SECRET_LENGTH} characters. Make one with "
-            "`openssl rand -hex 32`"
-        )
-    return secret.encode(errors="surrogateescape")
+    return RendezvousOptions("c10d", run_id, host=host, port=port, is_host=is_host)
 
 
 def _check_run_id(run_id: str) -> None:
@@ -199,28 +196,33 @@ def _check_run_id(run_id: str) -> None:
 
 
 def read_conf(text: str) -> dict[str, str]:
-    """Return the settings without the keys that no backend has, which torchrun ignores too.
+    """Return the settings by their keys.
 
-    One line names these keys. Their values are not printed, because one may be a password.
+    Raises:
+        ConfigError: a key has no value, or no backend has it. Torchrun ignores such a key, but the
+            job would then run without the secret or the certificate that the user has meant. The
+            message shows no value, because one may be a password.
     """
     if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"":  # a shell keeps doubled quotes
         write("resilient-run: ignoring the quotes around the value of --rdzv-conf")
         text = text[1:-1]
-    conf = parse_rendezvous_config(text)
-    known = {*_TIMES, *_IGNORED, *_C10D_KEYS, *etcd_options.KEYS, "connect_timeout", "secret_file"}
-    unknown = []
-    for key in conf.keys() - known:
-        close = difflib.get_close_matches(key, known, n=1)
-        unknown.append(f"{key} (did you mean {close[0]}?)" if close else key)
-    if unknown:
-        names = ", ".join(sorted(unknown))
-        write(f"resilient-run: ignoring unknown keys of --rdzv-conf: {one_line(names)}")
-    return {key: value for key, value in conf.items() if key in known}
+    try:
+        conf = parse_rendezvous_config(text.strip().strip(","))
+    except ValueError as error:
+        raise ConfigError(f"--rdzv-conf: {error}") from None
+    for key in sorted(conf.keys() - KEYS):
+        close = difflib.get_close_matches(key.lower(), KEYS, n=1)
+        advice = f"did you mean {close[0]}?" if close else "remove it"
+        raise ConfigError(f"--rdzv-conf has the unknown key {key[:60]}: {advice}")
+    return conf
 
 
-def times(conf: Mapping[str, str]) -> dict[str, float]:
-    """Return the times in --rdzv-conf by their names in `Config`, in seconds."""
-    return {_TIMES[key]: _seconds(key, value) for key, value in conf.items() if key in _TIMES}
+def times(args: Any, rendezvous: RendezvousOptions) -> dict[str, float]:
+    """Return the times of the rendezvous by their names in `Config`, in seconds."""
+    conf, found = args.rdzv_conf or {}, {"lease_s": float(rendezvous.ttl_s)}
+    if rendezvous.has_peers and args.rdzv_backend == "static":
+        found["min_nodes_timeout_s"] = STATIC_TIMEOUT_S
+    return found | {name: _seconds(key, conf[key]) for key, name in _TIMES.items() if key in conf}
 
 
 def job_settings(config: Config) -> dict[str, str]:
@@ -241,14 +243,9 @@ def _refuse_keys(conf: Mapping[str, str], keys: Sequence[str]) -> None:
 
 
 def _seconds(key: str, value: str) -> float:
-    try:
-        seconds = float(value)
-    except ValueError:
-        seconds = math.nan
-    if not 0 < seconds < math.inf and not (
-        seconds == 0 and key in ("last_call_timeout", "grow_delay")
-    ):
-        raise ConfigError(f"--rdzv-conf {key}={value}: must be a positive number")
+    seconds = seconds_in(value)
+    if seconds is None or not (seconds or key in ("last_call_timeout", "grow_delay")):
+        raise ConfigError(f"--rdzv-conf {key}={value}: must be a positive time, such as {EXAMPLES}")
     return seconds
 
 

@@ -14,15 +14,12 @@ from __future__ import annotations
 
 import os
 import re
-import secrets
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from resilient.errors import ConfigError
@@ -34,7 +31,6 @@ from resilient_run.health import machine_file
 FIRST_PORT, NUM_PORTS = 20000, 9000
 """The job id selects one of these ports, because two jobs may share a node. They lie below the
 ports of torchrun, and below those that Linux gives to outgoing connections."""
-SECRET_FILE = "~/.resilient-secret"
 SRUN_OPTIONS = ("--ntasks-per-node=1", "--no-kill", "--kill-on-bad-exit=0", "--wait=0")
 """The last three options keep the other nodes running when one is down, has failed, or has left."""
 MARGIN_S = 5
@@ -61,7 +57,7 @@ def complete_options(args: Namespace, environ: Mapping[str, str], *, has_nnodes:
         args: the values of all options, after `options.read_values`.
 
     Raises:
-        ConfigError: the step does not fit the options, or there can be no secret.
+        ConfigError: the step does not fit the options.
     """
     if "SLURM_STEP_NODELIST" not in environ or args.standalone:
         return
@@ -86,8 +82,6 @@ def complete_options(args: Namespace, environ: Mapping[str, str], *, has_nnodes:
     args.rdzv_id = f"slurm-{job}" if args.rdzv_id == "none" else args.rdzv_id
     is_host = not other and host == environ["SLURMD_NODENAME"]
     args.rdzv_conf = {"is_host": str(is_host), **(args.rdzv_conf or {})}
-    if "RESILIENT_RDZV_SECRET" not in environ and "secret_file" not in args.rdzv_conf:
-        args.rdzv_conf["secret_file"] = str(_secret_file())
 
 
 def switch() -> str:
@@ -115,28 +109,6 @@ def _running_job(job: str) -> tuple[str, str]:
         f"RESILIENT_JOIN={job}: this job does not run. Name it as squeue does, such as 1234, or "
         "1234_5 for a task of an array"
     )
-
-
-def _secret_file() -> Path:
-    """Return the file with a secret in the home directory, which the nodes of a cluster share.
-
-    Slurm gives a job no secret value. So the first node that needs the file creates it. A link
-    fails if another node was faster, and no node can read a file that is half written.
-    """
-    path = Path(SECRET_FILE).expanduser()
-    try:
-        if not path.exists():
-            with tempfile.NamedTemporaryFile("w", dir=path.parent) as file:  # only for this user
-                print(secrets.token_hex(32), file=file, flush=True)
-                os.fsync(file.fileno())
-                with suppress(FileExistsError):
-                    os.link(file.name, path)
-        return path
-    except OSError as error:
-        raise ConfigError(
-            f"{path} cannot hold the secret of the job ({error.strerror}): "
-            "export RESILIENT_RDZV_SECRET=$(openssl rand -hex 32) before srun"
-        ) from None
 
 
 def code_after_drain(code: int) -> int:

@@ -73,6 +73,7 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     for name in [name for name in os.environ if name.startswith("SLURM_")]:
         del os.environ[name]  # the tests may run under srun, but their jobs are no steps of it
+    os.environ.pop("RESILIENT_RDZV_SECRET", None)
     os.environ[MARK] = uuid.uuid4().hex
     # A background job of a shell ignores SIGINT, and its children would inherit this setting.
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -82,7 +83,18 @@ def pytest_configure(config: pytest.Config) -> None:
         tempfile.gettempdir()  # cache the original directory, so that pytest keeps using it
         # Killed jobs leave temporary files behind, so use a directory that is removed at the end.
         os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="rt-")
+        os.environ["HOME"] = str(_new_home(Path(os.environ["TMPDIR"], "home")))
         config.warm_server = start_server()  # type: ignore[attr-defined]
+
+
+def _new_home(home: Path) -> Path:
+    """Make a home directory for the secret that jobs create. The tools that tests call still find
+    their settings and their downloads."""
+    home.mkdir()
+    for name in (".cache", ".config", ".gitconfig", ".pip"):
+        if (Path.home() / name).exists():
+            (home / name).symlink_to(Path.home() / name)
+    return home
 
 
 @pytest.hookimpl(wrapper=True)

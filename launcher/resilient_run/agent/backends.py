@@ -57,7 +57,7 @@ async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]
             who = "" if options.run_id == "none" else " and knows its --rdzv-id"
             say(
                 f"anyone who can connect to port {options.port} of this host{who} can join this "
-                "job: set RESILIENT_RDZV_SECRET on all nodes to keep others out"
+                "job, because it has --rdzv-conf secret=none"
             )
         return rendezvous
     return LocalRendezvous(JobStore(first_incarnation=0))

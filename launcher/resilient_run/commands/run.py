@@ -47,6 +47,7 @@ from resilient_run.health import custom_checks, machine_file
 from resilient_run.health.link_verdicts import retry_s
 from resilient_run.network import addresses
 from resilient_run.network.names import NodeName
+from resilient_run.rendezvous import secret
 from resilient_run.services import specs
 from resilient_run.waits import Reminder
 from resilient_run.workers.diagnostics import write_error_file
@@ -225,13 +226,13 @@ def _make_options(args: argparse.Namespace) -> Options:
     from resilient_run.options import Options, job_spec
 
     # Removed, so that workers do not inherit it: scripts often log their whole environment.
-    rendezvous = rendezvous_options.read(args, os.environ.pop("RESILIENT_RDZV_SECRET", None))
+    rendezvous = rendezvous_options.read(args, os.environ.pop(secret.VARIABLE, None))
     if not is_url(args.checkpoint_dir):
         _check_writable("--checkpoint-dir", args.checkpoint_dir, rendezvous.has_peers)
     if args.log_dir != os.devnull:
         _check_writable("--log-dir", args.log_dir, rendezvous.has_peers)
     hang_timeout_s = None if args.hang_timeout in ("auto", "off") else args.hang_timeout
-    times = rendezvous_options.times(args.rdzv_conf or {}) | {"lease_s": float(rendezvous.ttl_s)}
+    times = rendezvous_options.times(args, rendezvous)
     config = _make_config(args, times, hang_timeout_s)
     spec = job_spec(args) | rendezvous_options.job_settings(config)
     launch = _make_launch(args)

@@ -31,6 +31,8 @@ _REMOTE = (("192.0.2.1", socket.AF_INET), ("2001:db8::1", socket.AF_INET6))
 def own_address(endpoints: Sequence[str], local_addr: str | None) -> str:
     """Return the IP address at which other nodes reach this one.
 
+    If the endpoints are on loopback, so is this address, and no other machine can reach the job.
+
     Args:
         endpoints: the endpoints of the rendezvous, as "host:port".
         local_addr: the value of --local-addr: an address, or a name that is looked up once.
@@ -41,12 +43,26 @@ def own_address(endpoints: Sequence[str], local_addr: str | None) -> str:
     if local_addr:
         return _check_local_addr(local_addr)
     found = [address for endpoint in endpoints for address in _sources_for(endpoint)]
+    if endpoints and all(map(_is_on_loopback, endpoints)):
+        return min(filter(None, found), default=LOOPBACK)  # 127.0.0.1 comes before ::1
     others = [_source_for(address, family) for address, family in _REMOTE]
     candidates = [*found, *others, *_interface_addresses()]
     for candidate in candidates:
         if candidate is not None and is_reachable(candidate):
             return candidate
     return next((address for address in found if address is not None), LOOPBACK)
+
+
+def _is_on_loopback(endpoint: str) -> bool:
+    """Return whether an endpoint means this machine on each machine.
+
+    The name of a host does not, although Debian maps it to 127.0.1.1 on the host itself.
+    """
+    try:
+        host, _ = split_host_port(endpoint, 1)
+        return host.lower() == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def _check_local_addr(local_addr: str) -> str:

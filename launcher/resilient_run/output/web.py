@@ -179,7 +179,7 @@ class Web:
             # The id is a label of the metrics, and a part of paths that the page may name.
             raise ConfigError(
                 f"{option} can show the id of the job to everybody who can connect, and without a "
-                "secret, the id is enough to join the job. Set RESILIENT_RDZV_SECRET, or use "
+                "secret, the id is enough to join the job. Remove secret=none, or use "
                 "127.0.0.1"
             )
         lengthen_queue(server)

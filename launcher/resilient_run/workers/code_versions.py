@@ -256,7 +256,7 @@ class CodeVersions:
             return (
                 f"it lacks the job's version of {_some(needed)}, and a job without a secret sends "
                 "no code. Give this node the same files, or start all nodes with "
-                "RESILIENT_RDZV_SECRET"
+                "RESILIENT_RDZV_SECRET and without secret=none"
             )
         await _call(self._put, digest, listing)
         return ""

@@ -7,7 +7,7 @@
     password       the password of this user; other users of the machine can see it with `ps`
     password_file  a file whose first line is the password
     prefix         the beginning of all keys of all jobs                          /resilient
-    lease          seconds without a sign of life after which a node is lost      10
+    lease          the time without a sign of life after which a node is lost     10
 
 The connection uses TLS if one of the three files is given, or if the endpoints begin with
 `https://`. Without `cacert`, the authorities of the system are trusted.
@@ -19,12 +19,14 @@ All mistakes are found before a connection is opened, so this module does not im
 from __future__ import annotations
 
 import ipaddress
+import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from resilient.errors import ConfigError
+from resilient_run.durations import seconds_in
 
 if TYPE_CHECKING:
     from resilient_run.rendezvous.etcd.client import EtcdClient
@@ -131,15 +133,15 @@ def connect(options: EtcdOptions) -> EtcdClient:
 
 def _endpoints(text: str) -> list[tuple[str, str]]:
     """Return the scheme and "host:port" of each endpoint in a text like "a,https://b:2380"."""
-    if not text.strip():
+    if not (words := text.replace(",", " ").split()):
         raise ConfigError("--rdzv-endpoint is missing: give HOST[:PORT][,HOST[:PORT]...] of etcd")
-    return [_endpoint(one.strip()) for one in text.split(",")]
+    return [_endpoint(word) for word in words]
 
 
 def _endpoint(text: str) -> tuple[str, str]:
     wrong = f"--rdzv-endpoint: {text!r} is not HOST[:PORT]"
     scheme, rest = _SCHEME.fullmatch(text).groups()  # type: ignore[union-attr]  # always matches
-    scheme = (scheme or "").lower()
+    scheme = "" if scheme is None or scheme.lower() == "tcp" else scheme.lower()
     if scheme not in ("", "http", "https"):
         raise ConfigError(f"{wrong}: use http:// or https:// instead of {scheme}://")
     rest = rest.removesuffix("/")
@@ -167,7 +169,7 @@ def _is_host(host: str) -> bool:
 
 
 def _tls(schemes: set[str], conf: Mapping[str, str]) -> TlsFiles | None:
-    files = TlsFiles(conf.get("cacert", ""), conf.get("cert", ""), conf.get("key", ""))
+    files = TlsFiles(*(os.path.expanduser(conf.get(key, "")) for key in ("cacert", "cert", "key")))
     if bool(files.cert) != bool(files.key):
         raise ConfigError("--rdzv-conf: cert and key belong together. Give both, or neither")
     if "https" in schemes and len(schemes) > 1:
@@ -187,20 +189,15 @@ def _password(conf: Mapping[str, str]) -> str:
         return conf.get("password", "")
     if "password" in conf:
         raise ConfigError("--rdzv-conf: give password or password_file, not both")
-    return first_line("password_file", path)
-
-
-def first_line(key: str, path: str) -> str:
-    """Return the first line of the file that this key of --rdzv-conf names. Raise ConfigError if it
-    fails."""
+    source = f"--rdzv-conf password_file={path}"
     try:
-        with open(path, encoding="utf-8") as file:
+        with open(os.path.expanduser(path), encoding="utf-8-sig") as file:
             line = file.readline().rstrip("\r\n")
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "not UTF-8"
-        raise ConfigError(f"--rdzv-conf {key}={path}: cannot be read: {why}") from None
+        raise ConfigError(f"{source}: cannot be read: {why}") from None
     if not line:
-        raise ConfigError(f"--rdzv-conf {key}={path}: its first line is empty")
+        raise ConfigError(f"{source}: its first line is empty")
     return line
 
 
@@ -217,6 +214,7 @@ def parse_lease(text: str) -> int:
 
 
 def _whole_seconds(key: str, text: str, least_s: int, most_s: int) -> int:
-    if not (text.isascii() and text.isdigit() and least_s <= int(text[:9]) <= most_s):
+    seconds = seconds_in(text)
+    if seconds is None or seconds % 1 or not least_s <= seconds <= most_s:
         raise ConfigError(f"--rdzv-conf {key}={text}: must be whole seconds, {least_s} to {most_s}")
-    return int(text)
+    return int(seconds)

@@ -38,6 +38,7 @@ from resilient_run.rendezvous import (
     StoreLost,
     codec,
 )
+from resilient_run.rendezvous.secret import WAYS
 from resilient_run.rendezvous.store_client import StoreClient
 from resilient_run.rendezvous.tcp import protocol as tcp
 from resilient_run.rendezvous.tcp.dns import Lookup
@@ -278,8 +279,8 @@ class ServedRendezvous(StoreClient):
             await connect_to_job(reader, writer, self._key)
         except OtherJob:
             raise ConfigError(
-                f"the rendezvous at {self.endpoint} does not accept this node: give all nodes of a "
-                "job the same --rdzv-id and the same secret, and each job its own port"
+                f"the rendezvous at {self.endpoint} does not accept this node, because it has "
+                f"another secret or --rdzv-id, or another job uses this port. {WAYS}"
             ) from None
         self._num_attempts += 1
         hello = tcp.Hello(tcp.VERSION, self._session, self._num_attempts, self._ttl_s, self._spec)

@@ -18,6 +18,8 @@ from tests.support import commands
         ("10.0.0.1:65535", ("10.0.0.1:65535",)),
         ("http://a:1/,HTTP://b", ("a:1", "b:2379")),
         ("a,a:2379,b", ("a:2379", "b:2379")),
+        ("a:1\r\nb:2\n", ("a:1", "b:2")),
+        ("a b,", ("a:2379", "b:2379")),
     ],
 )
 def test_endpoints(text, endpoints):
@@ -29,7 +31,7 @@ def test_endpoints(text, endpoints):
     [
         ("", "--rdzv-endpoint is missing"),
         (" ", "--rdzv-endpoint is missing"),
-        ("a,", "'' is neither a name nor an address"),
+        (",", "--rdzv-endpoint is missing"),
         ("a:b", "the port must be 1 to 65535"),
         ("a:", "the port must be 1 to 65535"),
         ("a:0", "the port must be 1 to 65535"),
@@ -39,7 +41,6 @@ def test_endpoints(text, endpoints):
         ("[::g]:1", r"'\[::g\]' is neither"),
         ("[10.0.0.1]:1", "is neither"),
         ("-a", "is neither"),
-        ("a b", "is neither"),
         ("a[1]", r"'a\[1\]' is not HOST"),
         ("ftp://a", "http:// or https:// instead of ftp://"),
     ],
@@ -52,7 +53,7 @@ def test_what_is_no_endpoint_is_named(text, what):
 
 def test_options_are_taken_out_of_the_configuration(tmp_path):
     secret = tmp_path / "secret"
-    secret.write_text("pass word \nmore\n")
+    secret.write_text("pass word \r\nmore\n", encoding="utf-8-sig")
     options, rest = etcd_options(
         "a,b",
         {
@@ -102,7 +103,7 @@ def test_what_is_not_given():
         ("a", {"prefix": "/a//b"}, "must be like /resilient"),
         ("a", {"lease": "1"}, "2 to 3600"),
         ("a", {"lease": "3601"}, "2 to 3600"),
-        ("a", {"lease": "1e3"}, "2 to 3600"),
+        ("a", {"lease": "2.5"}, "2 to 3600"),
     ],
 )
 def test_what_is_wrong_is_said_in_one_line(endpoint, conf, what):

@@ -119,7 +119,7 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("--log-dir script.py script.py", "is not a directory"),
         ("--checkpoint-dir script.py script.py", "is not a directory"),
         ("--checkpoint-dir script.py/ck script.py", "is not a directory"),
-        ("--rdzv-conf nonsense script.py", "--rdzv-conf nonsense"),
+        ("--rdzv-conf nonsense script.py", "'nonsense' must have a value"),
         ("--logs-specs nobody script.py", "nobody"),
     ],
 )

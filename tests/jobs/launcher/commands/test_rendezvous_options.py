@@ -20,9 +20,11 @@ def parse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     for name in [name for name in os.environ if name.startswith("PET_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "train.py").write_text("")
     monkeypatch.chdir(tmp_path)
-    return lambda text: run.parse([*text.split(), "--log-dir", str(tmp_path / "logs"), "train.py"])
+    last = "--log-dir", str(tmp_path / "logs"), "train.py"
+    return lambda text, *more: run.parse([*text.split(), *more, *last])
 
 
 C10D = "--nnodes 2 --rdzv-backend c10d --rdzv-endpoint 127.0.0.1"
@@ -48,11 +50,11 @@ ETCD = "--nnodes 2:4 --rdzv-backend etcd3 --rdzv-id a --rdzv-endpoint 127.0.0.1"
         (f"{ETCD} --rdzv-conf lease=soon", "lease=soon"),
         (
             f"{ETCD} --rdzv-conf join_timeout=soon",
-            "join_timeout=soon: must be a positive number",
+            "join_timeout=soon: must be a positive time",
         ),
         (
             f"{ETCD} --rdzv-conf join_timeout=0",
-            "join_timeout=0: must be a positive number",
+            "join_timeout=0: must be a positive time",
         ),
         (f"{ETCD} --rdzv-conf cert=none.pem", "cert"),
         (f"{ETCD} --min-world-size 5", "more than the 4 ranks"),
@@ -63,9 +65,14 @@ ETCD = "--nnodes 2:4 --rdzv-backend etcd3 --rdzv-id a --rdzv-endpoint 127.0.0.1"
         (f"{C10D} --rdzv-conf secret_file=none", "secret_file=none: cannot be read"),
         (
             f"{C10D} --rdzv-conf secret_file=train.py",
-            "secret_file=train.py: its first line is empty",
+            "secret_file=train.py: the secret has fewer than 16 characters",
         ),
         (f"{ETCD} --rdzv-conf is_host=yes", "is_host=… belongs to another"),
+        (f"{C10D} --rdzv-conf secret_file=", "'secret_file' must have a value"),
+        (f"{C10D} --rdzv-conf secret=none,secret_file=a", "not both"),
+        (f"{ETCD} --rdzv-conf lease=2500ms", "must be whole seconds"),
+        (f"{C10D},127.0.0.2", "must be HOST or HOST:PORT"),
+        (C10D.replace("127", "http://127") + ":1", "must be HOST or HOST:PORT"),
     ],
 )
 def test_one_line_says_what_is_wrong(parse: Any, arguments: str, message: str) -> None:
@@ -74,17 +81,43 @@ def test_one_line_says_what_is_wrong(parse: Any, arguments: str, message: str) -
     assert message in " ".join(str(raised.value).split())
 
 
-@pytest.mark.parametrize("where", ["", C10D, ETCD])
-def test_unknown_keys_are_ignored(
-    parse: Any, capsys: pytest.CaptureFixture[str], where: str
+@pytest.mark.security
+@pytest.mark.parametrize(
+    ("where", "key", "advice"),
+    [
+        ("", "jion_timeout", "did you mean join_timeout?"),
+        (C10D, "secret-file", "did you mean secret_file?"),
+        (C10D, "SECRET_FILE", "did you mean secret_file?"),
+        (ETCD, "ca_cert", "did you mean cacert?"),
+        (ETCD, "xyz", "remove it"),
+        (C10D, "secret", "with secret_file=PATH or in RESILIENT_RDZV_SECRET"),
+        (ETCD, "user,password", "must have a value specified."),
+    ],
+)
+def test_a_wrong_key_is_an_error_that_shows_no_value(
+    parse: Any, where: str, key: str, advice: str
 ) -> None:
-    options = parse(f"{where} --rdzv-conf 'jion_timeout=5,password_=secret,timeout=7'")
-    assert options.config.min_nodes_timeout_s == 7
-    assert capsys.readouterr().err == (
-        "resilient-run: ignoring the quotes around the value of --rdzv-conf\n"
-        "resilient-run: ignoring unknown keys of --rdzv-conf: jion_timeout (did you mean "
-        "join_timeout?), password_ (did you mean password?)\n"
-    )
+    with pytest.raises(ConfigError) as raised:
+        parse(f"{where} --rdzv-conf lease=5,{key}=hidden")
+    assert str(raised.value).endswith(advice) and "hidden" not in str(raised.value)
+
+
+def test_times_have_units(parse: Any) -> None:
+    conf = "'join_timeout=10m, timeout=7,grow_delay=500ms,lease=1m,remember=30d,read_timeout=2h,'"
+    options = parse(ETCD, f"--rdzv-conf={conf}")
+    meeting, config = options.rendezvous, options.config
+    assert (config.min_nodes_timeout_s, config.grow_delay_s, config.lease_s) == (600, 0.5, 60)
+    assert (meeting.etcd.remember_s, meeting.connect_timeout_s) == (30 * 86400, 7200)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [" 127.0.0.1:7", "127.0.0.1:7\r\n", "tcp://127.0.0.1:7", "TCP://127.0.0.1:7/", "127.0.0.1:7,"],
+)
+@pytest.mark.parametrize("backend", ["static", "c10d", "etcd3"])
+def test_an_endpoint_as_people_type_it(parse: Any, backend: str, text: str) -> None:
+    options = parse(f"--nnodes 2 --rdzv-id a --rdzv-backend {backend} --rdzv-endpoint", text)
+    assert options.rendezvous.endpoints == ("127.0.0.1:7",)
 
 
 def test_etcd(parse: Any) -> None:
@@ -125,29 +158,59 @@ def test_c10d_and_static(parse: Any) -> None:
         assert static.master_port == 0
 
 
+SECRET = "0123456789abcdef"
+
+
+def secret_file(text: str, mode: int = 0o600, name: str = "secret") -> str:
+    Path(name).write_bytes(text.encode())
+    Path(name).chmod(mode)
+    return f"--rdzv-conf=secret_file=~/{name}"
+
+
 @pytest.mark.security
-def test_the_secret_comes_from_a_file_or_from_the_environment(
+@pytest.mark.parametrize("form", ["{}", "{}\n", "{}\r", "{} \r\n", "\ufeff{}\r\n", "\n{}\nmore"])
+def test_a_secret_is_the_same_from_a_file_and_from_the_variable(
+    parse: Any, monkeypatch: pytest.MonkeyPatch, form: str
+) -> None:
+    options = parse(C10D, secret_file(form.format(SECRET)))
+    assert options.rendezvous.secret == SECRET.encode() and SECRET not in repr(options)
+    monkeypatch.setenv("RESILIENT_RDZV_SECRET", form.format(SECRET))
+    assert parse(ETCD).rendezvous.secret == SECRET.encode()
+    assert "RESILIENT_RDZV_SECRET" not in os.environ  # workers do not inherit it
+    assert not Path(".resilient-secret").exists()
+
+
+@pytest.mark.security
+def test_a_job_without_etcd_takes_the_secret_in_the_home_directory(parse: Any) -> None:
+    path = Path(".resilient-secret")
+    for arguments in ("--standalone", ETCD, f"{C10D} --rdzv-conf secret=none"):
+        assert parse(arguments).rendezvous.secret == b"" and not path.exists()
+    found = {parse(arguments).rendezvous.secret for arguments in (C10D, "--nnodes 2")}
+    assert found == {path.read_bytes().strip()} and len(found.pop()) == 64
+    assert path.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.security
+def test_a_secret_that_others_could_know_is_refused(
     parse: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    secret = "0123456789abcdef"
-    assert parse(C10D).rendezvous.secret == b""
-    Path("secret").write_text(f"{secret}\n")
-    options = parse(f"{C10D} --rdzv-conf secret_file=secret")
-    assert options.rendezvous.secret == secret.encode()
-    assert secret not in repr(options)
-    assert parse(f"{ETCD} --rdzv-conf secret_file=secret").rendezvous.secret == secret.encode()
-    assert parse(f"{ETCD} --rdzv-conf user=me,password=mine").rendezvous.secret == b""
-    monkeypatch.setenv("RESILIENT_RDZV_SECRET", secret[::-1])
-    assert parse(C10D).rendezvous.secret == secret[::-1].encode()
-    assert "RESILIENT_RDZV_SECRET" not in os.environ  # workers do not inherit it
-    for too_short in ("", "0123456789"):
+    for too_short in ("", "0123456789", " " * 20):
         monkeypatch.setenv("RESILIENT_RDZV_SECRET", too_short)
         with pytest.raises(ConfigError, match=r"RESILIENT_RDZV_SECRET: .*openssl rand -hex 32"):
             parse(C10D)
+    secret_file(SECRET, 0o644, ".resilient-secret")
+    of_group = secret_file(SECRET, 0o640, "of-group")
+    if os.geteuid() == 0:
+        assert parse(C10D, of_group).rendezvous.secret == SECRET.encode()
+        os.chown("of-group", 1, -1)
+    for more in ((), (of_group,), (secret_file(SECRET, 0o602),)):
+        with pytest.raises(ConfigError, match=r"other users can read or change .*chmod 600"):
+            parse(C10D, *more)
 
 
 def test_one_node_meets_nobody(parse: Any) -> None:
-    for arguments in ("", "--standalone", "--nnodes 1 --rdzv-backend c10d --rdzv-endpoint a:0"):
+    c10d = "--nnodes 1 --rdzv-backend c10d --rdzv-endpoint a:0"
+    for arguments in ("", "--standalone", c10d, f"{c10d} --node-rank 1"):
         options = parse(arguments)
         assert options.rendezvous.backend == "memory"
         assert options.config.max_nodes == 1
@@ -155,7 +218,7 @@ def test_one_node_meets_nobody(parse: Any) -> None:
 
 
 BASE = f"{C10D} --checkpoint-dir ck --checkpoint-every 2 --log-dir logs"
-BASE += " --service gen=true --service-port gen=2"
+BASE += " --rdzv-conf join_timeout=5 --service gen=true --service-port gen=2"
 OTHER_VALUES = {
     "N": "2", "STEPS": "2", "SECONDS": "7", "TIME": "7", "--spares": "0", "--node-rank": "1",
     "--nnodes": "2:3", "--rdzv-backend": "static", "--rdzv-endpoint": "127.0.0.2",
@@ -249,14 +312,13 @@ def test_nodes_do_not_send_each_other_the_password(parse: Any) -> None:
 
 
 @pytest.fixture
-def under_srun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def under_srun(monkeypatch: pytest.MonkeyPatch) -> None:
     """Set the variables of the second node of a step. Its host names are addresses of loopback."""
     step = {"NODELIST": "127.0.0.[7-8,12]", "NUM_NODES": "3", "NUM_TASKS": "3"}
     for name, value in step.items():
         monkeypatch.setenv(f"SLURM_STEP_{name}", value)
     monkeypatch.setenv("SLURM_JOB_ID", "9017")
     monkeypatch.setenv("SLURMD_NODENAME", "127.0.0.8")
-    monkeypatch.setenv("HOME", str(tmp_path))
 
 
 @pytest.mark.security
@@ -275,20 +337,19 @@ def test_srun_gives_the_nodes_the_rendezvous_and_a_secret(
     assert (tmp_path / ".resilient-secret").stat().st_mode & 0o077 == 0
 
 
-def test_options_count_more_than_srun(parse: Any, under_srun: None, tmp_path: Path) -> None:
+def test_options_count_more_than_srun(parse: Any, under_srun: None) -> None:
     assert not parse("--standalone").rendezvous.has_peers
     assert not parse("--nnodes 1").rendezvous.has_peers
     assert parse(C10D).rendezvous.endpoints == ("127.0.0.1:29400",)
     assert parse("--master-addr 127.0.0.2").rendezvous.endpoints == ("127.0.0.2:29500",)
     assert parse(ETCD).config.max_nodes == 4
-    assert not (tmp_path / ".resilient-secret").exists()
 
 
 def test_mistakes_under_srun(parse: Any, under_srun: None, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="needs more nodes than the 3 of srun"):
         parse("--nnodes 4")
     monkeypatch.setenv("HOME", "/no/such/home")
-    with pytest.raises(ConfigError, match="export RESILIENT_RDZV_SECRET"):
+    with pytest.raises(ConfigError, match=r"cannot hold the secret .* RESILIENT_RDZV_SECRET"):
         parse("")
     monkeypatch.setenv("RESILIENT_RDZV_SECRET", "x" * 16)
     assert parse("").rendezvous.secret == b"x" * 16

@@ -176,16 +176,23 @@ TWO = card("a0", "10.1.0.1/24", card("b0", "10.2.0.1/24"))
         ),
         pytest.param(
             f"{TWO}; ip route add default via 10.2.0.9",
-            ["localhost:2379"],
+            [],
             "10.2.0.1",
             "b0",
             id="the default route",
+        ),
+        pytest.param(
+            f"{TWO}; ip route add default via 10.2.0.9",
+            ["localhost:2379", "127.0.0.2:2379"],
+            "127.0.0.1",
+            "lo",
+            id="a job on loopback stays there",
         ),
         pytest.param(card("a0", "10.1.0.1/24"), [], "10.1.0.1", "a0", id="an interface"),
         pytest.param(
             card("a0", "fd00::5/64"), ["[fd00::9]:2379"], "fd00::5", "a0", id="IPv6 only"
         ),
-        pytest.param(card("a0", "fd00::5/64"), ["[::1]:1"], "fd00::5", "a0", id="IPv6 only, here"),
+        pytest.param(card("a0", "fd00::5/64"), ["[::1]:1"], "::1", "lo", id="IPv6 only, here"),
         pytest.param(card("a0"), ["[fe80::9%a0]:1"], "127.0.0.1", "lo", id="link-local is none"),
         pytest.param(
             card("a0", "169.254.0.7/16"), ["169.254.0.9:1"], "169.254.0.7", "a0",

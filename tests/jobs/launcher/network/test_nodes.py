@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import signal
+from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.components.rendezvous.etcd.etcd_server import free_port
-from tests.jobs.launcher.harness import Launcher, Run
+from tests.jobs.launcher.harness import Launcher, Run, descendants_of
 from tests.support.forms import slow
 from tests.support.waiting import wait_until
 
@@ -30,15 +32,15 @@ class Nodes:
         endpoint = f"127.0.0.1:{free_port()}"
         self._options = ("--rdzv-backend=c10d", f"--rdzv-endpoint={endpoint}", *options)
 
-    def start(self, script: object, *options: object) -> Run:
-        return self._launch(*self._options, *options, script)
+    def start(self, script: object, *options: object, **variables: str) -> Run:
+        return self._launch(*self._options, *options, script, env=variables)
 
 
 @pytest.mark.parametrize("script", ["script.py", slow(FAKE)])
 def test_ranks_of_a_role(launch: Launcher, script: object) -> None:
     launch.script(PRINT_ROLE)
     (launch.base / "finish").touch()
-    nodes = Nodes(launch, "--nnodes=2", "--rdzv-conf='lunch=1,lease=60'")
+    nodes = Nodes(launch, "--nnodes=2", "--rdzv-conf='lease=60'")
     runs = [
         nodes.start(script, "--role=master"),
         nodes.start(script, "--role=trainer", "--nproc-per-node=2"),
@@ -46,7 +48,7 @@ def test_ranks_of_a_role(launch: Launcher, script: object) -> None:
     seen = []
     for run in runs:
         assert run.wait() == 0, run.stderr
-        assert "ignoring unknown keys of --rdzv-conf: lunch\n" in run.stderr
+        assert "ignoring the quotes around the value of --rdzv-conf\n" in run.stderr
         lines = [json.loads(line) for line in run.stdout.splitlines() if '"environment"' in line]
         seen += [line["environment"] for line in lines]
     found = sorted((one["ROLE_RANK"], one["ROLE_WORLD_SIZE"], one["WORLD_SIZE"]) for one in seen)
@@ -128,3 +130,43 @@ def test_long_checks_run_only_on_nodes_without_ranks(launch: Launcher) -> None:
     assert runs_of("first") == runs_of("second") == ["begun"]
     assert runs_of("standby")[:4] == ["begun", "begun", "waits", "stopped"]
     assert "own.standby" not in standby.stderr
+
+
+WAITS_IN_A_GROUP = """
+import os, time, torch.distributed as dist
+dist.init_process_group("gloo")
+print("connected")
+while not os.path.exists("finish"):
+    time.sleep(0.05)
+"""
+
+
+@pytest.mark.security
+def test_a_job_on_loopback_lets_in_neither_another_user_nor_another_machine(
+    launch: Launcher,
+) -> None:
+    launch.script(WAITS_IN_A_GROUP)
+    (other_home := launch.base / "home").mkdir()
+    nodes = Nodes(launch, "--nnodes=2")
+    first = nodes.start("script.py")
+    wait_until(lambda: "this node leads" in first.stderr, "a leader", lambda: first.stderr)
+    others = [
+        nodes.start("script.py", HOME=str(other_home)),
+        nodes.start("script.py", "--rdzv-conf=secret=none"),
+    ]
+    for other in others:
+        assert other.wait() == 2, other.stderr
+        (line,) = other.stderr.splitlines()
+        ways = "copy ~/.resilient-secret", "RESILIENT_RDZV_SECRET", "secret_file=", "secret=none"
+        assert all(way in line for way in ways), line
+    second, ports = nodes.start("script.py"), set()
+    for run in (first, second):
+        run.wait_line("connected")
+        for pid in (run.pid, *descendants_of(run.pid)):
+            with suppress(psutil.NoSuchProcess):
+                sockets = psutil.Process(pid).net_connections("tcp")
+                ports |= {its.laddr for its in sockets if its.status == "LISTEN"}
+    # These are the rendezvous, a store, and the liveness port and gloo on each node.
+    assert len(ports) >= 6 and {port.ip for port in ports} == {"127.0.0.1"}, ports
+    (launch.base / "finish").touch()
+    assert (first.wait(), second.wait()) == (0, 0), first.stderr + second.stderr

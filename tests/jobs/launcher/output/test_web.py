@@ -233,7 +233,7 @@ def test_strangers_are_not_told_how_to_join(tmp_path: Path, option: str) -> None
 
         asyncio.run(run())
 
-    with pytest.raises(ConfigError, match=f"^--{option} .* Set RESILIENT_RDZV_SECRET"):
+    with pytest.raises(ConfigError, match=f"^--{option} .* Remove secret=none"):
         start(b"")
     assert said == []
     start(b"a long secret")

@@ -27,6 +27,7 @@ def two_nodes(launcher, tmp_path, *options, conf=""):
     out = tmp_path / "out"
     out.mkdir()
     secret = tmp_path / "secret"
+    secret.touch(0o600)
     secret.write_text("0123456789abcdef")
     port = free_port()
     options = (

@@ -68,8 +68,7 @@ def test_a_node_with_another_file_gets_that_of_the_job_or_leaves(launcher, tmp_p
 
     def start(rate):
         launcher.script(f"RATE = {rate}", "recipe.py")
-        env = {"RESILIENT_RDZV_SECRET": 32 * "s"} if has_secret else {}
-        return launcher(*options, script, env=env)
+        return launcher(*options, *["--rdzv-conf=secret=none"] * (not has_secret), script)
 
     first = start("1")
     wait_until(lambda: "waiting for more nodes" in first.stderr, "it waits", lambda: first.stderr)
