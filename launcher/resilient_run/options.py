@@ -85,6 +85,7 @@ class Options:
     machine: str = ""
     machine_file: str = ""
     rack: str = ""
+    node_rank: int = 0
     held_name: NodeName | None = None
     host: str = "127.0.0.1"
     ports: range | None = None
@@ -171,6 +172,7 @@ class Options:
             connect_timeout_s=self.rendezvous.connect_timeout_s,
             detects_hangs=not self.limits.is_off,
             rack=self.rack,
+            node_rank=self.node_rank,
         )
 
 
@@ -412,7 +414,8 @@ TABLE = {
            is_common=True),
     Option("--rdzv-conf KEY=VALUE,...", BY_KEY, "The settings of the rendezvous.",
            read=rendezvous_options.read_conf),
-    Option("--node-rank N", NODE, "The number of this node, for the backend static."),
+    Option("--node-rank N", NODE, "The number of this node. The first ranks follow the order of "
+           "these numbers. With the backend static, node 0 serves the rendezvous.", minimum=0),
     Option("--master-addr HOST", NODE, "The address of node 0, for the backend static."),
     Option("--master-port PORT", NODE, "The port of node 0, for the backend static. On one node or "
            "with etcd, it is the first MASTER_PORT of the ranks."),

@@ -63,6 +63,7 @@ class NodeJoined(Message, frozen=True):
         rack: the value of its option --rack.
         code: see WorkerReady.
         usual_step_s: see PaceMeasured; 0 if the node has measured none.
+        node_rank: the value of its option --node-rank.
     """
 
     node: str
@@ -80,6 +81,7 @@ class NodeJoined(Message, frozen=True):
     rack: str = ""
     code: str = ""
     usual_step_s: float = 0.0
+    node_rank: int = 0
 
 
 class NodeLeft(Message, frozen=True):

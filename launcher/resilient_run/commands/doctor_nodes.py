@@ -3,28 +3,28 @@
 The command takes the options of `resilient-run`, and runs the test as an agent does. So it uses the
 interfaces and the devices that a job with these options would use.
 
-The nodes need no leases and no leader. They meet at a TCPStore on the node of the endpoint, and
-each of them appends its name, and later its answer. This node then prints the verdict on all nodes.
+The nodes need no leader. The node of the endpoint opens a TCPStore, and names it in a rendezvous
+to the nodes that know the secret. Each of them appends its name there, and later its answer. This
+node then prints the verdict on all nodes.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import errno
 import os
 import select
-import socket
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
 from contextlib import closing, suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from resilient.errors import ConfigError
+from resilient.errors import ConfigError, RendezvousError
 from resilient.protocol import events as ev
 from resilient.protocol.model import NodeResult, Slot
 from resilient.resolver import without_name_servers
@@ -32,8 +32,11 @@ from resilient.stderr import one_line, say
 from resilient_run.commands import doctor, run
 from resilient_run.decisions.faults import node_test
 from resilient_run.health.checks import Check, HealthVerdict, text_of
-from resilient_run.rendezvous.tcp.dns import as_address, resolve
-from resilient_run.rendezvous.tcp.served import is_served_here
+from resilient_run.health.threads import in_thread
+from resilient_run.network.addresses import listen
+from resilient_run.network.endpoints import join_host_port, split_host_port
+from resilient_run.rendezvous import NodeArrived
+from resilient_run.rendezvous.tcp.served import open_served
 from resilient_run.zygote import zygote
 
 if TYPE_CHECKING:
@@ -45,6 +48,8 @@ if TYPE_CHECKING:
 POLL_S = 0.1
 LINGER_S = 5.0
 """The time for a value to cross the store."""
+LEASE_S = 86400.0
+"""The lease of the serving node lasts longer than any test, so nobody has to renew it."""
 
 
 class NodeAnswer(msgspec.Struct, frozen=True):
@@ -78,7 +83,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except ConfigError as error:
         say(str(error))
         return 2
-    except (OSError, RuntimeError) as error:  # torch raises the second one for its store
+    except (OSError, RendezvousError, RuntimeError) as error:  # the last one is of torch's store
         say(f"the node test has no result: {str(error).partition(os.linesep)[0]}")
         return 1
     except KeyboardInterrupt:
@@ -154,28 +159,21 @@ def _wait_until(condition: Callable[[], bool], timeout_s: float) -> None:
 
 
 def _open_store(options: Options) -> tuple[TCPStore, bool]:
-    """Return a connection to the store at the endpoint, and whether this process serves it."""
+    """Return a connection to the store, and whether this process serves it."""
     from torch.distributed import TCPStore
 
-    meeting, config, listening_fd = options.rendezvous, options.config, None
-    if is_served_here(meeting.host) if meeting.is_host is None else meeting.is_host:
-        has_both = socket.has_dualstack_ipv6()
-        family = socket.AF_INET6 if has_both else socket.AF_INET
-        try:  # other nodes may know this one by any of its addresses
-            listening_fd = socket.create_server(
-                ("", meeting.port), family=family, backlog=2048, dualstack_ipv6=has_both
-            ).detach()
-        except OSError as error:  # as with agents, a second one on a machine uses the first one
-            if error.errno != errno.EADDRINUSE or meeting.is_host:
-                raise ConfigError(f"cannot listen on port {meeting.port}: {error}") from None
+    config, found = options.config, Future[tuple[str, int | None]]()
+    meeting = in_thread(asyncio.run, _meet(options, found))
+    futures: list[Future[Any]] = [found, meeting]
+    wait(futures, return_when=FIRST_COMPLETED)
+    if not found.done():
+        meeting.result()  # it has failed
+    address, listening_fd = found.result()
     serves = listening_fd is not None
-    host = options.host if serves else meeting.host
-    host = host if as_address(host) is not None else resolve(host)[0]
     timeout = timedelta(seconds=config.rendezvous_timeout_s)
     with without_name_servers():
         store = TCPStore(
-            host,
-            meeting.port,
+            *split_host_port(address, 0),
             is_master=serves,
             wait_for_workers=False,
             timeout=timeout,
@@ -183,6 +181,38 @@ def _open_store(options: Options) -> tuple[TCPStore, bool]:
         )
     store.set_timeout(timeout + timedelta(seconds=2 * (config.node_test_timeout_s + LINGER_S)))
     return store, serves
+
+
+async def _meet(options: Options, found: Future[tuple[str, int | None]]) -> None:
+    """Find the address of the store, with its listening socket if this node serves it.
+
+    That node goes on serving the rendezvous until the process ends.
+    """
+    meeting = options.rendezvous
+    rendezvous = await open_served(
+        meeting.host,
+        meeting.port,
+        meeting.run_id,
+        secret=meeting.secret,
+        ttl_s=LEASE_S,
+        is_host=meeting.is_host,
+        say=say,
+    )
+    if rendezvous.serves:
+        listening = listen(options.host, options.ports)
+        address = join_host_port(*listening.getsockname()[:2])
+        await rendezvous.register(options.node, options.num_slots, address=address)
+        found.set_result((address, listening.detach()))
+        await asyncio.Event().wait()
+    timeout_s = options.config.rendezvous_timeout_s
+    try:
+        while not found.done():
+            for change in await rendezvous.look(timeout_s=timeout_s):
+                if isinstance(change, NodeArrived):
+                    found.set_result((change.address, None))
+            await asyncio.sleep(POLL_S)
+    finally:
+        await rendezvous.close()
 
 
 async def _test(

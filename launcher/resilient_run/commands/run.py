@@ -37,6 +37,7 @@ from resilient.protocol.model import START_S, Config, Outcome
 from resilient.protocol.startup import Handover
 from resilient.stderr import one_line, write
 from resilient.storage import is_url
+from resilient.system_calls import pidfd_open
 from resilient.torch_private.names import check_torch
 from resilient_run import slurm
 from resilient_run.commands.adapt import jobs
@@ -45,13 +46,13 @@ from resilient_run.decisions.cluster.hang_detector import Limits
 from resilient_run.exit_codes import EXIT_CODES, CannotBegin
 from resilient_run.health import custom_checks, machine_file
 from resilient_run.health.link_verdicts import retry_s
-from resilient_run.network import addresses
+from resilient_run.network import addresses, nccl_files
 from resilient_run.network.names import NodeName
 from resilient_run.rendezvous import secret
 from resilient_run.services import specs
 from resilient_run.waits import Reminder
 from resilient_run.workers.diagnostics import write_error_file
-from resilient_run.zygote import scratch, zygote
+from resilient_run.zygote import affinity, scratch, zygote
 
 if TYPE_CHECKING:
     from resilient_run.options import Options
@@ -189,7 +190,7 @@ def _refuse_unknown(name: str, known: Collection[str]) -> NoReturn:
 
 
 def parse(arguments: Sequence[str]) -> Options:
-    """Return the command line as `Options`, and set OMP_NUM_THREADS as torchrun does.
+    """Return the command line as `Options`, and set the variables that all workers inherit.
 
     Raises:
         ConfigError: the command line, the environment or the script has a mistake.
@@ -211,6 +212,7 @@ def parse(arguments: Sequence[str]) -> Options:
     number, _, args.farewell_path = os.environ.pop(JOB_VARIABLE, "").partition(" ")
     if number:
         jobs.keep_apart(args, int(number))
+    nccl_files.take_settings()
     options = _make_options(args)
     if options.num_slots > 1 and "OMP_NUM_THREADS" not in os.environ:
         os.environ["OMP_NUM_THREADS"] = "1"
@@ -227,6 +229,7 @@ def _make_options(args: argparse.Namespace) -> Options:
 
     # Removed, so that workers do not inherit it: scripts often log their whole environment.
     rendezvous = rendezvous_options.read(args, os.environ.pop(secret.VARIABLE, None))
+    _check_kernel(rendezvous.has_peers)
     if not is_url(args.checkpoint_dir):
         _check_writable("--checkpoint-dir", args.checkpoint_dir, rendezvous.has_peers)
     if args.log_dir != os.devnull:
@@ -328,9 +331,10 @@ def _make_config(
         times = {**times, "last_source_timeout_s": hang_timeout_s}
         start_timeout_s = start_timeout_s or max(hang_timeout_s, START_S)
     writes_regularly = bool(args.checkpoint_dir) and args.checkpoint_every != 0
+    needs_local_rank = any(zygote.LOCAL_RANK_MACRO in its for its in args.training_script_args)
     config = Config(
         min_world_size=args.min_world_size,
-        num_spares=args.spares,
+        num_spares=0 if needs_local_rank else args.spares,  # a spare has no local rank
         replace=args.replace == "yes",
         max_restarts=args.max_restarts,
         interrupt_timeout_s=args.interrupt_timeout,
@@ -405,6 +409,7 @@ def _make_launch(args: argparse.Namespace) -> zygote.Launch:
         raise ConfigError(f"{target!r} is a directory without a __main__.py: give a script")
     if args.adapt and imports_resilient(_find_module(target) if args.module else target):
         args.adapt = False
+    mode = args.numa_binding
     method = "fork" if args.start_method == "forkserver" else args.start_method
     python = os.environ.get("PYTHON_EXEC")
     if python and kind != "command":
@@ -416,7 +421,7 @@ def _make_launch(args: argparse.Namespace) -> zygote.Launch:
         start_method=method,
         python=python or sys.executable,
         preload=(*args.preload, *_storage_modules(args.checkpoint_dir)),
-        numa_binding=args.numa_binding or "",
+        cores=affinity.cores_by_local_rank(mode, args.nproc_per_node) if mode else (),
         scratch=scratch.new_path(),
     )
 
@@ -450,6 +455,17 @@ def _parse_signals(text: str) -> tuple[int, ...]:
         if number not in (signal.SIGUSR1, signal.SIGUSR2):  # the agent always forwards these
             numbers.append(int(number))
     return tuple(dict.fromkeys(numbers))
+
+
+def _check_kernel(has_peers: bool) -> None:
+    try:
+        os.close(pidfd_open(os.getpid()))
+    except OSError as error:
+        raise CannotBegin(
+            f"the system call pidfd_open has failed ({error.strerror}). resilient-run needs Linux "
+            "5.3 or later, and a container or a sandbox must allow this call",
+            Outcome.UNFIT if has_peers else Outcome.MISCONFIGURED,
+        ) from None
 
 
 def _check_writable(option: str, directory: str | None, has_peers: bool) -> None:

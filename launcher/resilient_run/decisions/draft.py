@@ -39,6 +39,7 @@ _Table = Literal[
     "nodes",
     "incarnations",
     "racks",
+    "node_ranks",
     "machines",
     "in_memory",
     "first_code",

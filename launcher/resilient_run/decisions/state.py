@@ -291,6 +291,7 @@ class Durable(Struct, frozen=True, kw_only=True):
         faulty_ranks: ranks whose faults have followed them to another node. They count for no node.
         machines: the machine of each node, with the record that it had when it first joined.
         racks: the rack of each node that has named one.
+        node_ranks: the --node-rank of each node, unless it is 0. The first ranks follow it.
         num_asked_ranks: the number of slots of the `config.min_nodes` smallest nodes with which the
             job began, including excluded slots. With a mesh, it is at most the size of the first
             mesh.
@@ -347,6 +348,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     faulty_ranks: frozenset[int] = frozenset()
     machines: Mapping[str, Machine] = {}
     racks: Mapping[str, str] = {}
+    node_ranks: Mapping[str, int] = {}
     num_asked_ranks: int = 1
     next_number: int = 0
     managed: bool = False

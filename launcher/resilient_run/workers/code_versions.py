@@ -1,7 +1,7 @@
 """The code versions of one node, and how the node gets those that another node has taken.
 
 A node asks other agents for the checksums of a version, and takes each file from its own disk if it
-has this checksum. Only the remaining files travel, and only if the user has given the job a secret.
+has this checksum. Only the remaining files travel, and only with a secret outside of etcd.
 A file or a library that differs counts only if the job has imported it.
 
 A worker waits by itself until its version is on the shelf (resilient/code/loading.py). All files

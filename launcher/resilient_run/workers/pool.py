@@ -68,7 +68,7 @@ from resilient_run.workers.process import WorkerProcess
 from resilient_run.workers.rank_pages import RankPages
 from resilient_run.workers.rehearsals import Rehearsals
 from resilient_run.workers.services import NodeServices
-from resilient_run.zygote import scratch
+from resilient_run.zygote import affinity, scratch
 from resilient_run.zygote import zygote as zg
 
 POLL_S = 0.1
@@ -535,6 +535,8 @@ class WorkerPool:
             if process is not None and process.slot != member.slot:
                 # The spare may be stopped. After `Start`, the signal could undo an injected stop.
                 process.kill(signal.SIGCONT)
+                if (cores := self.options.launch.cores) and process.pid is not None:
+                    affinity.bind(process.pid, cores[member.slot.local_rank])
             self._send(member.worker, start, () if page is None else (page.fd,))
         for number, donor, _ in plan.hand_overs:
             if donor.node == self.options.node:

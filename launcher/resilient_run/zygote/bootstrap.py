@@ -94,10 +94,10 @@ def _collect_at_end() -> None:
 def run_spawned() -> None:
     """Run the user's script in a fresh interpreter.
 
-    The command line is `python -u -c ... KIND NUMA TARGET ARGUMENTS...`, see zygote.command_of.
+    The command line is `python -u -c ... KIND TARGET ARGUMENTS...`, see zygote.command_of.
     """
-    kind, numa_binding, target, *arguments = sys.argv[1:]
-    launch = Launch(kind, target, tuple(arguments), "spawn", numa_binding=numa_binding)
+    kind, target, *arguments = sys.argv[1:]
+    launch = Launch(kind, target, tuple(arguments), "spawn")
     handover = startup.take_handover()
     assert handover is not None
     if not getattr(sys.flags, "safe_path", False):
@@ -247,17 +247,12 @@ def _unbuffer_streams() -> None:
 
 
 def _run_script(launch: Launch, handover: startup.Handover) -> int:
-    local_rank = handover.local_rank
     set_first_path(launch)
     _watch_preamble(handover)
     imports.begin_script()
     started_s = time.monotonic()
     try:
         _begin_code(launch, handover)
-        if launch.numa_binding and local_rank is not None:
-            from resilient.torch_private.elastic import bind_to_numa_node
-
-            bind_to_numa_node(launch.numa_binding, local_rank)
         if (failure := _execute(launch, handover)) is not None:
             from resilient.process.train import outlast_preamble
 
@@ -293,7 +288,7 @@ def _execute(launch: Launch, handover: startup.Handover) -> Exception | None:
     one, and raise any other error."""
     rank, pid = os.environ.get("RANK"), os.getpid()
     try:
-        execute = _prepare(launch)
+        execute = _prepare(launch, handover.local_rank)
         set_process_title(title_of_rank(int(rank)) if rank else f"spare: {' '.join(sys.argv)}")
         if startup.read_settings().adapts:
             from resilient.process import program
@@ -324,9 +319,9 @@ def _begin_code(launch: Launch, handover: startup.Handover) -> None:
         start_interpreter(launch, handover)
 
 
-def _prepare(launch: Launch) -> Callable[[], object]:
+def _prepare(launch: Launch, local_rank: int | None) -> Callable[[], object]:
     """Make a new `__main__` module, and return a function that runs the script in it."""
-    sys.argv = [launch.target, *launch.arguments]
+    sys.argv = launch.argv(local_rank)
     if launch.kind == "module":
         spec = imports.find_main_spec(launch.target)
         loader: Any = spec.loader

@@ -98,6 +98,8 @@ _HANDLED_SIGNALS = (
     signal.SIGUSR1,
     signal.SIGUSR2,
 )
+LOCAL_RANK_MACRO = "${local_rank}"
+"""As under torchrun, this text in an argument stands for the local rank of each worker."""
 
 
 class Launch(msgspec.Struct, frozen=True):
@@ -108,7 +110,7 @@ class Launch(msgspec.Struct, frozen=True):
         start_method: "fork", or "spawn" for a fresh interpreter. A command is always executed.
         python: the interpreter for "spawn".
         preload: further modules that the zygote imports (`--preload`).
-        numa_binding: the value of torchrun's `--numa-binding`, or "".
+        cores: those of each local rank for `--numa-binding`. It is empty without this option.
         scratch: path of the temporary directory of the job, or "" if there is none.
     """
 
@@ -118,7 +120,7 @@ class Launch(msgspec.Struct, frozen=True):
     start_method: str = "fork"
     python: str = sys.executable
     preload: tuple[str, ...] = ()
-    numa_binding: str = ""
+    cores: tuple[tuple[int, ...], ...] = ()
     scratch: str = ""
 
     @property
@@ -129,6 +131,11 @@ class Launch(msgspec.Struct, frozen=True):
     @property
     def forks(self) -> bool:
         return self.start_method == "fork" and self.kind != "command"
+
+    def argv(self, local_rank: int | None) -> list[str]:
+        """Return the target and the arguments of the worker with this local rank."""
+        arguments = (its.replace(LOCAL_RANK_MACRO, str(local_rank)) for its in self.arguments)
+        return [self.target, *arguments]
 
 
 # ---------------------------------------------------------------- agent -> zygote
@@ -828,8 +835,10 @@ class _Zygote:
                 else:
                     os.environ[name] = value
             launch = self.launch
+            if launch.cores and request.local_rank is not None:  # the agent binds a spare later
+                os.sched_setaffinity(0, launch.cores[request.local_rank])
             if launch.kind == "command":
-                os.execvp(launch.target, [launch.target, *launch.arguments])
+                os.execvp(launch.target, launch.argv(request.local_rank))
             socket_fd, page_fd, stacks_fd, *continuation = fds
             directory = scratch.of_worker(launch.scratch, request.number)
             place = directory, request.local_rank, request.is_late
@@ -867,7 +876,7 @@ def start_interpreter(launch: Launch, handover: Handover) -> NoReturn:
 def command_of(launch: Launch) -> list[str]:
     """Return the command that runs the script in a fresh interpreter. See bootstrap.run_spawned."""
     head = [launch.python, "-u", "-c", _SPAWN_CODE]
-    return [*head, launch.kind, launch.numa_binding, launch.target, *launch.arguments]
+    return [*head, launch.kind, launch.target, *launch.arguments]
 
 
 def _redirect(stream_fd: int, path: str) -> None:

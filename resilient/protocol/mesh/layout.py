@@ -119,7 +119,10 @@ class Refusal:
 
 
 def choose(
-    parallel: Parallel, alive: Mapping[str, Collection[int]], last: MeshLayout | None = None
+    parallel: Parallel,
+    alive: Mapping[str, Collection[int]],
+    last: MeshLayout | None = None,
+    node_ranks: Mapping[str, int] | None = None,
 ) -> MeshLayout | Refusal:
     """Return the fastest allowed mesh for these slots, with the slot of each rank.
 
@@ -127,12 +130,15 @@ def choose(
         alive: for each node, the local ranks of its slots that may have a rank, in any order.
         last: the mesh of the last generation. The place of a slot in it says which state the slot
             has. It may contain slots that are gone.
+        node_ranks: the nodes are ordered by these numbers, which default to 0, and then by name.
 
     Invariants:
         each slot has at most one rank; a tensor-parallel group is on one node; the same arguments
         give the same result; an additional slot never lowers the throughput.
     """
-    here = {node: sorted(set(alive[node])) for node in sorted(alive) if alive[node]}
+    given = node_ranks or {}
+    nodes = sorted(alive, key=lambda node: (given.get(node, 0), node))
+    here = {node: sorted(set(alive[node])) for node in nodes if alive[node]}
     found = fastest(parallel, {node: len(ranks) for node, ranks in here.items()})
     if isinstance(found, Refusal):
         return found
@@ -381,7 +387,7 @@ def _survey(here: Mapping[str, list[int]], last: MeshLayout | None) -> _Ground:
     """Number the living slots.
 
     Args:
-        here: the local ranks of each node. Both are in ascending order.
+        here: the local ranks of each node in ascending order, with the nodes in their order.
     """
     node = [index for index, ranks in enumerate(here.values()) for _ in ranks]
     if last is None:

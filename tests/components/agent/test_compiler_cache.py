@@ -31,6 +31,7 @@ def short_pauses(monkeypatch):
         monkeypatch.setattr(sharing, name, 0.001)
     monkeypatch.setattr(sharing, "BYTES_PER_S", float("inf"))
     monkeypatch.setattr(files, "MIN_FREE_BYTES", 0)
+    monkeypatch.setattr(files, "BEGAN_S", 1)
 
 
 class Job:
@@ -140,6 +141,17 @@ def test_nothing_travels_without_a_secret_or_with_a_wrong_signature(tmp_path, of
     job.add("first", [GRAPH], **of_first), job.add("late", **of_late)
     asyncio.run(job.enter("late", "first"))
     assert not job.names("late")
+
+
+@pytest.mark.security
+def test_a_node_sends_no_entry_that_only_earlier_jobs_have_used(tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "BEGAN_S", 100)
+    job, of_other_job = Job(tmp_path), f"inductor/cc/{HASH}.py"
+    job.add("first", [GRAPH, of_other_job]), job.add("late")
+    job.write("first", KERNEL, 101)
+    os.utime(tmp_path / "first" / GRAPH, (101, 1))  # this job has read it
+    asyncio.run(job.enter("late", "first"))
+    assert job.names("late") == {GRAPH, KERNEL}
 
 
 @pytest.mark.security

@@ -221,6 +221,10 @@ class Launcher:
         """Start any command."""
         return self._start("os:execvp", [command[0], command], env, cwd)
 
+    def call(self, function: str, *arguments: object, env: dict[str, str] | None = None) -> Run:
+        """Call "module:function" in a process of its own."""
+        return self._start(function, list(arguments), env, None)
+
     def _next_logs(self) -> str:
         return str(self.base / f"run{len(self.runs)}" / "logs")
 

@@ -741,3 +741,11 @@ def test_a_job_with_a_fixed_size_keeps_its_mesh() -> None:
     world.die("c/0")
     world.out(7, world.with_copy)
     assert (world.plan.generation, world.plan.mesh) == (2, mesh)
+
+
+@pytest.mark.parametrize("parallel", [None, FREE])
+def test_the_first_ranks_follow_the_node_ranks_and_not_the_names(parallel: Parallel | None) -> None:
+    world = World(0, parallel, replace(NO_SPARES, min_nodes=2, max_nodes=2))
+    world.tell(ev.NodeJoined("a", 2, 1, node_rank=1))
+    world.tell(ev.NodeJoined("b", 2, 2))
+    assert world.state.phase is Phase.RESTORING and list(world.plan.nodes) == ["b", "a"]

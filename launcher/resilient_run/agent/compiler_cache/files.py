@@ -3,6 +3,9 @@
 A file has a *name* such as "inductor/fxgraph/ab/HASH/HASH", whose first part chooses the directory.
 Both compilers derive the path of an entry from all of its inputs. So a file that exists is never
 replaced, and an entry of another model or another release is only never used.
+
+All jobs of a user share these caches, and an entry shows the structure of its model. So a node
+offers only the files that were written or read since its agent has begun.
 """
 
 from __future__ import annotations
@@ -32,6 +35,8 @@ MAX_VISITED = 4 * MAX_FILES
 MIN_FREE_BYTES = 1 << 30
 SETTLE_S = 2.0
 """A younger file is not offered, because some files are written in place."""
+BEGAN_S = time.time()
+"""The time of day at which this agent has begun. All its trainings count as one job."""
 
 _PART, _HASH = r"\w[\w.+-]{0,200}", r"[\w-]{40}"
 _NAME = re.compile(
@@ -75,7 +80,7 @@ class CacheFiles:
         self.roots = {"inductor": Path(inductor), "triton": Path(triton)}
 
     def newest(self) -> dict[str, int]:
-        """Return the sizes of the complete files by name, the newest file first."""
+        """Return the sizes of the complete files of this job by name, the newest file first."""
         found, total_bytes, sizes = [], 0, dict[str, int]()
         for kind, root in self.roots.items():
             for name, path in islice(_walk(kind, root), MAX_VISITED):
@@ -163,13 +168,14 @@ def _walk(name: str, folder: Path) -> Iterator[tuple[str, Path]]:
 
 
 def _is_complete(path: Path, status: os.stat_result) -> bool:
-    """Return whether a file may go to other nodes. One of another user must not spread."""
+    """Return whether a file may go to other nodes. That of another user or job must not spread."""
     is_own = stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid()
     is_settled = abs(time.time() - status.st_mtime) >= SETTLE_S
     # The linker writes a library in place, and makes it executable at its end.
     may_be_linked = path.suffix == ".so" and not status.st_mode & stat.S_IXUSR
     is_half = may_be_linked and path.with_suffix(".cpp").exists()
-    return is_own and is_settled and not is_half and 0 < status.st_size <= MAX_FILE_BYTES
+    is_of_job = is_own and max(status.st_mtime, status.st_atime) >= BEGAN_S
+    return is_of_job and is_settled and not is_half and 0 < status.st_size <= MAX_FILE_BYTES
 
 
 def _check_folder(folder: Path, status: os.stat_result) -> None:

@@ -7,7 +7,7 @@ files that it lacks. It repeats this while it waits, and once more when it gets 
   All work on files is done in threads.
 * **No node serves the whole job.** The askers choose their sources at random. A node prepares one
   answer at a time, keeps to a rate, and tells all other askers to come back later.
-* **It is code.** So it travels only if the user has given the job a secret, and each answer is
+* **It is code.** So it travels only if the job has a secret outside of etcd, and each answer is
   signed.
 """
 

@@ -1125,6 +1125,7 @@ def _report_inventory(state: NodeState, event: nm.NodeEvent, now_s: float) -> _R
         config.rack,
         code=inventory.code,
         usual_step_s=state.usual_step_s,
+        node_rank=config.node_rank,
     )
     old = (ev.NodeJoined, ev.HealthCheckFailed, ev.HealthRestored)
     kept = tuple(r for r in state.outbox.reports if not isinstance(r.event, old))

@@ -56,6 +56,7 @@ class NodeConfig(Struct, frozen=True):
         connect_timeout_s: how long to wait for the rendezvous at the start.
         detects_hangs: workers that stand still may be killed.
         rack: the name of its rack, or "".
+        node_rank: the value of its option --node-rank.
     """
 
     node: str
@@ -73,6 +74,7 @@ class NodeConfig(Struct, frozen=True):
     connect_timeout_s: float = 60.0
     detects_hangs: bool = True
     rack: str = ""
+    node_rank: int = 0
 
     def check(self) -> None:
         """Raise ConfigError if a value is out of range."""

@@ -307,6 +307,19 @@ def _ignore(draft: DecisionDraft, event: Event) -> None:
 # ---------------------------------------------------------------- nodes, stores, clocks
 
 
+def _note_place(draft: DecisionDraft, event: ev.NodeJoined) -> None:
+    """Keep the rack and the rank that a node has named. Without them, it takes no room in the
+    state, which is published with each plan."""
+    if event.rack:
+        draft.own("racks")[event.node] = event.rack
+    elif event.node in draft.state.racks:
+        del draft.own("racks")[event.node]
+    if event.node_rank:
+        draft.own("node_ranks")[event.node] = event.node_rank
+    elif event.node in draft.state.node_ranks:
+        del draft.own("node_ranks")[event.node]
+
+
 def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     """Add a node, with the workers that it already runs."""
     state, node = draft.state, event.node
@@ -324,10 +337,7 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     draft.own("nodes")[node] = event.num_slots
     draft.own("incarnations")[node] = event.incarnation
     draft.own("in_memory")[node] = event.in_memory
-    if event.rack:
-        draft.own("racks")[node] = event.rack
-    elif node in draft.state.racks:
-        del draft.own("racks")[node]
+    _note_place(draft, event)
     draft.set(
         next_number=max([draft.state.next_number - 1, *numbers]) + 1,
         serving_node=node if event.serves else state.serving_node,

@@ -174,10 +174,14 @@ def _note_asked_ranks(draft: DecisionDraft, sizes: Iterable[int]) -> None:
 def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
     """Make the first plan: one worker in every slot, with ranks in the order of nodes and slots.
 
-    The nodes of the previous training come first, so that their processes keep their ranks.
+    The nodes of the previous training come first, so that their processes keep their ranks. The
+    others are ordered by --node-rank, as under torchrun, and then by their names.
     """
     former = {node: index for index, node in enumerate(draft.state.config.training.nodes)}
-    order = sorted(usable_nodes(draft.state), key=lambda its: (former.get(its, len(former)), its))
+    order = sorted(
+        usable_nodes(draft.state),
+        key=lambda its: (former.get(its, len(former)), draft.state.node_ranks.get(its, 0), its),
+    )
     damaged = {slot.node for slot in draft.state.excluded} | {draft.state.avoided_node}
     best = set(sorted(order, key=damaged.__contains__)[: draft.state.config.max_nodes])
     nodes = [node for node in order if node in best]

@@ -145,7 +145,7 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
         return parallel or Refusal("no mesh is asked for")
     assert state.plan is not None and not chosen.waiting
     workers = dict(_ready(state, chosen))
-    layout = choose(parallel, _by_node(workers), layout_of(state.plan))
+    layout = choose(parallel, _by_node(workers), layout_of(state.plan), state.node_ranks)
     if isinstance(layout, Refusal):
         return layout
     slots, size = (*layout.slots, *layout.idle), layout.world_size
