@@ -20,6 +20,7 @@ import sys
 import threading
 import traceback
 import types
+from bdb import BdbQuit
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass
@@ -222,6 +223,8 @@ def train(
                 except BaseException as error:
                     if os.getpid() != pid:
                         _exit_forked_child(error)
+                    if isinstance(error, BdbQuit):  # a recovery would stop at the breakpoint again
+                        raise ConfigError("you have quit the debugger") from None
                     if not isinstance(error, SystemExit):
                         raise
                     raise _refusal_of_exit(error, call) from None

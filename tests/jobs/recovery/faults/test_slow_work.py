@@ -31,6 +31,24 @@ def test_a_debugger_outlasts_the_timeouts_of_the_user(launch):
     assert "killing" not in run.stderr, run.text()
 
 
+QUITS = """
+import io, pdb, resilient
+@resilient.train
+def main(job):
+    if job.rank == 1:
+        pdb.Pdb(stdin=io.StringIO("q\\n"), stdout=io.StringIO(), nosigint=True).set_trace()
+    job.commit()
+main()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+def test_to_quit_the_debugger_ends_the_job(launch, launcher):
+    run = launch(script=launcher.script(QUITS), num_ranks=2).wait()
+    assert run.code != 0 and run.generations == 1, run.text()
+
+
 @pytest.mark.slow
 @pytest.mark.cpu_only
 def test_a_stopped_data_worker_is_found_after_the_learned_time(launch):
