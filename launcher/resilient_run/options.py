@@ -443,7 +443,8 @@ TABLE = {
            "it needs all ranks, unless --nnodes MIN:MAX or --replace no allows fewer."),
     Option("--max-restarts N", JOB, "How often a script without @resilient.train is restarted "
            "after a failure. By default it is not restarted. With a standby node, a failure before "
-           "the training gets one further start."),
+           "the training gets one further start. With --checkpoint-dir, the same number holds for "
+           "the code after a train function, where a killed or hanging rank always gets one."),
     Option("--slow-ranks {report,replace,off}", JOB, "Whether to report a rank that is "
            "slower than the others, and a job that is slower than before. With replace, the rank "
            "also gets a new process, or a standby node takes over from its node. Without one, a "

@@ -1,18 +1,20 @@
 """Decides which job follows this one, if the script has several trainings.
 
-Each training is a job; see resilient/process/trainings/. There are two ways to another one:
+Each training is a job; see resilient/process/trainings/. There are three ways to another one:
 
 * **Forward.** This training has finished, and the ranks call a train function again. Their
   processes count as ended for this job, and belong to the next one.
 * **Back.** A new process lacks the result of an earlier training, so it is *behind*. It can get a
   rank only if all ranks compute this result again. So the job writes its newest step to disk, and
   the script starts again with the job of that training, which has no step left to make.
+* **Again.** A process has died after this training has finished. The script starts again with the
+  same training, which has no step left to make either, and new processes run the code after it.
 """
 
 from __future__ import annotations
 
 from resilient.protocol import events as ev
-from resilient.protocol.model import Outcome, Phase, Plan, Training
+from resilient.protocol.model import Fault, Outcome, Phase, Plan, Training
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.ending import end
 from resilient_run.decisions.job.orders import abort
@@ -56,3 +58,15 @@ def go_back(draft: DecisionDraft, asked: ev.TrainingAsked) -> None:
     else:
         draft.set(next_training=Training(asked.number, num_returns=num_returns))
         end(draft, Outcome.DRAINED, reason)
+
+
+def repeat_the_rest(draft: DecisionDraft, cause: Fault) -> None:
+    """Let the script start again after a failure that has followed its training, if the result is
+    on disk. As under torchrun, `--max-restarts` limits this. A signal or a hang gets one attempt in
+    any case, because it is seldom the fault of the script."""
+    state, config = draft.state, draft.state.config
+    number = 1 + (0 if state.has_trained else config.training.num_returns)
+    limit = max(config.max_restarts, cause.status is not None and cause.status < 0)
+    if state.outcome is Outcome.DONE and state.managed and config.persists and number <= limit:
+        draft.set(next_training=Training(config.training.number, num_returns=number))
+        draft.set_ending(reason=f"rank {cause.rank} has failed after the training")

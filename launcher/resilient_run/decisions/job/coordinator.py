@@ -1049,7 +1049,8 @@ def _exited_closed(draft: DecisionDraft, events: Sequence[ev.WorkerExited]) -> N
 def _fail_closed(draft: DecisionDraft) -> None:
     """End all processes, because one script has failed after the training. Any launcher does
     this."""
-    draft.set(root_cause=draft.state.recovery.faults[-1])
+    draft.set(root_cause=(cause := draft.state.recovery.faults[-1]))
+    sequel.repeat_the_rest(draft, cause)
     draft.set_ending(outcome=Outcome.SCRIPT_FAILED, scripts_go_on=False)
     terminate_all(draft, SIGTERM)
 

@@ -18,6 +18,7 @@ from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.jobs.launcher.harness import descendants_of
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
 from tests.jobs.recovery.harness import Run
+from tests.support.forms import slow
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
 
@@ -192,6 +193,63 @@ def test_a_script_may_leave_out_finished_trainings(launch, launcher, tmp_path):
         assert "differs" not in run(*options).stderr and results() == [4, 8, 12]
     (tmp_path / "lr-2").unlink()
     assert "differs" not in run().stderr and results() == [4, 8, 12]
+
+
+DIES_AFTERWARDS = """
+import os, sys, torch, resilient
+from pathlib import Path
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))
+    torch.nn.init.zeros_(model.module.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    job.protect(model=model, optimizer=optimizer)
+    for step in range(job.step, 4):
+        optimizer.zero_grad()
+        model(-torch.ones(1)).backward()
+        optimizer.step()
+        job.commit()
+    return model.module.weight.item()
+weight, log = main(), Path(sys.argv[1])
+if os.environ["RANK"] == "0":
+    with log.open("a") as file:
+        print(weight, file=file)
+    if len(log.read_text().split()) <= int(sys.argv[2]):
+        os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.cpu_only
+@pytest.mark.parametrize(
+    ("num_deaths", "options", "code", "num_runs"),
+    [(1, (), 0, 2), slow(9, (), 137, 2), slow(2, ("--max-restarts=2",), 0, 3)],
+)
+def test_new_processes_run_the_code_after_the_training(
+    launch, launcher, tmp_path, num_deaths, options, code, num_runs
+):
+    script, arguments = launcher.script(DIES_AFTERWARDS), (tmp_path / "log", str(num_deaths))
+    keywords = {"script": script, "arguments": arguments, "num_ranks": 2}
+    run = launch("--checkpoint-dir=state", *options, **keywords).wait()
+    assert run.code == code and (tmp_path / "log").read_text() == "4.0\n" * num_runs, run.text()
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+@pytest.mark.parametrize("backend", ["c10d", "etcd3"])
+def test_all_nodes_run_the_code_after_the_training_again(request, launcher, tmp_path, backend):
+    has_etcd, script = backend == "etcd3", launcher.script(DIES_AFTERWARDS)
+    port = free_port()
+    endpoint = request.getfixturevalue("etcd").endpoints[0] if has_etcd else f"127.0.0.1:{port}"
+    agents = [
+        launcher(
+            "--nnodes=2", "--nproc-per-node=1", f"--rdzv-backend={backend}", "--rdzv-id=some",
+            f"--rdzv-endpoint={endpoint}", f"--checkpoint-dir={tmp_path / 'state'}",
+            *[f"--rdzv-conf=is_host={is_host}"] * (not has_etcd), script, tmp_path / "log", "1",
+        )
+        for is_host in (1, 0)
+    ]  # fmt: skip
+    assert [its.wait() for its in agents] == [0, 0], [its.stderr for its in agents]
+    assert (tmp_path / "log").read_text() == "4.0\n" * 2
 
 
 RATES = """
