@@ -173,6 +173,7 @@ class Options:
             detects_hangs=not self.limits.is_off,
             rack=self.rack,
             node_rank=self.node_rank,
+            start_timeout_s=self.config.start_timeout_s,
         )
 
 

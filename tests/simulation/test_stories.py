@@ -42,6 +42,7 @@ from tests.simulation.mutants import resume_too_early
 from tests.simulation.test_cluster import broken
 from tests.simulation.world.agent import SimulatedAgent
 from tests.simulation.world.disk import SimulatedDisk
+from tests.simulation.world.outages import SimulatedOutage
 from tests.simulation.world.processes import Process
 
 MAX_TIMINGS = 100
@@ -498,6 +499,30 @@ def a_node_is_frozen_while_its_script_has_notice(patch: pytest.MonkeyPatch) -> N
         return right(state, event, now_s)
 
     wrap(patch, node, "_end_notice_if_due", end_notice)
+
+
+@story(Outcome.OUTAGE)
+def the_time_of_an_outage_ends_while_the_ranks_leave(patch: pytest.MonkeyPatch) -> None:
+    """The check counts the time only up to the error of the last attempt."""
+    patch.setattr(SimulatedOutage, "_note_end_of_attempt", lambda *_: None)
+
+
+@story(Outcome.NODE_LOST)
+def all_nodes_with_ranks_are_lost_after_the_training(patch: pytest.MonkeyPatch) -> None:
+    """The check expects a success, although no script has got to its end."""
+    patch.setattr(OutcomeChecks, "_has_lost_scripts", lambda checks: False)
+
+
+@story(Outcome.DONE)
+def a_node_is_lost_after_its_scripts_have_ended(patch: pytest.MonkeyPatch) -> None:
+    """The leader takes the scripts for unfinished, and asks for another start."""
+    patch.setattr(coordinator, "note_successes", lambda *_: None)
+
+
+@story(Outcome.TRAIN_FUNCTION_FAILED)
+def a_new_process_hangs_in_its_preamble(patch: pytest.MonkeyPatch) -> None:
+    """The node keeps reporting in its name, so the job never gets to the bug in its script."""
+    patch.setattr(node, "_is_restart_late", lambda *_: False)
 
 
 # ---------------------------------------------------------------- the tests

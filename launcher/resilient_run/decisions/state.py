@@ -549,6 +549,7 @@ class Ending(Struct, frozen=True):
         is_written: an attempt has succeeded.
         is_precaution: the job continues after the write; see `ending.save_first`.
         scripts_go_on: the train function has returned, and the code after it runs.
+        succeeded: the ranks whose scripts have then ended with exit code 0.
         finished: all processes have ended, and no event has an effect any more.
     """
 
@@ -564,6 +565,7 @@ class Ending(Struct, frozen=True):
     is_written: bool = False
     is_precaution: bool = False
     scripts_go_on: bool = False
+    succeeded: Ranks = 0
     finished: bool = False
 
 

@@ -57,6 +57,7 @@ class OutcomeChecks:
         self._was_lost: dict[int, bool] = {}  # by term
         self._has_lacked_nodes = False  # when a leader gave up, since the last plan
         self._has_late_fault = False  # it has come after the last step
+        self._succeeded: set[Worker] = set()  # the leader has read of their exit with 0
 
     def on_fault(self) -> None:
         self._has_late_fault = self._has_late_fault or self._newest_step == self.cluster.length
@@ -65,6 +66,8 @@ class OutcomeChecks:
         if isinstance(change, (ch.NodeArrived, ch.NodeGone)):
             self.count_nodes()
             self._gone_s[change.node] = self.cluster.timeline.now_s
+        elif isinstance(change, ch.LeaderChanged):
+            self._succeeded.clear()  # the reports of a node are deleted with its lease
         elif isinstance(change, ch.Published):
             earlier_s = self._before_plan_s if self._stepped[-2:] == [None, None] else 0.0
             self._before_plan_s = max(earlier_s, self.cluster.timeline.now_s - self._published_s)
@@ -81,6 +84,10 @@ class OutcomeChecks:
             if isinstance(change.event, ev.NodeJoined):
                 self._joined.add(change.incarnation)
                 self.count_nodes()
+            elif isinstance(change.event, ev.WorkerExited) and change.event.status == 0:
+                known = self.cluster.store.nodes.get(change.node)
+                if known is not None and known.arrival.incarnation == change.incarnation:
+                    self._succeeded.add(change.event.worker)
         elif isinstance(change, ch.Ordered):
             for one in change.effects:
                 if isinstance(one, ev.AnnouncePlan):
@@ -146,7 +153,7 @@ class OutcomeChecks:
             Outcome.TRAIN_FUNCTION_FAILED: self._has_failed,
             Outcome.OUTAGE: self.cluster.outage.has_lasted,
             Outcome.UNRECOVERABLE: self._is_unrecoverable,
-            Outcome.NODE_LOST: lambda: self._has_lacked_nodes,
+            Outcome.NODE_LOST: lambda: self._has_lacked_nodes or self._has_lost_scripts(),
             Outcome.SCRIPT_FAILED: self._failed_as_script,
             Outcome.SIGNALLED: self._is_signalled,
         }
@@ -171,6 +178,15 @@ class OutcomeChecks:
                 return False
             final.add(process.live[0])
         return len(final) == 1
+
+    def _has_lost_scripts(self) -> bool:
+        """Return whether all nodes with ranks were lost after the training, and the leader has not
+        heard of the end of each script. Such a script may have had more to do."""
+        if not self._is_done():
+            return False
+        plan = self.checks.plans[max(self.checks.plans)]
+        are_lost = all(self._gone_s[node] > self._published_s for node in plan.nodes)
+        return are_lost and any(member.worker not in self._succeeded for member in plan.members)
 
     def _is_drained(self) -> bool:
         return self.cluster.asked_to_drain

@@ -7,8 +7,8 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from resilient.protocol import events as ev
-from resilient.protocol.model import ErrorInfo, NodeStanding, Outcome, Worker
-from resilient_run.decisions.state import Decision
+from resilient.protocol.model import ErrorInfo, NodeStanding, Outcome, Phase, Worker
+from resilient_run.decisions.state import Decision, JobState
 from tests.simulation.faults.kinds import FOR_EVER_S, InjectedFault
 from tests.simulation.faults.outages import IN_PREAMBLE, IN_SET_UP
 
@@ -34,6 +34,8 @@ class SimulatedOutage:
         self._fresh: set[Worker] = set()  # the processes that have begun after its end
         self._first_s, self._last_s = inf, -inf  # of the errors of ranks and replacements
         self._last_of_rank_s = -inf
+        self._failing: int | None = None  # the generation with an error, until its ranks have left
+        self._left_s = -inf  # when the ranks have left the last such generation
         self._excluded: set[str] = set()
         self._num_nodes = 0  # with ranks, at its beginning
 
@@ -65,7 +67,7 @@ class SimulatedOutage:
             return None
         self._first_s, self._last_s = min(self._first_s, now_s), now_s
         if rank is not None:
-            self._last_of_rank_s = now_s
+            self._last_of_rank_s, self._failing = now_s, process.generation
         return SERVICE_ERROR if fault.kind == "service" else STORAGE_ERROR
 
     def error_of_preamble(self, process: Process) -> ErrorInfo | None:
@@ -102,11 +104,20 @@ class SimulatedOutage:
     # ------------------------------------------------------------ the promises
 
     def has_lasted(self) -> bool:
-        """Return whether errors have come for the whole time that the job must wait."""
-        return self._last_s - self._first_s >= self._cluster.settings.config.outage_timeout_s - 5
+        """Return whether attempts have failed for the whole time that the job must wait."""
+        lasted_s = max(self._last_s, self._left_s) - self._first_s
+        return lasted_s >= self._cluster.settings.config.outage_timeout_s - 5
+
+    def _note_end_of_attempt(self, state: JobState) -> None:
+        """An attempt lasts until all ranks have left it, which may be long after its error."""
+        if state.plan is not None and state.plan.generation == self._failing:
+            self._left_s = self._cluster.timeline.now_s
+            if state.phase in (Phase.COLLECTING, Phase.CLOSED):
+                self._failing = None
 
     def on_decision(self, decision: Decision) -> None:
         """Check that nothing is counted or excluded, as far as no other fault can explain it."""
+        self._note_end_of_attempt(decision.state)
         if self._fault is None or len(self._kinds) > 2:
             return
         state, ensure = decision.state, self._cluster.checks.ensure

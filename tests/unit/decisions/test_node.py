@@ -830,6 +830,34 @@ def test_the_late_report_of_a_restarted_worker_does_not_hide_its_new_generation(
     assert nm.Fence(2, "the lease is ending") in agent.at(8.0)
 
 
+@pytest.mark.parametrize(
+    ("script_s", "times_s", "arrives", "expected"),
+    [
+        (0.0, (10.0, 1799.0, 1800.0), False, [True, True, False]),
+        (0.0, (2400.0, 2401.0), False, [True, False]),
+        (7200.0, (10.0, 7199.0, 7200.0), False, [True, True, False]),
+        (0.0, (10.0, 1800.0, 3600.0), True, [True, True, True]),
+    ],
+    ids=["default of torch", "first attempt", "timeout of the script", "separate restarts"],
+)
+def test_a_node_reports_for_a_restarting_rank_only_as_long_as_torch_would_wait(
+    script_s: float, times_s: tuple[float, ...], arrives: bool, expected: list[bool]
+) -> None:
+    agent, has_reported = Agent(ends_s=1e6), []
+    agent.enter(plan(0, "n0"))
+    agent.tell(nm.Seen(ev.WorkerReady(W0, timeout_s=script_s)))
+    agent.tell(LEFT)
+    for generation, time_s in enumerate(times_s, 1):
+        agent.tell(published(plan(generation, "n0")))
+        agent.at(time_s)
+        agent.tell(nm.Restarting(W0, generation))
+        left = ev.WorkerInterrupted(W0, generation, 5, (StateCopy(5, "live", 0),))
+        has_reported.append(left in [report.event for report in agent.state.outbox.reports])
+        if arrives:
+            agent.tell(nm.Seen(left))
+    assert has_reported == expected
+
+
 def recover(num_nodes: int, num_slots: int) -> list[nm.SendReports]:
     """Return what a node writes in a recovery if its ranks report one after the other, 0.1 ms
     apart, and the rendezvous answers at once."""

@@ -95,6 +95,9 @@ _OF_ONE_RANK = (ev.WorkerStepped, ev.SizeFixed)
 _WITH_STEP = (*_FAULTS, ev.WorkerStepped, ev.WorkerInterrupted, ev.WorkerFinished)
 """Events that say how many steps a worker has committed."""
 
+_AFTER_A_RESTART = (ev.WorkerJoined, ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerExited)
+"""The first report about a rank that has continued in a new process is one of these events."""
+
 _OF_A_LEASE = (ev.StartWorker, ev.KillWorker, ev.TerminateWorker, ev.Persist, ev.ScanCheckpoints)
 """Effects that a node must not carry out without a lease. The leader believes that this node is
 gone, or soon will, and then it decides again."""
@@ -449,7 +452,7 @@ def _enter_if_due(state: NodeState, now_s: float) -> _Result:
                 known, status=Status.ENTERED, slot=member.slot, generation=plan.generation,
                 step=plan.resume_point.step, state_copies=(),
             )  # fmt: skip
-    state = state.with_reentry(workers_before=state.inventory.workers)
+    state = state.with_reentry(workers_before=state.inventory.workers, entered_s=now_s)
     state = state.with_inventory(workers=workers).with_plans(entered=plan.generation)
     enter = nm.EnterGeneration(plan, state.reentry.enters_once or plan.in_new_processes)
     return state, [enter], f"generation {plan.generation}"
@@ -545,6 +548,7 @@ def _seen(state: NodeState, event: nm.Seen, now_s: float) -> _Result:
     if isinstance(seen, ev.DrainRequested):
         return _asked_by_worker(state, seen, now_s)
     state = _note_steps(state.with_inventory(workers=_note(state.inventory.workers, seen)), seen)
+    state = _note_restart(state, seen)
     if state.stop.notice is not None and _has_reacted(state, seen):
         # This request comes before the report, or else the job would end as done or as failed.
         state = _request_stop(state, _after_notice(state.config, state.stop.notice, now_s), node="")
@@ -620,12 +624,27 @@ def _note_reentry_error(
     return state.with_reentry(enters_once=True), [nm.Say(text)]
 
 
+def _note_restart(state: NodeState, event: ev.Event) -> NodeState:
+    """Note how long a preamble may take, and which worker has got through its own."""
+    reentry = state.reentry
+    if isinstance(event, (ev.WorkerReady, ev.WorkerRestored)):
+        state = state.with_reentry(script_timeout_s=max(reentry.script_timeout_s, event.timeout_s))
+    if isinstance(event, _AFTER_A_RESTART) and event.worker in reentry.began_s:
+        began_s = {w: at_s for w, at_s in reentry.began_s.items() if w != event.worker}
+        return state.with_reentry(began_s=began_s)
+    return state
+
+
 def _restarting(state: NodeState, event: nm.Restarting, now_s: float) -> _Result:
     """Report in the name of a rank that is continuing in a new process.
 
     The rank cannot report by itself before the new process has run the script up to the train
     function. Without a report, the job would kill it, although it may have the only copy of the
     state.
+
+    But a preamble may hang, and then no generation could begin with this rank. So the node repeats
+    its report only within the time for a preamble. After that, the leader replaces the rank, like
+    any other one that does not leave its generation.
     """
     known = state.inventory.workers.get(event.worker)
     before = state.reentry.workers_before.get(event.worker)
@@ -633,8 +652,17 @@ def _restarting(state: NodeState, event: nm.Restarting, now_s: float) -> _Result
         return state, [], ""
     if known.generation > event.generation:  # it has got its next order, and will carry it out
         return state, [], ""
+    if _is_restart_late(state, event.worker, now_s):
+        return state, [], "its new process has not reached the train function in time"
+    began_s = {event.worker: state.reentry.entered_s, **state.reentry.began_s}
     left = ev.WorkerInterrupted(event.worker, known.generation, before.step, before.state_copies)
-    return _seen(state, nm.Seen(left), now_s)
+    state, effects, reason = _seen(state, nm.Seen(left), now_s)
+    return state.with_reentry(began_s=began_s), effects, reason
+
+
+def _is_restart_late(state: NodeState, worker: Worker, now_s: float) -> bool:
+    limit_s = state.config.start_timeout_s or state.reentry.script_timeout_s
+    return now_s - state.reentry.began_s.get(worker, now_s) >= limit_s
 
 
 def _note_written(state: NodeState, event: ev.Event) -> NodeState:

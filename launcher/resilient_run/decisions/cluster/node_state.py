@@ -23,6 +23,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.footprint import Footprint
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
+    TORCH_TIMEOUT_S,
     Machine,
     Slot,
     StateCopy,
@@ -57,6 +58,7 @@ class NodeConfig(Struct, frozen=True):
         detects_hangs: workers that stand still may be killed.
         rack: the name of its rack, or "".
         node_rank: the value of its option --node-rank.
+        start_timeout_s: the time for the preamble of a new process; None if the user has set none.
     """
 
     node: str
@@ -75,6 +77,7 @@ class NodeConfig(Struct, frozen=True):
     detects_hangs: bool = True
     rack: str = ""
     node_rank: int = 0
+    start_timeout_s: float | None = None
 
     def check(self) -> None:
         """Raise ConfigError if a value is out of range."""
@@ -261,11 +264,19 @@ class Reentry(Struct, frozen=True):
             train function again.
         enters_once: a process can call the train function only once.
         workers_before: the workers as they were before they were told to enter the last generation.
+        entered_s: when they were told.
+        began_s: for each worker in whose name the node has reported, when its restart has begun.
+            The worker's own next report removes the entry.
+        script_timeout_s: the longest timeout of the script's process groups, and at least the
+            default of torch.
     """
 
     errors: frozenset[tuple[str, str]] = frozenset()
     enters_once: bool = False
     workers_before: Mapping[Worker, WorkerReport] = {}
+    entered_s: float = 0.0
+    began_s: Mapping[Worker, float] = {}
+    script_timeout_s: float = TORCH_TIMEOUT_S
 
 
 class StopRequest(NamedTuple):

@@ -131,7 +131,12 @@ from resilient_run.decisions.hardware import (
     standing,
 )
 from resilient_run.decisions.job import anomalies, invariants, late_workers, spikes
-from resilient_run.decisions.job.ending import is_of_shard, note_shards, note_written
+from resilient_run.decisions.job.ending import (
+    is_of_shard,
+    note_shards,
+    note_successes,
+    note_written,
+)
 from resilient_run.decisions.job.orders import (
     SIGTERM,
     abort,
@@ -1033,6 +1038,7 @@ def _exited_closed(draft: DecisionDraft, events: Sequence[ev.WorkerExited]) -> N
     bad = [event for event in events if event.status != 0 and event.worker not in state.unranked]
     living = state.living_among(event.worker for event in bad if state.scripts_go_on)
     failed = next((e for e in bad if e.worker in living and not living[e.worker].killed), None)
+    note_successes(draft, events)
     draft.drop(workers)
     if failed is not None:
         draft.fault(

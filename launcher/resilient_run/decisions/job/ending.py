@@ -446,6 +446,13 @@ def close(
     draft.why(reason)
 
 
+def note_successes(draft: DecisionDraft, events: Iterable[ev.WorkerExited]) -> None:
+    """Note the scripts that have got to their end. The later loss of their nodes does no harm."""
+    if draft.state.ending is not None:
+        ranks = draft.bits(event.worker for event in events if event.status == 0)
+        draft.set_ending(succeeded=draft.state.ending.succeeded | ranks)
+
+
 def advance_closed(draft: DecisionDraft) -> None:
     """Finish the job when all processes have ended, and kill those that do not end in time."""
     if not draft.anyone_living and draft.state.deadline_s is None:
@@ -474,6 +481,14 @@ def _why_unfinished(state: JobState) -> str:
     )
 
 
+def _is_deserted(state: JobState, ending: Ending) -> bool:
+    """Return whether all nodes with ranks are lost, and some script may not have got to its end."""
+    plan = state.plan
+    if plan is None or ending.succeeded == full(plan.world_size):
+        return False
+    return state.nodes.keys().isdisjoint(plan.nodes)
+
+
 def _finish(draft: DecisionDraft, ending: Ending) -> None:
     """Announce the end of the job, and the training that follows it."""
     state, outcome, reason = draft.state, ending.outcome, ending.reason
@@ -481,8 +496,12 @@ def _finish(draft: DecisionDraft, ending: Ending) -> None:
     is_later = following is not None and following.number > state.config.training.number
     if is_later and state.drain is not None and outcome is Outcome.DONE:
         outcome, reason = Outcome.DRAINED, f"{state.drain.reason} between two trainings"
-    is_deserted = state.plan is not None and state.nodes.keys().isdisjoint(state.plan.nodes)
-    if is_deserted and ending.scripts_go_on and outcome is Outcome.DONE and not is_later:
+    if (
+        _is_deserted(state, ending)
+        and ending.scripts_go_on
+        and outcome is Outcome.DONE
+        and not is_later
+    ):
         outcome = Outcome.NODE_LOST  # further trainings may have been to come
         reason = "all nodes with ranks were lost after the training, before the end of the script"
     if outcome is Outcome.DONE and not is_later and (why := _why_unfinished(state)):
