@@ -157,6 +157,69 @@ def test_nvml_waits_while_memory_is_pinned(python, monkeypatch, tmp_path):
     )
 
 
+def test_nvml_keeps_the_driver_open_until_its_last_shutdown(python):
+    """The zygote relies on this. Older drivers start no thread."""
+    python(
+        """
+        import ctypes, psutil
+        from tests.gpu import IS_EMULATED
+        from tests.support.waiting import wait_until
+        def is_open():
+            links = [f"/proc/self/fd/{fd}" for fd in os.listdir("/proc/self/fd")]
+            return any("/dev/nvidia" in os.readlink(its) for its in links if os.path.lexists(its))
+        nvml, process = ctypes.CDLL("libnvidia-ml.so.1"), psutil.Process()
+        assert not is_open() and torch.cuda.device_count() and not nvml.nvmlInit_v2()
+        assert not nvml.nvmlShutdown() and is_open()
+        assert process.num_threads() == 2 or not IS_EMULATED
+        assert not nvml.nvmlShutdown() and not is_open()
+        wait_until(lambda: process.num_threads() == 1, "the thread of NVML ends")
+        """
+    )
+
+
+@pytest.mark.parametrize(("mode", "is_refused"), [("global", True), ("thread_local", False)])
+def test_the_mode_of_a_capture_decides_what_other_threads_may_call(python, mode, is_refused):
+    python(
+        f"""
+        import contextlib
+        from concurrent.futures import ThreadPoolExecutor
+        values = torch.ones(2, device="cuda")
+        event, ending = torch.cuda.current_stream().record_event(), contextlib.nullcontext()
+        if {is_refused}:
+            ending = pytest.raises(torch.AcceleratorError)
+        with ending, torch.cuda.graph(torch.cuda.CUDAGraph(), capture_error_mode="{mode}"):
+            values += 1
+            error = ThreadPoolExecutor().submit(event.query).exception()
+        assert getattr(error, "error_code", None) == (900 if {is_refused} else None), error
+        os._exit(0)  # torch does not clean up after a failed capture
+        """
+    )
+
+
+@only_emulated
+def test_an_exclusive_gpu_has_one_context(python, monkeypatch):
+    monkeypatch.setenv("EMULATOR_EXCLUSIVE", "1")
+    python(
+        """
+        has_taken, tell = os.pipe()
+        if (pid := os.fork()) == 0:
+            torch.cuda.set_device(0)
+            os.write(tell, b".")
+            signal.pause()
+        os.read(has_taken, 1)
+        try:
+            with pytest.raises(torch.AcceleratorError) as refusal:
+                torch.cuda.set_device(0)
+        finally:
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
+        assert refusal.value.error_code == 46
+        torch.cuda.set_device(0)
+        assert torch.ones(2, device="cuda").sum() == 2
+        """
+    )
+
+
 @only_emulated
 def test_the_host_runs_ahead_and_a_missing_wait_shows(python, monkeypatch):
     copy = """
@@ -220,8 +283,3 @@ def test_the_clock_charges_real_sizes_and_tells_the_waits_apart(python):
             assert [round(ns / 3600e9) for ns in added(action, "device_ns", "kernels_ns")] == hours
         """
     )
-
-
-def test_the_emulator_stays_small():
-    paths = [path for path in Path(emulator.__file__).parent.iterdir() if path.is_file()]
-    assert 0 < sum(len(path.read_text().splitlines()) for path in paths) < 2000

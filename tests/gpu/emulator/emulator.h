@@ -1,4 +1,4 @@
-// The part of the emulated CUDA runtime that the emulated NCCL and the emulated kernels use.
+// The part of the emulated CUDA runtime that the emulated NCCL, NVML and kernels use.
 // docs/internals/emulator.md says what is faithful, and what is not.
 #pragma once
 #include <cuda_runtime_api.h>
@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <functional>
 #include <optional>
+#include <thread>
 
 namespace emulator {
 using Work = std::function<void()>;
@@ -31,6 +32,14 @@ extern Usage* usage;
 
 // Returns the number in an environment variable.
 long setting(const char* name, long otherwise);
+inline int num_gpus() { return setting("EMULATOR_GPUS", MAX_GPUS); }
+inline bool has_fabric() { return setting("EMULATOR_FABRIC", 0); }
+// Starts a thread that takes no signals, because they are meant for the threads of Python.
+std::thread start_thread(Work work);
+// Returns a descriptor whose name in /proc contains /dev/nvidiactl.
+int open_driver_file();
+// Waits until no process pins memory.
+void wait_for_all_pinning();
 // Returns the current GPU of this thread, numbered as if all GPUs were visible.
 int current_gpu();
 // Counts bytes as used by this process. Returns false if the GPU does not have so many free.

@@ -1,4 +1,4 @@
-// Replaces the CUDA runtime, and the few calls of the driver and of NVML that torch makes.
+// Replaces the CUDA runtime, and the few calls of the driver that torch makes.
 //
 // The memory of a GPU is memory of the host. A stream is a queue of work with a thread, and an
 // event is a mark in such a queue. Every call that is missing here reaches the real libcudart,
@@ -24,7 +24,11 @@ using namespace emulator;
 using Clock = std::chrono::steady_clock;
 using Lock = std::unique_lock<std::mutex>;
 
-struct CUgraph_st : std::vector<Work> {};
+struct CUgraph_st : std::vector<Work> {
+  cudaStreamCaptureMode mode;  // of its capture
+  std::thread::id thread;      // that has begun its capture
+  bool is_invalid = false;
+};
 struct CUstream_st {
   int device;
   std::deque<Work> queue;
@@ -58,19 +62,11 @@ std::vector<int> visible_gpus;  // maps the number of a device in this process t
 std::atomic<cudaError_t> sticky_error;
 thread_local cudaError_t last_error;
 thread_local int current_device;
+thread_local cudaStreamCaptureMode capture_mode = cudaStreamCaptureModeGlobal;
+std::atomic<int> num_captures;
 
-int num_gpus() { return setting("EMULATOR_GPUS", MAX_GPUS); }
 int64_t capacity_bytes() { return setting("EMULATOR_MEMORY_MIB", 6144) << 20; }
 cudaError_t result(cudaError_t error) { return error ? last_error = error : error; }
-
-// Starts a thread that takes no signals, because they are meant for the threads of Python.
-void start_thread(Work work) {
-  sigset_t all, old;
-  sigfillset(&all);
-  pthread_sigmask(SIG_SETMASK, &all, &old);
-  std::thread(std::move(work)).detach();
-  pthread_sigmask(SIG_SETMASK, &old, nullptr);
-}
 
 // Returns a new locked file in EMULATOR_DIR, or -1 if there is no such directory.
 int create_usage_file(int pid) {
@@ -116,7 +112,8 @@ void wait_for_pinning(const Usage& its) {
   std::this_thread::sleep_until(Clock::time_point(std::chrono::nanoseconds(its.pins_until_ns)));
 }
 
-// Like cuInit, this reads the environment once, starts a thread, and makes forks useless.
+// Like cuInit, this reads the environment once, opens the driver, starts a thread, and makes forks
+// useless.
 void initialise() {
   std::string all = "0,1,2,3,4,5,6,7";
   std::istringstream list(getenv("CUDA_VISIBLE_DEVICES") ?: all);
@@ -130,7 +127,8 @@ void initialise() {
   usage = map_usage();
   usage->linger_ns = setting("EMULATOR_LINGER_MS", 0) * 1'000'000;
   pthread_atfork(nullptr, nullptr, [] { sticky_error = cudaErrorInitializationError; });
-  start_thread([] { pause(); });
+  open_driver_file();
+  start_thread([] { pause(); }).detach();
 }
 
 // Returns the error with which every call fails now.
@@ -140,10 +138,47 @@ cudaError_t status() {
   return result(sticky_error);
 }
 
+// In the compute mode EXCLUSIVE_PROCESS, a GPU has only one context, even if its process is dead.
+cudaError_t create_context(int gpu) {
+  if (usage->has_context[gpu]) return cudaSuccess;
+  bool is_taken = false;
+  if (setting("EMULATOR_EXCLUSIVE", 0))
+    for_each_usage([&](const Usage& its) { is_taken |= its.has_context[gpu]; });
+  if (is_taken) return result(cudaErrorDevicesUnavailable);
+  return usage->has_context[gpu] = true, cudaSuccess;
+}
+
 // Most calls begin with this macro. They create a context on the current GPU of their thread.
 #define NEEDS_CONTEXT                             \
   if (cudaError_t error = status()) return error; \
-  usage->has_context[current_gpu()] = true
+  if (cudaError_t error = create_context(current_gpu())) return error
+
+// Invalidates each capture that conflicts with a call, and returns the error of this call.
+cudaError_t refuse_if(std::function<bool(const CUstream_st&)> conflicts) {
+  cudaError_t error = cudaSuccess;
+  if (!num_captures) return error;
+  for (Lock lock(mutex); auto* stream : streams)
+    if (stream->capture && conflicts(*stream))
+      stream->capture->is_invalid = true, error = cudaErrorStreamCaptureUnsupported;
+  return result(error);
+}
+
+// This is the rule in the documentation of cudaThreadExchangeStreamCaptureMode.
+bool forbids_unsafe_calls(const CUstream_st& stream) {
+  const CUgraph_st& graph = *stream.capture;
+  if (capture_mode == cudaStreamCaptureModeRelaxed) return false;
+  if (graph.thread == std::this_thread::get_id()) return graph.mode != cudaStreamCaptureModeRelaxed;
+  return capture_mode == cudaStreamCaptureModeGlobal && graph.mode == cudaStreamCaptureModeGlobal;
+}
+
+// The calls that allocate or free memory, and those that wait for work or ask about it, have this.
+#define IS_UNSAFE_IN_A_CAPTURE \
+  if (cudaError_t error = refuse_if(forbids_unsafe_calls)) return error
+
+// No mode allows a call that concerns all streams of the GPU.
+#define CONFLICTS_WITH_A_CAPTURE                                                              \
+  if (cudaError_t error = refuse_if([](auto& its) { return its.device == current_device; })) \
+  return error
 
 // Returns the block that contains an address, or nullptr for ordinary memory of the host.
 const Block* block_of(const void* pointer) {
@@ -222,6 +257,18 @@ int emulator::current_gpu() { return visible_gpus[current_device]; }
 bool emulator::is_context_lost() { return sticky_error; }
 cudaGraph_t emulator::capture_of(cudaStream_t stream) { return stream_of(stream).capture; }
 
+void emulator::wait_for_all_pinning() { for_each_usage(wait_for_pinning); }
+int emulator::open_driver_file() { return memfd_create("/dev/nvidiactl", MFD_CLOEXEC); }
+
+std::thread emulator::start_thread(Work work) {
+  sigset_t all, old;
+  sigfillset(&all);
+  pthread_sigmask(SIG_SETMASK, &all, &old);
+  std::thread thread(std::move(work));
+  pthread_sigmask(SIG_SETMASK, &old, nullptr);
+  return thread;
+}
+
 long emulator::setting(const char* name, long otherwise) {
   return getenv(name) ? atol(getenv(name)) : otherwise;
 }
@@ -243,7 +290,7 @@ cudaError_t emulator::enqueue(cudaStream_t handle, Work work) {
   Lock lock(mutex);
   if (stream.capture) return stream.capture->push_back(work), cudaSuccess;
   progress.wait(lock, [&] { return sticky_error || stream.queue.size() < MAX_QUEUED; });
-  if (!std::exchange(stream.has_thread, true)) start_thread([&stream] { serve(stream); });
+  if (!std::exchange(stream.has_thread, true)) start_thread([&stream] { serve(stream); }).detach();
   stream.num_queued++;
   stream.queue.push_back(std::move(work));
   stream.has_work.notify_one();
@@ -273,8 +320,8 @@ cudaError_t cudaSetDevice(int device) {
   int count;
   if (cudaError_t error = cudaGetDeviceCount(&count)) return error;
   if (device < 0 || device >= count) return result(cudaErrorInvalidDevice);
+  if (cudaError_t error = create_context(visible_gpus[device])) return error;  // as since CUDA 12
   current_device = device;
-  usage->has_context[current_gpu()] = true;  // as since CUDA 12
   return cudaSuccess;
 }
 cudaError_t cudaGetLastError() {
@@ -295,6 +342,7 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* least, int* greatest) {
 }
 cudaError_t cudaDeviceSynchronize() {
   NEEDS_CONTEXT;
+  CONFLICTS_WITH_A_CAPTURE;
   return wait_for_device(current_device);
 }
 
@@ -308,6 +356,7 @@ cudaError_t cudaMemGetInfo(size_t* free_bytes, size_t* total_bytes) {
 }
 cudaError_t cudaMalloc(void** pointer, size_t num_bytes) {
   NEEDS_CONTEXT;
+  IS_UNSAFE_IN_A_CAPTURE;
   static uintptr_t next = BASE;  // no address is used twice, so a use after cudaFree crashes
   num_bytes = (num_bytes + 4095) / 4096 * 4096;
   if (!reserve(current_gpu(), num_bytes)) return result(cudaErrorMemoryAllocation);
@@ -323,6 +372,7 @@ cudaError_t cudaMalloc(void** pointer, size_t num_bytes) {
 // This call waits for the device, so it hangs behind a collective that hangs.
 cudaError_t cudaFree(void* pointer) {
   NEEDS_CONTEXT;
+  IS_UNSAFE_IN_A_CAPTURE;
   if (!pointer) return cudaSuccess;
   Block block = *block_of(pointer);
   if (cudaError_t error = wait_for_device(block.device)) return error;
@@ -335,6 +385,7 @@ cudaError_t cudaFree(void* pointer) {
 // This takes 0.1 s for each GB, in which NVML waits. As in Linux 6.11 to 6.13, 2 GiB are too much.
 cudaError_t cudaHostRegister(void* pointer, size_t num_bytes, unsigned) {
   NEEDS_CONTEXT;
+  IS_UNSAFE_IN_A_CAPTURE;
   if (!num_bytes || num_bytes >> 31) return result(cudaErrorInvalidValue);
   if (block_of(pointer)) return result(cudaErrorHostMemoryAlreadyRegistered);
   int64_t duration_ns = is_hollow(num_bytes) ? 0 : num_bytes / 10;
@@ -346,6 +397,7 @@ cudaError_t cudaHostRegister(void* pointer, size_t num_bytes, unsigned) {
 }
 cudaError_t cudaHostUnregister(void* pointer) {
   NEEDS_CONTEXT;
+  IS_UNSAFE_IN_A_CAPTURE;
   wait_for_device(current_device);
   Lock lock(mutex);
   return result(blocks.erase(uintptr_t(pointer)) ? cudaSuccess : cudaErrorHostMemoryNotRegistered);
@@ -401,6 +453,7 @@ cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) {
 }
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
   NEEDS_CONTEXT;
+  IS_UNSAFE_IN_A_CAPTURE;
   Untimed untimed(EVENT_NS);
   drain(stream);
   usage->num_syncs++;
@@ -412,6 +465,7 @@ cudaError_t cudaLaunchHostFunc(cudaStream_t stream, cudaHostFn_t function, void*
 }
 cudaError_t cudaStreamQuery(cudaStream_t handle) {
   NEEDS_CONTEXT;
+  IS_UNSAFE_IN_A_CAPTURE;
   auto& stream = stream_of(handle);
   Untimed untimed(EVENT_NS);
   if (is_timed()) return has_passed(mark_of(handle)) ? wait_for_stream(stream) : cudaErrorNotReady;
@@ -439,6 +493,7 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
 }
 cudaError_t cudaEventQuery(cudaEvent_t event) {
   if (cudaError_t error = status()) return error;
+  IS_UNSAFE_IN_A_CAPTURE;
   Untimed untimed(EVENT_NS);
   if (is_timed()) {  // the clock decides, and the emulator catches up with it
     if (!has_passed(event->mark)) return cudaErrorNotReady;
@@ -448,6 +503,7 @@ cudaError_t cudaEventQuery(cudaEvent_t event) {
 }
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
   NEEDS_CONTEXT;
+  IS_UNSAFE_IN_A_CAPTURE;
   Untimed untimed(EVENT_NS);
   hold_host(event->mark);
   usage->num_syncs++;
@@ -472,8 +528,9 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
 
 // ---------------------------------------------------------------- graphs, which are lists of work
 
-cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode) {
-  stream_of(stream).capture = new CUgraph_st;
+cudaError_t cudaStreamBeginCapture(cudaStream_t stream, cudaStreamCaptureMode mode) {
+  num_captures++;
+  stream_of(stream).capture = new CUgraph_st{{}, mode, std::this_thread::get_id()};
   return cudaSuccess;
 }
 cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t* graph) {
@@ -481,7 +538,9 @@ cudaError_t cudaStreamEndCapture(cudaStream_t stream, cudaGraph_t* graph) {
   Lock lock(mutex);
   for (auto* other : streams)
     if (other->capture == *graph) other->capture = nullptr;
-  return cudaSuccess;
+  num_captures--;
+  if (!(*graph)->is_invalid) return cudaSuccess;
+  return *graph = nullptr, result(cudaErrorStreamCaptureInvalidated);
 }
 cudaError_t cudaStreamIsCapturing(cudaStream_t stream, cudaStreamCaptureStatus* state) {
   NEEDS_CONTEXT;
@@ -516,11 +575,13 @@ cudaError_t cudaUserObjectCreate(cudaUserObject_t*, void*, cudaHostFn_t, unsigne
 cudaError_t cudaGraphRetainUserObject(cudaGraph_t, cudaUserObject_t, unsigned, unsigned) {
   return cudaSuccess;
 }
-cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode*) { return cudaSuccess; }
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
+  return std::swap(*mode, capture_mode), cudaSuccess;
+}
 cudaError_t cudaGraphDestroy(cudaGraph_t) { return cudaSuccess; }
 cudaError_t cudaGraphExecDestroy(cudaGraphExec_t) { return cudaSuccess; }
 
-// ---------------------------------------------------------------- the driver and NVML
+// ---------------------------------------------------------------- the driver
 
 int cuDevicePrimaryCtxGetState(int device, unsigned*, int* is_active) {
   return *is_active = usage && usage->has_context[visible_gpus.at(device)], 0;
@@ -534,15 +595,17 @@ int cuDevicePrimaryCtxRetain(void** context, int device) {
   return *context = usage, cudaSetDevice(device);
 }
 int cuCtxSetCurrent(void*) { return 0; }
-int cuCtxSynchronize() { return cudaDeviceSynchronize(); }
+int cuThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
+  return cudaThreadExchangeStreamCaptureMode(mode);
+}
 // The event is reached when each stream of the device has done the work that it has now.
 int cuCtxRecordEvent(void*, cudaEvent_t event) {
   NEEDS_CONTEXT;
+  CONFLICTS_WITH_A_CAPTURE;
   Untimed untimed(LAUNCH_NS);
   std::vector<CUstream_st*> busy;
   for (Lock lock(mutex); auto* stream : streams) {
     if (stream->device != current_device) continue;
-    if (stream->capture) return cudaErrorStreamCaptureUnsupported;
     if (stream->num_done != stream->num_queued) busy.push_back(stream);
   }
   *event = {std::make_shared<std::atomic<Clock::time_point>>(), nullptr, mark_of(std::nullopt)};
@@ -552,9 +615,6 @@ int cuCtxRecordEvent(void*, cudaEvent_t event) {
   for (auto* stream : busy) enqueue(stream, arrive);
   return arrive(), 0;
 }
-int cuMemcpyHtoD_v2(void* to, const void* from, size_t num_bytes) {
-  return cudaMemcpyAsync(to, from, num_bytes, cudaMemcpyDefault, nullptr);
-}
 int cuMemcpyDtoH_v2(void* to, const void* from, size_t num_bytes) {
   return cudaMemcpyAsync(to, from, num_bytes, cudaMemcpyDefault, nullptr);
 }
@@ -562,28 +622,38 @@ int cuMemcpyDtoH_v2(void* to, const void* from, size_t num_bytes) {
 // Memory that processes can share is a usage file with the bytes after its first page, and a handle
 // is a descriptor of it. So it counts as used while any process has a descriptor or a mapping.
 constexpr size_t GRANULARITY = 2 << 20, FIRST_BYTE = 1 << 16;
+// The file also has the kinds of handles that its creator has asked for. No other can be exported.
+constexpr int FILE_DESCRIPTOR = 1, FABRIC = 8, KINDS_AT = 4096;
+static_assert(sizeof(Usage) <= KINDS_AT);
 int cuMemGetAllocationGranularity(size_t* num_bytes, const void*, int) {
   return *num_bytes = GRANULARITY, status();
 }
 int cuMemCreate(uint64_t* handle, size_t num_bytes, const int* properties, uint64_t) {
   if (cudaError_t error = status()) return error;
   if (!num_bytes || num_bytes % GRANULARITY) return cudaErrorInvalidValue;
-  int gpu = visible_gpus.at(properties[3]);
+  int kinds = properties[1], gpu = visible_gpus.at(properties[3]);
+  if (kinds & FABRIC && !has_fabric()) return cudaErrorNotPermitted;
   if (used_bytes(gpu) + int64_t(num_bytes) > capacity_bytes()) return cudaErrorMemoryAllocation;
   int fd = create_usage_file(0);
   *handle = fd = fd < 0 ? memfd_create("emulated-gpu", MFD_CLOEXEC) : fd;
   Usage its{};
   its.used_bytes[gpu] = num_bytes;
   if (write(fd, &its, sizeof its) < 0 || ftruncate(fd, FIRST_BYTE + num_bytes)) abort();
+  if (pwrite(fd, &kinds, sizeof kinds, KINDS_AT) < 0) abort();
   return 0;
 }
 int cuMemRelease(uint64_t handle) { return close(handle) ? cudaErrorInvalidValue : 0; }
-int cuMemExportToShareableHandle(int* fd, uint64_t handle, int, uint64_t) {
-  return (*fd = dup(handle)) < 0 ? cudaErrorInvalidValue : 0;
+// A fabric handle is only a name, which keeps no memory alive. Here it works only in its process.
+int cuMemExportToShareableHandle(int* shared, uint64_t handle, int kind, uint64_t) {
+  int kinds;
+  if (pread(handle, &kinds, sizeof kinds, KINDS_AT) < 0 || !(kinds & kind))
+    return cudaErrorInvalidValue;
+  return (*shared = kind == FILE_DESCRIPTOR ? dup(handle) : handle) < 0 ? cudaErrorInvalidValue : 0;
 }
-int cuMemImportFromShareableHandle(uint64_t* handle, void* fd, int) {
+int cuMemImportFromShareableHandle(uint64_t* handle, void* shared, int kind) {
   if (cudaError_t error = status()) return error;
-  return int(*handle = fcntl(intptr_t(fd), F_DUPFD_CLOEXEC, 0)) < 0 ? cudaErrorInvalidValue : 0;
+  int fd = kind == FILE_DESCRIPTOR ? intptr_t(shared) : *(int*)shared;
+  return int(*handle = fcntl(fd, F_DUPFD_CLOEXEC, 0)) < 0 ? cudaErrorInvalidValue : 0;
 }
 int cuMemAddressReserve(uintptr_t* address, size_t num_bytes, size_t, uintptr_t, uint64_t) {
   static std::atomic<uintptr_t> next = BASE + SPAN / 2;  // cudaMalloc has the first half
@@ -634,7 +704,8 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* symbol, void** function
       ENTRY(cuDevicePrimaryCtxGetState), ENTRY(cuCtxGetCurrent), ENTRY(cuDeviceGet),
       ENTRY(cuDeviceGetAttribute), ENTRY(cuMemAddressReserve), ENTRY(cuMemAddressFree),
       ENTRY(cuMemCreate), ENTRY(cuMemRelease), ENTRY(cuMemMap), ENTRY(cuMemUnmap),
-      ENTRY(cuMemSetAccess), ENTRY(cuMemGetAllocationGranularity)};
+      ENTRY(cuMemSetAccess), ENTRY(cuMemGetAllocationGranularity),
+      ENTRY(cuMemExportToShareableHandle), ENTRY(cuMemImportFromShareableHandle)};
   std::string_view name = symbol;
   *function = known.contains(name)         ? known.at(name)
               : name.starts_with("cuLogs") ? nullptr  // torch can do without these
@@ -643,15 +714,4 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* symbol, void** function
   return cudaSuccess;
 }
 
-// With NVML, torch counts the GPUs without initialising CUDA, and describes a full memory.
-int nvmlInit() { return 0; }
-int nvmlInit_v2() { return 0; }
-int nvmlDeviceGetCount_v2(unsigned* count) {
-  return for_each_usage(wait_for_pinning), *count = num_gpus(), 0;
-}
-int nvmlDeviceGetHandleByPciBusId_v2(const char*, void**) { return 0; }
-int nvmlDeviceGetComputeRunningProcesses(void*, unsigned* count, void*) { return *count = 0, 0; }
-int nvmlDeviceGetNvLinkRemoteDeviceType() { return not_supported(); }
-int nvmlDeviceGetNvLinkRemotePciInfo_v2() { return not_supported(); }
-int nvmlSystemGetCudaDriverVersion_v2() { return not_supported(); }
 }
