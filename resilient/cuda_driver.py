@@ -1,9 +1,9 @@
-"""GPU memory that lives for as long as any process has a file descriptor or a mapping of it.
+"""The calls of the CUDA driver that torch does not offer. This module needs no torch.
 
-Torch has no functions to export or map such memory, so this module calls the CUDA driver. It needs
-no torch. The source is the chapter "Virtual Memory Management" of NVIDIA's "CUDA Driver API". The
-calls raise OSError if the driver is missing or refuses. A `gpu` is the index of a visible device. A
-*page* is one allocation of the driver, which is mapped as a whole.
+Most of them concern GPU memory that lives for as long as any process has a file descriptor or a
+mapping of it. The source is the chapter "Virtual Memory Management" of NVIDIA's "CUDA Driver API".
+The calls raise OSError if the driver is missing or refuses. A `gpu` is the index of a visible
+device. A *page* is one allocation of the driver, which is mapped as a whole.
 """
 
 from __future__ import annotations
@@ -11,14 +11,15 @@ from __future__ import annotations
 import ctypes
 import functools
 import os
-from collections.abc import Iterable
-from contextlib import ExitStack
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from ctypes import byref, c_int, c_size_t, c_uint64, c_void_p
 from typing import Any
 
-_PINNED = _FILE_DESCRIPTOR = _ON_DEVICE = 1
+_FILE_DESCRIPTOR = _ON_DEVICE = 1
 _READ_AND_WRITE = 3
 _NO_DEVICE = 100
+_RELAXED = 2  # a CUstreamCaptureMode
 _NONE = c_uint64(0)
 
 
@@ -50,21 +51,18 @@ def record_all_streams(event: int) -> None:
     call("cuCtxRecordEvent", context, c_void_p(event))
 
 
-def _properties(gpu: int) -> Any:
-    return (c_int * 8)(_PINNED, _FILE_DESCRIPTOR, _ON_DEVICE, gpu)  # a CUmemAllocationProp
+@contextmanager
+def relaxed_capture_mode() -> Iterator[None]:
+    """Let this thread allocate memory and wait for events while any thread captures a graph.
 
-
-@functools.cache
-def page_bytes(gpu: int) -> int:
-    """Return the number of which each size must be a multiple."""
-    call("cuMemGetAllocationGranularity", byref(size := c_size_t()), _properties(gpu), 0)
-    return size.value
-
-
-def allocate(gpu: int, num_bytes: int) -> int:
-    """Return the address of a new page."""
-    call("cuMemCreate", byref(handle := c_uint64()), c_size_t(num_bytes), _properties(gpu), _NONE)
-    return _map([handle], gpu, num_bytes, 1)
+    This raises no error, because a process must be able to clean up after it has lost its context.
+    """
+    exchange, mode = _library().cuThreadExchangeStreamCaptureMode, c_int(_RELAXED)
+    exchange(byref(mode))
+    try:
+        yield
+    finally:
+        exchange(byref(mode))
 
 
 def page_of(address: int) -> tuple[int, int]:
@@ -82,6 +80,8 @@ def export(address: int, num_bytes: int) -> int:
     call("cuMemRetainAllocationHandle", byref(handle), c_void_p(address))
     try:
         call("cuMemExportToShareableHandle", byref(fd), handle, _FILE_DESCRIPTOR, _NONE)
+    except OSError as error:
+        raise OSError(f"{error}, as it does if torch uses fabric handles") from None
     finally:
         call("cuMemRelease", handle)
     os.set_inheritable(fd.value, False)
@@ -94,7 +94,19 @@ def map_pages(fds: Iterable[int], gpu: int, num_bytes: int, num_pages: int) -> i
     Args:
         num_bytes: the size of each page.
     """
-    return _map(map(_import, fds), gpu, num_bytes, num_pages)
+    first, size, total = c_uint64(), c_size_t(num_bytes), c_size_t(num_bytes * num_pages)
+    access = (c_int * 3)(_ON_DEVICE, gpu, _READ_AND_WRITE)  # a CUmemAccessDesc
+    call("cuMemAddressReserve", byref(first), total, _NONE, _NONE, _NONE)
+    with ExitStack() as always, ExitStack() as undo:
+        undo.callback(call, "cuMemAddressFree", first, total)
+        for index, handle in enumerate(map(_import, fds)):
+            always.callback(call, "cuMemRelease", handle)
+            address = c_uint64(first.value + index * num_bytes)
+            call("cuMemMap", address, size, _NONE, handle, _NONE)
+            undo.callback(call, "cuMemUnmap", address, size)
+        call("cuMemSetAccess", first, total, access, c_size_t(1))
+        undo.pop_all()
+    return first.value
 
 
 def _import(fd: int) -> c_uint64:
@@ -104,22 +116,6 @@ def _import(fd: int) -> c_uint64:
     finally:
         os.close(fd)
     return handle
-
-
-def _map(handles: Iterable[c_uint64], gpu: int, num_bytes: int, num_pages: int) -> int:
-    first, size, total = c_uint64(), c_size_t(num_bytes), c_size_t(num_bytes * num_pages)
-    access = (c_int * 3)(_ON_DEVICE, gpu, _READ_AND_WRITE)  # a CUmemAccessDesc
-    call("cuMemAddressReserve", byref(first), total, _NONE, _NONE, _NONE)
-    with ExitStack() as always, ExitStack() as undo:
-        undo.callback(call, "cuMemAddressFree", first, total)
-        for index, handle in enumerate(handles):
-            always.callback(call, "cuMemRelease", handle)
-            address = c_uint64(first.value + index * num_bytes)
-            call("cuMemMap", address, size, _NONE, handle, _NONE)
-            undo.callback(call, "cuMemUnmap", address, size)
-        call("cuMemSetAccess", first, total, access, c_size_t(1))
-        undo.pop_all()
-    return first.value
 
 
 def unmap(address: int, num_bytes: int, num_pages: int) -> None:

@@ -21,9 +21,12 @@ from resilient.protocol.model import Harm
 from resilient.protocol.startup import read_settings
 from resilient.stderr import say
 
-_HARDWARE = frozenset({46, 214, 220, 226, 802})
-"""CUDA errors of broken hardware: devices unavailable, ECC error, NVLink error, contained error,
-and system not ready."""
+_UNAVAILABLE = 46
+"""The CUDA error of a GPU that gives no context. It may be broken, or in the compute mode
+EXCLUSIVE_PROCESS while a dead rank still has it. So a new process first outwaits the dead one."""
+_HARDWARE = frozenset({_UNAVAILABLE, 214, 220, 226, 802})
+"""CUDA errors of a GPU that cannot be used: it stays unavailable, ECC error, NVLink error,
+contained error, and system not ready."""
 _MEMORY = 2
 """The CUDA error "out of memory". Torch's allocator raises `OutOfMemoryError` instead. So this is
 memory for a context, for a library, or pinned memory."""
@@ -33,7 +36,7 @@ _MEMORY_OF_LIBRARY = re.compile(
 )
 """NCCL, cuBLAS and cuDNN allocate memory themselves. If they get none, only the text of torch's
 error says so. The same holds for torch's allocator of host memory."""
-_CONTEXT = frozenset({700, 702, 709, 710, 714, 715, 716, 717, 718, 719, 721, 999})
+_CONTEXT = frozenset({700, 702, 709, 710, 714, 715, 716, 717, 718, 719, 721, 810, 911, 999})
 """CUDA errors after which every later call fails, such as an illegal address or a device-side
 assert. Errors that only refuse one call (708, 720) are not among them."""
 
@@ -146,36 +149,39 @@ def needed_bytes(device: torch.device, outside_bytes: int) -> int:
 def wait_for_memory(
     pick: Callable[[], torch.device], num_bytes: int, progress: Callable[[], None]
 ) -> None:
-    """Wait until this much memory is free. The driver is slow to free that of a dead rank.
+    """Wait until this process has a context, and this much memory is free. The driver is slow to
+    free the context and the memory of a dead rank.
 
     The wait ends when a killed process of this size must be gone. Another program then has the
-    memory, and the rank starts anyway.
+    GPU, and the rank starts anyway.
 
     Args:
-        pick: returns the device. Even its context may find no room.
+        pick: returns the device. This creates its context.
         progress: is called often, and can end the wait by raising an exception.
     """
     limit_s = Footprint(True, num_bytes).end_s(read_settings().kill_timeout_s)
     deadline_s, has_said = time.monotonic() + limit_s, False
-    while (room := _room_bytes(pick)) < num_bytes and time.monotonic() < deadline_s:
+    while (lack := _what_lacks(pick, num_bytes)) and time.monotonic() < deadline_s:
         if not has_said:
             has_said = True
-            say(
-                f"a new process waits up to {limit_s:.0f} s for the GPU memory of the last one: it "
-                f"needs {num_bytes >> 20} MiB, and {room >> 20} MiB are free"
-            )
+            say(f"a new process waits up to {limit_s:.0f} s for {lack}")
         progress()
         time.sleep(_LOOK_EVERY_S)
 
 
-def _room_bytes(pick: Callable[[], torch.device]) -> int:
+def _what_lacks(pick: Callable[[], torch.device], num_bytes: int) -> str:
     try:
         free_bytes, _ = torch.accelerator.get_memory_info(device := pick())
     except RuntimeError as error:
-        if harm_of(error, None) is not Harm.MEMORY:
+        if _error_code(error) != _UNAVAILABLE and harm_of(error, None) is not Harm.MEMORY:
             raise
-        return 0
-    return free_bytes + torch.accelerator.memory_reserved(device)
+        return "its GPU, which is full, or reserved for another process"
+    if (room_bytes := free_bytes + torch.accelerator.memory_reserved(device)) >= num_bytes:
+        return ""
+    return (
+        f"the GPU memory of the last one: it needs {num_bytes >> 20} MiB, and "
+        f"{room_bytes >> 20} MiB are free"
+    )
 
 
 def _error_code(error: BaseException) -> int | None:

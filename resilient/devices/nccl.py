@@ -37,7 +37,7 @@ from resilient.devices import libnccl
 from resilient.errors import ConfigError, Interrupted
 from resilient.patches import patch
 from resilient.private_names import require
-from resilient.state.threads import start_thread
+from resilient.state.threads import beside_captures, start_thread
 from resilient.state.verdict import Verdict
 from resilient.torch_private import waits
 from resilient.torch_private.names import NEEDED_BY_NCCL
@@ -617,7 +617,7 @@ class Aborts:
         return True
 
     def _abort(self, backend: Any) -> None:
-        with suppress(RuntimeError):  # the device is lost, so this process will end
+        with suppress(RuntimeError), beside_captures():  # if the device is lost, the process ends
             if self.device is not None:
                 torch.cuda.set_device(self.device)
             if isinstance(backend, _NEW) and libnccl.can_revoke(backend) and not self.has_graph:

@@ -27,6 +27,9 @@ from resilient.torch_private import waits
 
 def follow_all_streams(event: torch.cuda.Event, device: torch.device) -> None:
     """Let the current stream wait for all queued work. The event must have been recorded once."""
+    if torch.version.hip:  # the event for all streams needs the driver of NVIDIA
+        torch.accelerator.synchronize(device)
+        return
     try:
         cuda_driver.record_all_streams(event.cuda_event)
     except OSError as error:

@@ -1206,14 +1206,14 @@ class _Worker:
             page.set_needed_bytes(max(num_bytes - (arena.gpu_bytes if arena else 0), 0))
 
     def _wait_for_gpu(self, start: wire.Start, predecessor: Page | None) -> None:
-        """Wait for the memory of the last process of this rank, or of this worker."""
+        """Wait for the GPU of the last process of this rank, or of this worker."""
 
         def progress() -> None:
             self._context.check(start.generation)
             self._client.page.progress()
 
         num_bytes = max(page.needed_bytes for page in (predecessor, self._client.page) if page)
-        if num_bytes and torch.cuda.is_available() and not groups.shares_device():
+        if torch.cuda.is_available() and not groups.shares_device():
             wait_for_memory(lambda: groups.pick_device(start.local_rank), num_bytes, progress)
 
     def _take_device(self, start: wire.Start, predecessor: Page | None) -> torch.device:

@@ -34,13 +34,14 @@ from resilient.devices import timeouts
 from resilient.loop.votes import Votes
 from resilient.protocol.activity import QUANTUM_S, Activity, Sight
 from resilient.protocol.page import Page
+from resilient.state.threads import beside_captures
 from resilient.torch_private import flight_recorder, waits
 from resilient.torch_private.names import FLIGHT_RECORDER
 
 LOOK_EVERY_S = 0.25
 ASK_AFTER_S = 20.0
-"""The flight recorder and the GPU are asked only when one call has lasted this long. A question
-would spoil the capture of a CUDA graph, which is far shorter."""
+"""The flight recorder and the GPU are asked only when one call has lasted this long. The
+recorder would spoil the capture of a CUDA graph, which is far shorter."""
 ASK_EVERY_S = 2.0
 
 _DEBUGGERS = frozenset({("pdb", "interaction"), ("pydevd", "do_wait_suspend")})
@@ -139,7 +140,8 @@ def _is_busy(device: torch.device) -> bool:
     if device.type == "cpu":
         return False
     torch.accelerator.set_device_index(device.index)
-    return not torch.accelerator.current_stream(device).query()
+    with beside_captures():
+        return not torch.accelerator.current_stream(device).query()
 
 
 def _stack_of(thread: threading.Thread) -> tuple[list[tuple[str, str]], str, int | None]:

@@ -72,6 +72,13 @@ def test_the_probe_finds_a_driver_that_loses_the_memory(monkeypatch):
 
 
 @only_emulated
+def test_the_probe_finds_that_torch_prefers_fabric_handles(monkeypatch):
+    monkeypatch.setenv("EMULATOR_FABRIC", "1")
+    with pytest.raises(OSError, match="fabric"):
+        gpu_keeper.start_if_possible()
+
+
+@only_emulated
 @pytest.mark.slow
 def test_a_job_continues_without_an_arena_then(launch, whole):
     arguments = LARGE, "--fault=kill:before:1:11"

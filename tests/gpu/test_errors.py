@@ -3,11 +3,17 @@ tests/components/devices/test_device.py."""
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
-from tests.gpu.conftest import Figure
+from resilient.devices.device import harm_of
+from resilient.protocol.model import Harm
+from tests.components.devices.test_device import accelerator_error
+from tests.gpu.conftest import Figure, only_emulated
 
 
 @pytest.mark.gpu
@@ -55,3 +61,18 @@ def test_a_device_side_assert_stays_and_out_of_memory_does_not(python: Any, figu
         assert code in ("710", "None"), said  # older releases do not carry CUDA's number
     assert lines["other"][2] == "CONTEXT", said
     figure("asking the device whether it is lost", float(lines["ask"][0]), "us")
+
+
+@pytest.mark.gpu
+@only_emulated  # its environment has the headers
+def test_each_error_that_needs_a_new_process_by_the_header_of_cuda_gets_one() -> None:
+    (header,) = Path(torch.__file__).parents[1].glob("nvidia/*/include/driver_types.h")
+    errors = re.findall(
+        r"/\*\*((?:(?!\*/).)*)\*/\s*cudaError\w+ *= *(\d+)", header.read_text(), re.S
+    )
+    harms = {
+        code: harm_of(accelerator_error(int(code)), None)
+        for comment, code in errors
+        if "relaunched" in comment
+    }
+    assert len(harms) > 10 and set(harms.values()) == {Harm.CONTEXT, Harm.HARDWARE}, harms

@@ -32,3 +32,20 @@ pytestmark = pytest.mark.gpu
 )
 def test_records(python, check):
     python(f"import {checks.__name__} as checks; checks.{check.__name__}()")
+
+
+def test_a_garbage_collection_may_unpin_memory_during_a_capture(python):
+    python(
+        """
+        import mmap
+        from resilient.state.small_state import record_writer
+        words = torch.frombuffer(mmap.mmap(-1, 1 << 16), dtype=torch.int64)
+        count = torch.zeros((), device="cuda")
+        assert not int(torch.cuda.cudart().cudaHostRegister(words.data_ptr(), words.nbytes, 0))
+        with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
+            count += 1
+            record_writer._unregister(words)
+        graph.replay()
+        assert count == 1 and not words.is_pinned()
+        """
+    )

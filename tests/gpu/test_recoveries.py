@@ -405,3 +405,98 @@ def test_a_thread_of_the_script_uses_the_default_group(launch, launcher, tmp_pat
 def test_a_captured_optimizer_step_gets_a_line(launch, launcher):
     run = launch(script=launcher.script(LOOP), arguments=("capture",), num_ranks=2).wait()
     assert run.code == 2 and "capture only the forward" in run.stderr, run.text()
+
+
+CAPTURES = """
+import threading, torch, resilient
+from resilient.state.copies import memory_checkpoint
+from resilient.state.shared_memory import pinning
+from tests.support.waiting import wait_at_gate
+
+memory_checkpoint._SMALL_BYTES = 0  # as with a real model, a thread pins the memory
+may_pin, has_pinned = threading.Event(), threading.Event()
+
+def pin_in_a_capture(*args, pin=pinning.pin):
+    may_pin.wait()
+    try:
+        pin(*args)
+    finally:
+        has_pinned.set()
+
+pinning.pin = pin_in_a_capture
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1).to(job.device))
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    job.protect(model=model, optimizer=optimizer)
+    count = torch.zeros((), device=job.device)
+    for step in range(job.step, 12):
+        (loss := model(torch.ones(2, 8, device=job.device)).sum()).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        job.log(loss=loss)
+        job.commit()
+        with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
+            count += 1
+            if step == 8:
+                may_pin.set()
+                wait_at_gate(lambda: has_pinned.is_set() or job.rank > 0)
+        graph.replay()
+    assert count == 12
+
+main()
+"""
+
+
+def test_a_graph_is_captured_while_a_thread_pins_memory(launch, launcher):
+    script = launcher.script(CAPTURES)
+    run = launch("--memory-checkpoint-every=4", script=script, num_ranks=2).wait()
+    assert run.code == 0 and run.generations == 1, run.text()
+    assert "memory checkpoints are off" not in run.stderr, run.text()
+
+
+# ---------------------------------------------------------------- imports that ask for the GPUs
+
+ASKS_NVML = """
+import ctypes, os, sys, torch
+assert torch.cuda.is_available()
+nvml = ctypes.CDLL("libnvidia-ml.so.1")
+assert not nvml.nvmlInit_v2()
+PID = os.getpid()
+for number in range(100):  # the zygote leaves a small package to the workers
+    sys.modules[f"{__name__}.part{number}"] = sys.modules[__name__]
+with open(__file__ + ".pids", "a") as file:
+    print(PID, file=file)
+"""
+STARTS_TWICE = """
+import contextlib, ctypes, os, pathlib, sys, torch
+from tests.support.waiting import wait_at_gate
+
+def is_successor_done():
+    pids = pathlib.Path(deepspeed.__file__ + ".pids").read_text().split()
+    with contextlib.suppress(OSError):
+        links = [os.readlink(its) for its in pathlib.Path(f"/proc/{pids[-1]}/fd").iterdir()]
+        return len(pids) == 2 and any("eventpoll" in link for link in links)
+    return not os.path.exists(f"/proc/{pids[-1]}")
+
+assert not sys.modules["preloaded"].nvml.nvmlDeviceGetCount_v2(ctypes.byref(ctypes.c_uint()))
+import deepspeed
+weight = torch.ones(1, device="cuda", requires_grad=True)
+weight.sum().backward()
+torch.optim.SGD([weight], lr=0.1).step()
+if deepspeed.PID == os.getpid():
+    if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        wait_at_gate(is_successor_done)
+    sys.exit(1)
+"""
+
+
+def test_a_package_that_opens_nvml_is_imported_ahead(launcher):
+    """Like DeepSpeed, it also opens NVML by itself, and expects it to be open later."""
+    (launcher.base / "site-packages").mkdir()
+    for name in ("deepspeed", "preloaded"):
+        launcher.script(ASKS_NVML, f"site-packages/{name}.py")
+    script = launcher.script(STARTS_TWICE, "site-packages/script.py")
+    run = launcher("--nproc-per-node=1", "--max-restarts=1", "--preload=preloaded", script)
+    assert run.wait() == 0 and "Traceback" not in run.stderr, run.stderr

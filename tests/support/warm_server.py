@@ -29,6 +29,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from resilient.code import version
 from resilient.system_calls import pidfd_open
+from resilient_run.zygote import forkable
 from resilient_run.zygote.hugepages import collapse_heap
 from resilient_run.zygote.zygote import die_with_parent
 from tests.support.warm import MARK_LIMIT
@@ -96,6 +97,8 @@ def import_once() -> None:
         linecache.getlines(inspect.getfile(importlib.import_module(name)))
 
     del os.environ["OPENBLAS_NUM_THREADS"]
+    forkable.close_nvml()
+    forkable._num_users = 0  # a job must begin as in a new interpreter
     assert threading.active_count() == 1
     # Otherwise each child would unregister all operators of torch at its end.
     for finalizer in weakref.finalize._registry:

@@ -16,9 +16,9 @@ from contextlib import suppress
 
 from resilient.protocol.node_memory.arenas import DONE, FETCH, FREE, KEEP, REQUEST
 from resilient_run.health.custom_checks import run_guarded
-from resilient_run.health.probes import arena_probe
 from resilient_run.network.addresses import allow_many_files
 
+PROBE_MODULE = "resilient_run.helpers.arena_probe"
 PROBE_TIMEOUT_S = 120
 
 
@@ -28,11 +28,15 @@ def start_if_possible() -> GpuKeeper | None:
     Raises:
         OSError: GPU memory does not survive its process on this machine.
     """
-    answer = run_guarded([sys.executable, "-m", arena_probe.__name__], PROBE_TIMEOUT_S)
-    code, _, errors = answer or (1, "", f"the probe has not ended in {PROBE_TIMEOUT_S} s")
-    if code not in (0, arena_probe.NO_GPU):
+    answer = run_guarded([sys.executable, "-m", PROBE_MODULE], PROBE_TIMEOUT_S)
+    code, has_survived, errors = answer or (
+        1,
+        "",
+        f"the probe has not ended in {PROBE_TIMEOUT_S} s",
+    )
+    if code:
         raise OSError(errors.strip().rpartition("\n")[2] or f"the probe has ended with code {code}")
-    return None if code else GpuKeeper()
+    return GpuKeeper() if has_survived else None
 
 
 class GpuKeeper:

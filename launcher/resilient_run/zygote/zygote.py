@@ -46,7 +46,6 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import NoReturn, Union
 
 import msgspec
@@ -55,13 +54,13 @@ import psutil
 from resilient.code.loading import CODE
 from resilient.errors import ConfigError
 from resilient.host_memory import save_addresses
-from resilient.imports import import_all, with_group_functions
+from resilient.imports import with_group_functions
 from resilient.protocol.startup import Handover, as_variable
 from resilient.stderr import write
 from resilient.system_calls import pidfd_open
 from resilient_run.lifeline import Lifeline
 from resilient_run.network.addresses import allow_many_files
-from resilient_run.zygote import scratch, store_process
+from resilient_run.zygote import forkable, scratch, store_process
 from resilient_run.zygote.hugepages import collapse_heap
 
 DEFAULT_PRELOAD = (
@@ -277,10 +276,6 @@ def die_with_parent(parent_pid: int, signum: int = signal.SIGKILL) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def num_threads() -> int:
-    return len(os.listdir("/proc/self/task"))
-
-
 def first_path(launch: Launch) -> str:
     """Return the folder of the script, or the working directory for a module."""
     target = os.getcwd() if launch.kind == "module" else os.path.realpath(launch.target)
@@ -396,26 +391,6 @@ def without_threads() -> Iterator[None]:
         os.environ.update(before)
 
 
-def _can_fork() -> bool:
-    """Return whether a fork of this process is safe: it has no threads and has not opened a GPU."""
-    if num_threads() != 1:
-        return False
-    for fd in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):
-            if os.readlink(f"/proc/self/fd/{fd}").startswith(_GPU_FILES):
-                return False
-    return True
-
-
-_GPU_FILES = ("/dev/nvidia", "/dev/kfd", "/dev/dri/", "/dev/accel")
-
-
-def _thread_names() -> list[str]:
-    """Return the names of the threads of this process besides the main thread."""
-    tasks = sorted(set(os.listdir("/proc/self/task")) - {str(os.getpid())})
-    return [Path(f"/proc/self/task/{task}/comm").read_text().strip() for task in tasks]
-
-
 class _Zygote:
     """The loop of the zygote, or of its successor."""
 
@@ -478,7 +453,9 @@ class _Zygote:
             for name in DEFAULT_PRELOAD:
                 importlib.import_module(name)
             CODE.watch(self.launch.module)
+            forkable.close_nvml()
             for name in self.launch.preload:
+                forkable.reopen_nvml()
                 try:
                     importlib.import_module(name)
                 except Exception as error:
@@ -488,13 +465,15 @@ class _Zygote:
                     raise ConfigError(
                         f"--preload {name}: the module cannot be imported ({what})"
                     ) from None
-                if num_threads() != 1:
+                finally:
+                    forkable.close_nvml()
+                if threads := forkable.thread_names():
                     raise ConfigError(
                         f"--preload {name}: the import starts threads "
-                        f"({', '.join(_thread_names())}), and a process with threads cannot be "
+                        f"({', '.join(threads)}), and a process with threads cannot be "
                         "forked safely. Remove the option, or use --start-method spawn"
                     )
-        if num_threads() != 1:
+        if forkable.thread_names():
             raise ConfigError(
                 "the import of torch starts threads on this machine, and a process with threads "
                 "cannot be forked safely. Use --start-method spawn"
@@ -715,11 +694,9 @@ class _Zygote:
             _redirect(stream_fd, os.devnull)
         gc.disable()
         try:
-            for name in request.modules:
-                import_all([name])
-                if not _can_fork():
-                    self.channel.send(encode(ImportsDone(unforkable=name.partition(".")[0])))
-                    return False
+            if name := forkable.import_safely(request.modules):
+                self.channel.send(encode(ImportsDone(unforkable=name.partition(".")[0])))
+                return False
         finally:
             gc.enable()
             for stream_fd, fd in zip((1, 2), streams, strict=True):
@@ -844,6 +821,7 @@ class _Zygote:
             place = directory, request.local_rank, request.is_late
             handover = Handover(socket_fd, page_fd, stacks_fd, *place, tuple(continuation))
             if launch.forks:
+                forkable.reopen_nvml()
                 return handover
             start_interpreter(launch, handover)
         except BaseException as error:

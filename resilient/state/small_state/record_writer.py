@@ -30,7 +30,7 @@ from resilient.protocol.peer_page import SEND_TIMEOUT_S, RecordSender
 from resilient.state.encoding import encode
 from resilient.state.small_state.open_record import Delivery, OpenRecord
 from resilient.state.small_state.record import outline_of
-from resilient.state.threads import start_thread
+from resilient.state.threads import beside_captures, start_thread
 from resilient.torch_private import waits
 
 _MIN_MAPPED_BYTES = 1 << 16
@@ -147,7 +147,8 @@ class _DeviceAreas:
 
 
 def _unregister(words: Tensor) -> None:
-    torch.cuda.cudart().cudaHostUnregister(words.data_ptr())
+    with beside_captures():  # a garbage collection may come at any moment
+        torch.cuda.cudart().cudaHostUnregister(words.data_ptr())
 
 
 class _Courier:

@@ -47,6 +47,8 @@ def collective_error_over(cause: BaseException) -> BaseException:
         (accelerator_error(700), Harm.CONTEXT),
         (accelerator_error(719), Harm.CONTEXT),
         (accelerator_error(721), Harm.CONTEXT),
+        (accelerator_error(810), Harm.CONTEXT),  # the server of MPS has ended this client
+        (accelerator_error(911), Harm.CONTEXT),
         (accelerator_error(720), Harm.NONE),  # too large a cooperative launch: refused, that is all
         (accelerator_error(2), Harm.MEMORY),  # that torch's allocator has not asked for
         (accelerator_error(214), Harm.HARDWARE),
@@ -131,6 +133,26 @@ def test_memory_is_given_back_where_it_may_be_wanted(
     device.free_memory(CPU, all_of_it=True)
     device.free_memory(None, all_of_it=True)
     assert calls == {"collect": collected, "empty": given_back}
+
+
+@pytest.mark.parametrize("num_bytes", [0, 1 << 30])
+@pytest.mark.parametrize("code", [2, 46])
+def test_a_new_process_waits_until_it_gets_a_context(monkeypatch, code, num_bytes) -> None:
+    """An exclusive GPU answers with 46 while a dead process has it, also before any commit."""
+    errors, looks = [accelerator_error(code)] * 2, []
+
+    def pick() -> torch.device:
+        if errors:
+            raise errors.pop()
+        return CUDA
+
+    monkeypatch.setattr(torch.accelerator, "get_memory_info", lambda _: (80 << 30, 80 << 30))
+    monkeypatch.setattr(torch.accelerator, "memory_reserved", lambda _: 0)
+    device.wait_for_memory(pick, num_bytes, lambda: looks.append(len(errors)))
+    assert looks == [1, 0]
+    errors.append(accelerator_error(214))
+    with pytest.raises(torch.AcceleratorError):
+        device.wait_for_memory(pick, num_bytes, pytest.fail)
 
 
 def test_a_process_that_lost_its_device_is_replaced(tmp_path, warm: WarmServer, unbroken) -> None:

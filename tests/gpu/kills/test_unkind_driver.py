@@ -16,11 +16,14 @@ pytestmark = [pytest.mark.gpu, needs_gpus(3)]
 SCRIPT = """
 import os, signal, sys, torch, torch.distributed as dist, resilient
 from pathlib import Path
+from resilient import cuda_driver
 from resilient.devices import groups
 from tests.support.waiting import wait_at_gate
 
 if "impatient" in sys.argv:
     groups._abort_timeout_s = lambda: 0.5
+if "amd" in sys.argv:
+    torch.version.cuda, torch.version.hip, cuda_driver._library = None, "7.0", os.abort
 
 def train(job):
     rank, device = dist.get_rank(), torch.device("cuda", torch.cuda.current_device())
@@ -109,3 +112,15 @@ def test_an_abort_that_takes_seconds_costs_no_survivor(struck):
 def test_a_replacement_waits_for_the_memory_of_the_killed_process(struck, linger_s):
     run = struck(EMULATOR_LINGER_MS=str(1000 * linger_s), EMULATOR_MEMORY_MIB="800")
     assert first_steps(run) == [0, 11] and "waits up to 40 s" in run.stderr, run.text()
+
+
+@only_emulated
+@pytest.mark.slow
+def test_a_replacement_waits_for_an_exclusive_gpu(struck):
+    run = struck(EMULATOR_LINGER_MS="8000", EMULATOR_EXCLUSIVE="1")
+    assert first_steps(run) == [0, 11] and "waits up to 40 s" in run.stderr, run.text()
+
+
+def test_a_build_for_amd_needs_no_driver_of_nvidia(struck):
+    run = struck("amd")
+    assert first_steps(run) == [0, 11] and "CUDA" not in run.stderr, run.text()
