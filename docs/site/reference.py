@@ -27,6 +27,11 @@ shows the options that are printed in bold here, and `--help-all` shows all of t
 `torchrun`, an environment variable such as `PET_SPARES=2` sets the default of an option. There is \
 no such variable for `--logs-specs`, `--numa-binding` and the options that may be repeated.
 
+A `TIME` is a number of seconds, or has the units `ms`, `s`, `m`, `h` and `d`, as in `90`, \
+`500ms` or `1h30m`. `1:30:00` works, too. The keys of `--rdzv-conf`, `seconds=` of `--inject` and \
+the commands of `resilient` take the same forms. A path may begin with `~`. An empty value, as \
+from an unset variable, is an error for a path and for each option that `torchrun` lacks.
+
 An option with the scope *job* must be the same on all nodes, and one with the scope *node* may \
 differ. [Several nodes](../operate/multi-node.md#options) lists the keys of `--rdzv-conf`."""
 

@@ -1,4 +1,4 @@
-"""The grammar of a time in every option, key and variable: 90, 500ms, 10m or 1h30m."""
+"""The grammar of a time in every option, key and variable: 90, 500ms, 10m, 1h30m or 1:30:00."""
 
 from __future__ import annotations
 
@@ -27,6 +27,8 @@ def seconds_in(text: str) -> float | None:
     """
     with contextlib.suppress(ValueError):
         return seconds if 0 <= (seconds := float(text)) < math.inf else None
+    # Slurm and `timedelta` write this form. 10:00 is no time, because it may mean hours or minutes.
+    text = re.sub(r"^\s*([0-9]+):([0-5][0-9]):([0-5][0-9])\s*$", r"\1h\2m\3s", text)
     if len(text) > _MAX_LENGTH or not re.fullmatch(rf"(?:{_TERM})+\s*", text):
         return None
     terms = re.findall(_TERM, text)

@@ -33,15 +33,17 @@ from resilient.protocol.model import Config
 from resilient.protocol.startup import CheckpointOptions
 from resilient.storage import is_url, place_of
 from resilient.torch_private.elastic import logs_specs_class
-from resilient_run import rendezvous_options
+from resilient_run import rendezvous_options, values
 from resilient_run.decisions.cluster.hang_detector import Limits
 from resilient_run.decisions.cluster.node_state import NodeConfig
-from resilient_run.durations import seconds_in
+from resilient_run.durations import EXAMPLES, seconds_in
+from resilient_run.health import custom_checks
 from resilient_run.health.custom_checks import LONG_TIMEOUT_S
 from resilient_run.network import addresses
 from resilient_run.network.endpoints import split_host_port
 from resilient_run.network.names import NodeName
 from resilient_run.services.specs import InstanceSpec
+from resilient_run.values import positive_time_s, time_s
 from resilient_run.zygote.zygote import Launch, die_with_parent
 
 
@@ -182,10 +184,10 @@ class Options:
 
 def _checkpoint_dir(text: str) -> str:
     location, folder = _location(text), migration.folder_for(text)
-    if is_url(text) and glob.glob("step-*", root_dir=folder):
+    if location != folder and glob.glob("step-*", root_dir=folder):
         raise ValueError(
-            f"an earlier release has written the checkpoints of this URL to the local folder "
-            f"./{folder}. Move its content to the URL, or give this folder instead"
+            f"an earlier release has written these checkpoints to the local folder ./{folder}. "
+            f"Move its content to {location}, or give this folder instead"
         )
     return location
 
@@ -201,24 +203,22 @@ def _location(text: str) -> str:
         raise ValueError(f"write {found[1]}://{found[2]} for a URL, or ./{text} for a directory")
     protocol, separator, rest = text.strip().partition("://")
     if not separator:
-        return text
+        return values.path(text)
     if protocol.lower() == "memory":
         raise ValueError("what a process writes there ends with this process")
     if not rest.strip("/"):
         raise ValueError("the URL lacks a bucket or a path")
-    return rest if protocol.lower() == "file" else f"{protocol.lower()}://{rest.rstrip('/')}"
-
-
-def _positive(seconds: float) -> float:
-    if not 0 < seconds < math.inf:
-        raise ValueError("must be a positive number")
-    return seconds
+    if protocol.lower() == "file":
+        return values.path(rest)
+    return f"{protocol.lower()}://{rest.rstrip('/')}"
 
 
 def _hang_timeout(text: str) -> float | str:
-    with contextlib.suppress(ValueError):
-        return text if text in ("auto", "off") else _positive(float(text))
-    raise ValueError("must be a positive number, auto or off")
+    if (word := text.strip().lower()) in ("auto", "off"):
+        return word
+    if not (seconds := seconds_in(text)):
+        raise ValueError(f"must be auto, off, or a time above zero, such as {EXAMPLES}")
+    return seconds
 
 
 def _steps_or_time(text: str) -> int | timedelta:
@@ -226,7 +226,7 @@ def _steps_or_time(text: str) -> int | timedelta:
         if int(text) >= 0:
             return int(text)
     # Here a number counts steps, so 1e3 or 0.5 must not become seconds.
-    if (seconds := seconds_in(text)) is None or not text.strip()[-1].isalpha():
+    if (seconds := seconds_in(text)) is None or re.fullmatch(r"[\d\s.eE_+-]+", text):
         raise ValueError("must be a number of steps, or a time such as 90s, 10m or 2h")
     return timedelta(seconds=seconds) or 0
 
@@ -279,7 +279,8 @@ def _address(text: str) -> tuple[str, int]:
 
 
 def _steps(text: str) -> StepSpans:
-    found = [re.fullmatch(r"(\d{1,15})(?:-(\d{1,15}))?", its.strip()) for its in text.split(",")]
+    items = text.strip().removesuffix(",").split(",")
+    found = [re.fullmatch(r"(\d{1,15})(?:-(\d{1,15}))?", its.strip()) for its in items]
     runs = [(int(its[1]), int(its[2] or its[1])) for its in found if its]
     if len(runs) < len(found) or any(first > last for first, last in runs):
         raise ValueError("must be steps and ranges of steps, as 7,20-24")
@@ -306,14 +307,15 @@ class Option(NamedTuple):
 
     Attributes:
         usage: the name and a placeholder for the value. N, STEP and STEPS stand for an integer,
-            SECONDS for a number, and {a,b} for a choice. An option that torchrun has keeps
-            torchrun's type.
+            and {a,b} for a choice. An option that torchrun has keeps torchrun's type, unless it
+            takes a TIME or a DIR.
         scope: whether all nodes of a job must agree on the value.
         text: the description for the help and the documentation.
         default: None leaves torchrun's default. An option with the default [] may be repeated.
         minimum: the smallest allowed number.
         needs_checkpoint_dir: the option has no meaning without --checkpoint-dir.
-        read: checks and converts the value, unless it is empty. Its exception says what is wrong.
+        read: checks and converts the text of a value, unless there is none. Its exception says
+            what is wrong.
         is_common: `--help` shows the option.
     """
 
@@ -344,35 +346,49 @@ class Option(NamedTuple):
         return self.text + needs + repeated + default
 
     def add_to(self, parser: ArgumentParser) -> None:
-        """Add the option as torchrun would: also with underscores, and as a PET_ variable."""
+        """Add the option as torchrun would: also with underscores, and as a PET_ variable. If the
+        parser has the option already, adjust it to this row."""
         names, value = sorted({self.name, f"--{self.attribute}"}), self.usage.partition(" ")[2]
-        if not value:
+        if of_torchrun := parser._option_string_actions.get(self.name):
+            if value in ("TIME", "DIR"):
+                of_torchrun.type = values.filled
+            if self.default is not None and f"PET_{self.attribute.upper()}" not in os.environ:
+                parser.set_defaults(**{self.attribute: self.default})
+        elif not value:
             parser.add_argument(*names, action=check_env)
-            return
-        parser.add_argument(
-            *names,
-            action="append" if self.default == [] else env,
-            type={"N": int, "STEP": int, "STEPS": int, "SECONDS": float}.get(value, str),
-            choices=value[1:-1].split(",") if value.startswith("{") else None,
-            default=self.default,
-        )
+        elif value.startswith("{"):
+            choices = value[1:-1].split(",")
+            parser.add_argument(
+                *names, action=env, type=str.lower, choices=choices, default=self.default
+            )
+        else:
+            parser.add_argument(
+                *names,
+                action="append" if self.default == [] else env,
+                type=int if value in ("N", "STEP", "STEPS") else values.filled,
+                default=None if self.default == "" else self.default,
+            )
 
     def value_in(self, args: Namespace) -> Any:
         """Return the checked and converted value. A mistake raises a ConfigError."""
-        value = self._converted(getattr(args, self.attribute))
+        value: Any = getattr(args, self.attribute)
+        if value is None or (value == "" and self.read):  # torchrun's options may be empty
+            value = self.default
+        if self.default == []:
+            return [self._converted(text) for text in value]
+        value = self._converted(value)
+        if self.minimum is not None and value is not None and not value >= self.minimum:
+            rule = f"be at least {self.minimum}" if self.minimum else "not be negative"
+            raise ConfigError(f"{self.name} must {rule}")
         if value and self.needs_checkpoint_dir and not args.checkpoint_dir:
             raise ConfigError(f"{self.name} needs --checkpoint-dir")
         return value
 
     def _converted(self, value: Any) -> Any:
-        if self.minimum is not None and value is not None and not value >= self.minimum:
-            rule = f"be at least {self.minimum}" if self.minimum else "not be negative"
-            raise ConfigError(f"{self.name} must {rule}")
-        if self.read is None:
+        if self.read is None or value in (None, ""):
             return value
-        value = self.default if value == "" else value
         try:
-            return value if value in (None, "") else self.read(value)
+            return self.read(str(value))
         except ConfigError:
             raise
         except Exception as error:  # the parsers of torchrun raise all kinds of exceptions
@@ -465,20 +481,22 @@ TABLE = {
            "By default there are none.",
            default=0, minimum=0),
     Option("--health-check WHAT", NODE, "Run your own check: module:function or ./script.",
-           default=[]),
-    Option("--health-interval SECONDS", NODE, "The time between two health checks of this node. "
-           "With 0, the node is checked only at the start.", default=10, minimum=0),
+           default=[], read=custom_checks.read_name),
+    Option("--health-interval TIME", NODE, "The time between two health checks of this node. "
+           "With 0, the node is checked only at the start.", default=10, read=time_s),
     Option("--long-check WHAT", NODE, "Run a check of your own that takes minutes or needs the "
-           "GPUs: before this node joins, and while it is a standby node.", default=[]),
-    Option("--long-check-timeout SECONDS", NODE, "The time limit of each long check.",
-           default=LONG_TIMEOUT_S, minimum=1),
+           "GPUs: before this node joins, and while it is a standby node.", default=[],
+           read=custom_checks.read_name),
+    Option("--long-check-timeout TIME", NODE, "The time limit of each long check.",
+           default=LONG_TIMEOUT_S, minimum=1, read=time_s),
     Option("--machine-file FILE", NODE, "The file that lists the excluded machines, and counts the "
            "faults of each machine. All nodes and several jobs can share it. By default it is "
-           "machines.txt in --log-dir. With /dev/null, there is none.", default=""),
+           "machines.txt in --log-dir. With /dev/null, there is none.", default="",
+           read=values.path),
     Option("--inject FAULT", NODE, "Practise with a fault, such as kill:rank=2,step=40. The kinds "
            f"are {', '.join(KINDS)}. With at=optimizer, the fault comes at another point of the "
            "step. With times=3, it comes three times. With service=NAME, kill and stop hit a "
-           "service.", default=[], is_common=True),
+           "service.", default=[], read=values.fault, is_common=True),
   ),
   "Services": (
     Option("--service NAME=COMMAND", NODE, "Run an instance of a service on this node, such as an "
@@ -492,9 +510,9 @@ TABLE = {
     Option("--service-probe NAME=PATH", NODE, "The path at which this service answers an HTTP "
            "request with a status below 500 while it is healthy. By default it is /health. With "
            "tcp, the service only has to accept connections.", default=[]),
-    Option("--service-timeout SECONDS", NODE, "The time without a good probe after which an "
+    Option("--service-timeout TIME", NODE, "The time without a good probe after which an "
            "instance of a service has hung. For its start, it has --outage-timeout.", default=60,
-           read=_positive),
+           read=positive_time_s),
   ),
   "Checkpoints": (
     Option("--checkpoint-dir DIR", JOB_EXCEPT_PATH, "Write checkpoints to this directory or URL, "
@@ -521,46 +539,48 @@ TABLE = {
            "memory of the node, from which the job continues if all ranks die at once. With 0, "
            "there are none. By default the interval follows from their cost and from "
            "--time-between-faults.", minimum=0),
-    Option("--time-between-faults SECONDS", JOB, "The mean training time between two faults that "
+    Option("--time-between-faults TIME", JOB, "The mean training time between two faults that "
            "return the job to a memory checkpoint. By default it begins with a published figure "
-           "for this many GPUs, and follows the faults of the job.", read=_positive),
+           "for this many GPUs, and follows the faults of the job.", read=positive_time_s),
   ),
   "Timeouts": (
-    Option("--hang-timeout TIME", JOB, "The seconds without progress after which a rank has hung, "
+    Option("--hang-timeout TIME", JOB, "The time without progress after which a rank has hung, "
            "whatever it does. With off, only the timeout of the script's process group holds. With "
            "auto, a job that is certainly stuck recovers sooner, after a time that is learned from "
            "the usual step.", default="auto", read=_hang_timeout),
-    Option("--first-step-timeout SECONDS", JOB, "The hang timeout until the first step of a "
+    Option("--first-step-timeout TIME", JOB, "The hang timeout until the first step of a "
            "generation has ended, while the model is built and restored. If only --hang-timeout is "
-           "a number, it is at least 300.", read=_positive),
-    Option("--start-timeout SECONDS", JOB, "The time for all workers to reach the train function, "
+           "a time, it is at least 300 s.", read=positive_time_s),
+    Option("--start-timeout TIME", JOB, "The time for all workers to reach the train function, "
            "from the first one on. Without it, they get at least as long as with torchrun. If only "
-           "--hang-timeout is a number, it is at least 600. The imports before the start, and a "
+           "--hang-timeout is a time, it is at least 600 s. The imports before the start, and a "
            "transfer of --checkpoint-copy-to, may stand still for as long, or else for 600 s.",
-           read=_positive),
-    Option("--interrupt-timeout SECONDS", JOB, "The time to leave the train function after a "
+           read=positive_time_s),
+    Option("--interrupt-timeout TIME", JOB, "The time to leave the train function after a "
            "fault. Then the worker is killed. A rank on a GPU gets three times as long, and each "
-           "rank gets 1 s more for each 5 GB of its state.", default=5),
-    Option("--kill-timeout SECONDS", JOB, "The time for a process to end after SIGKILL. Then its "
+           "rank gets 1 s more for each 5 GB of its state.", default=5, read=positive_time_s),
+    Option("--kill-timeout TIME", JOB, "The time for a process to end after SIGKILL. Then its "
            "local rank is not used any more. A rank on a GPU gets four times as long, and each "
-           "rank gets 1 s more for each 3 GB of its state.", default=10),
-    Option("--rendezvous-timeout SECONDS", JOB, "The time to wait for replacements. Then the job "
-           "continues without them, if it may train on fewer ranks.", default=60, read=_positive),
-    Option("--outage-timeout SECONDS", JOB, "The time for which the job tries again after errors "
+           "rank gets 1 s more for each 3 GB of its state.", default=10, read=positive_time_s),
+    Option("--rendezvous-timeout TIME", JOB, "The time to wait for replacements. Then the job "
+           "continues without them, if it may train on fewer ranks.", default=60,
+           read=positive_time_s),
+    Option("--outage-timeout TIME", JOB, "The time for which the job tries again after errors "
            "of a storage, a connection or a service. Then it ends with 74.", default=900,
-           read=_positive),
-    Option("--node-test-timeout SECONDS", JOB, "The time for all rounds of a node test, which "
+           read=positive_time_s),
+    Option("--node-test-timeout TIME", JOB, "The time for all rounds of a node test, which "
            "finds a node with a bad link or device. With 0, nodes are not tested.", default=180,
-           read=lambda seconds: seconds and _positive(seconds)),
-    Option("--shutdown-timeout SECONDS", JOB, "The time to stop after SIGTERM. Then all workers "
+           read=time_s),
+    Option("--shutdown-timeout TIME", JOB, "The time to stop after SIGTERM. Then all workers "
            "are killed. The default is TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or else 30.",
-           read=lambda seconds: seconds and _positive(seconds)),
-    Option("--last-write-timeout SECONDS", JOB, "The time for a finished job to write its last "
-           "step, also in several attempts. Then it ends with 74.", default=1200, read=_positive),
+           read=time_s),
+    Option("--last-write-timeout TIME", JOB, "The time for a finished job to write its last "
+           "step, also in several attempts. Then it ends with 74.", default=1200,
+           read=positive_time_s),
   ),
   "Logs and monitoring": (
     Option("--log-dir DIR", NODE, "Write the logs and the journal to this directory.",
-           is_common=True),
+           read=values.path, is_common=True),
     Option("--redirects STREAMS", NODE, "Write stdout (1), stderr (2) or both (3) to files instead "
            "of the console. 0:1,1:2 chooses by local rank. The short form is -r.",
            default="0", read=Std.from_str),
@@ -581,7 +601,8 @@ TABLE = {
            "HOST, only this machine can reach them.", read=_address),
   ),
   "Accepted without effect": (
-    Option("--monitor-interval SECONDS", NODE, "The end of a worker is always noticed at once."),
+    Option("--monitor-interval TIME", NODE, "The end of a worker is always noticed at once.",
+           read=time_s),
     Option("--event-log-handler NAME", NODE, "The events of a job always go to its journal."),
     Option("--run-path", NODE, "A forked worker always runs the script in its own interpreter."),
   ),
@@ -603,6 +624,7 @@ Train on four GPUs, and write checkpoints:
 Kill rank 2 at step 40, to see whether the script survives it:
   resilient-run --standalone --nproc-per-node 4 --inject kill:rank=2,step=40 train.py
 
+A TIME is a number of seconds, or has units, as in 500ms, 10m or 1h30m.
 --help shows the options that most jobs need, and --help-all shows all options."""
 
 

@@ -55,9 +55,19 @@ POINTS = (
 RAISING = ("raise", "lose-device", "out-of-memory")
 # No train function runs at these points, so none can raise.
 _OUTSIDE = ("joining", "stopping", "waiting")
+_KINDS_WITH_KEY = {
+    "code": ("exit",),
+    "seconds": ("slow", "hang-in-python", "hang-holding-the-GIL", *OF_MACHINES),
+}
 MAX_INJECTIONS = 62
 """The shared-memory page of a worker has one 64-bit word for the faults that have happened."""
 
+_ALLOWED = {
+    "code": "a whole number from 0 to 255",
+    "seconds": "a time",
+    "times": "a number from 1, or inf",
+    "training": "a whole number from 1",
+}
 _Count = Annotated[int, Meta(ge=0)]
 
 
@@ -114,6 +124,16 @@ def _check_service(spec: str, kind: str, values: dict[str, str]) -> None:
         )
 
 
+def _check_value(spec: str, kind: str, key: str, value: str) -> None:
+    if kind not in (kinds := _KINDS_WITH_KEY.get(key, KINDS)):
+        raise ConfigError(f"--inject {spec!r}: {key}= has a meaning only for {', '.join(kinds)}")
+    try:
+        msgspec.convert({"kind": kind, key: value}, Injection, strict=False)
+    except msgspec.ValidationError:
+        allowed = _ALLOWED.get(key, "a whole number from 0")
+        raise ConfigError(f"--inject {spec!r}: {key}= must be {allowed}") from None
+
+
 def parse(spec: str) -> Injection:
     """Return the fault that a text like ``stop:rank=0,step=7,at=after-step`` describes.
 
@@ -146,7 +166,6 @@ def parse(spec: str) -> Injection:
         raise ConfigError(f"--inject {spec!r}: flip-bit needs at=batch, optimizer or after-step")
     if kind in OF_GRADIENTS and values.setdefault("at", "backward") != "backward":
         raise ConfigError(f"--inject {spec!r}: {kind} happens in the backward pass: remove at=")
-    try:
-        return msgspec.convert({"kind": kind, **values}, Injection, strict=False)
-    except msgspec.ValidationError as error:
-        raise ConfigError(f"--inject {spec!r}: {error}. Numbers look like 2 or 0.5") from None
+    for key, value in values.items():
+        _check_value(spec, kind, key, value)
+    return msgspec.convert({"kind": kind, **values}, Injection, strict=False)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import glob
+import math
 import os
 import socket
 from collections.abc import Iterable
@@ -18,6 +19,7 @@ import msgspec
 from resilient.errors import ConfigError
 from resilient.protocol.model import TORCH_TIMEOUT_S
 from resilient.stderr import one_line, say
+from resilient_run import values
 from resilient_run.agent.control import (
     MAX_NUMBER,
     SOCKET_NAME,
@@ -66,12 +68,12 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     )
     update.add_argument(
         "--timeout",
-        type=int,
+        type=values.positive_time_s,
         default=int(TORCH_TIMEOUT_S),
-        metavar="SECONDS",
+        metavar="TIME",
         help="the time limit of each stage: the spare's start, the way of the code to a node, the "
         "copy of the state, and the probation. The last two also get ten times the usual time of "
-        "the probation's steps (default: %(default)s)",
+        "the probation's steps (default: %(default)s s)",
     )
     update.add_argument(
         "--ignore",
@@ -84,6 +86,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     for parser in drain, update:
         parser.add_argument(
             "logdir",
+            type=values.path,
             metavar="LOGDIR",
             nargs="?",
             help="the log directory of the job (default: your running job)",
@@ -97,7 +100,7 @@ def _drain(arguments: argparse.Namespace) -> int:
 
 
 def _update(arguments: argparse.Namespace) -> int:
-    numbers = arguments.probation, arguments.timeout
+    numbers = arguments.probation, math.ceil(arguments.timeout)
     if min(numbers) < 1 or max(numbers) > MAX_NUMBER:
         raise ConfigError(f"--probation and --timeout must be between 1 and {MAX_NUMBER}")
     lost = ControlReply(f"{_HAS_ENDED} the result: run resilient status on another node", UNKNOWN)

@@ -19,6 +19,7 @@ from rich.text import Text
 
 from resilient.storage import is_url, place_of
 from resilient.storage.place import try_out
+from resilient_run import values
 from resilient_run.health import custom_checks
 from resilient_run.health.checks import Check, HealthVerdict, is_fit
 from resilient_run.health.gpu import gpu_checks
@@ -48,12 +49,13 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     doctor.add_argument("--json", action="store_true", help="print the checks as a JSON list")
     doctor.add_argument(
         "--checkpoint-dir",
-        default="",
+        type=values.path,
         metavar="DIR",
         help="also check that this directory or URL can hold checkpoints",
     )
     doctor.add_argument(
         "--health-check",
+        type=custom_checks.read_name,
         action="append",
         default=[],
         metavar="WHAT",
@@ -61,6 +63,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     )
     doctor.add_argument(
         "--long-check",
+        type=custom_checks.read_name,
         action="append",
         default=[],
         metavar="WHAT",
@@ -114,10 +117,11 @@ def _storage_checks(directory: str) -> list[Check]:
 
 
 def _doctor(arguments: argparse.Namespace) -> int:
+    directory = arguments.checkpoint_dir or ""
     if arguments.node_test is not None:
         options = [f"--health-check={what}" for what in arguments.health_check]
         options += [f"--long-check={what}" for what in arguments.long_check]
-        options += [f"--checkpoint-dir={arguments.checkpoint_dir}", *["--json"] * arguments.json]
+        options += [f"--checkpoint-dir={directory}"] * bool(directory) + ["--json"] * arguments.json
         command = [
             sys.executable,
             "-m",
@@ -126,7 +130,7 @@ def _doctor(arguments: argparse.Namespace) -> int:
             *arguments.node_test,
         ]
         os.execv(sys.executable, command)
-    checks = check_node(arguments.checkpoint_dir, arguments.health_check, arguments.long_check)
+    checks = check_node(directory, arguments.health_check, arguments.long_check)
     last_line = "this node may train" if is_fit(checks) else "this node should not train"
     show(checks, last_line, as_json=arguments.json)
     return 0 if is_fit(checks) else 1

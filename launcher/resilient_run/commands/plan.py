@@ -8,9 +8,9 @@ from __future__ import annotations
 import argparse
 import json
 import math
-import re
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, replace
 from itertools import pairwise
 from typing import NamedTuple
@@ -18,11 +18,11 @@ from typing import NamedTuple
 from resilient.errors import ConfigError
 from resilient.protocol.model import FaultKind
 from resilient.protocol.setbacks import GPU_MTTF_S
-from resilient_run.durations import seconds_in
 from resilient_run.report.cost_model import Forecast, Inputs, estimates, forecast
 from resilient_run.report.journal import find_journal, read_journal
 from resilient_run.report.summary import Generation, Summary, summarize
 from resilient_run.report.text import counted, short_time
+from resilient_run.values import path, size_bytes, time_s
 
 MIN_FAULTS = 10
 """With fewer faults, the rate in a journal is uncertain by more than a factor of two."""
@@ -30,21 +30,27 @@ _LAUNCHERS = {"torchrun": False, "resilient": True}
 
 
 class _Kind(NamedTuple):
-    """A kind of value: the factors of its suffixes, its bounds, and the words for a mistake."""
+    """A kind of value: the reader of its text, its bounds, and the words for a mistake."""
 
-    factors: Mapping[str, float]
+    read: Callable[[str], float]
     low: float
     high: float
     words: str
 
 
-_COUNT = _Kind({"": 1}, 1, 100_000, "a whole number from 1 to 100000")
+def _share(text: str) -> float:
+    if not text.endswith("%"):  # 1 could mean 1% or 100%
+        raise ValueError(text)
+    return float(text[:-1]) / 100
+
+
+_COUNT = _Kind(int, 1, 100_000, "a whole number from 1 to 100000")
 _NUMBER = _COUNT._replace(low=0, words="a whole number from 0 to 100000")
-_TIME = _Kind({}, 0, 1e12, "a time such as 30s, 5m, 2h or 7d")
+_TIME = _Kind(time_s, 0, 1e12, "a time such as 30s, 5m, 2h or 7d")
 _PERIOD = _TIME._replace(low=1e-6, words="a time above zero, such as 30s, 5m, 2h or 7d")
-_SHARE = _Kind({"%": 0.01}, 0, 1, "a share from 0% to 100%")
-_SIZE = _Kind({"MB": 1e6, "GB": 1e9}, 0, 1e13, "a size such as 94MB or 12GB")
-_PRICE = _Kind({"": 1}, 0, 1e6, "a number such as 2.5")
+_SHARE = _Kind(_share, 0, 1, "a share from 0% to 100%")
+_SIZE = _Kind(size_bytes, 0, 1e13, "a size such as 94MB, 12GB or 1.5GiB, of at most 10TB")
+_PRICE = _Kind(float, 0, 1e6, "a number such as 2.5")
 
 # The kind, the assumed value and the meaning of each field of `Inputs`.
 _INPUTS = {
@@ -97,7 +103,9 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "option overrides the journal, and the journal overrides the preset. The costs of both "
         "launchers are estimated from the size of the job, unless they are given.",
     )
-    plan.add_argument("logdir", metavar="LOGDIR", nargs="?", help="the log directory of a real job")
+    plan.add_argument(
+        "logdir", type=path, metavar="LOGDIR", nargs="?", help="the log directory of a real job"
+    )
     plan.add_argument(
         "--preset", choices=PRESETS, default="meta-jobs", help="the cluster (default: meta-jobs)"
     )
@@ -105,7 +113,9 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         text = f"{meaning} (assumed: {assumed})" if assumed else meaning
         plan.add_argument(_option(name), metavar="VALUE", help=text.replace("%", "%%"))
     plan.add_argument("--json", action="store_true", help="print the figures as one JSON object")
-    plan.add_argument("--plot", metavar="FILE", help="plot the goodput over the size of the job")
+    plan.add_argument(
+        "--plot", type=path, metavar="FILE", help="plot the goodput over the size of the job"
+    )
     plan.set_defaults(command=_plan)
 
 
@@ -170,13 +180,9 @@ def _read(texts: Mapping[str, str | None], origin: str) -> dict[str, _Value]:
 
 def _number(name: str, text: str) -> float:
     kind = _INPUTS[name][0]
-    is_whole = kind in (_COUNT, _NUMBER)
-    found = re.fullmatch(r"(\d+)()" if is_whole else r"(\d*\.?\d+)(\D*)", text)
-    number = seconds_in(text) if kind in (_TIME, _PERIOD) else None
-    if found and found[2] in kind.factors:
-        number = float(found[1]) * kind.factors[found[2]]
-    if number is not None and kind.low <= number <= kind.high:
-        return int(number) if is_whole else number
+    with suppress(ValueError, argparse.ArgumentTypeError):
+        if kind.low <= (number := kind.read(text.strip())) <= kind.high:
+            return number
     raise ConfigError(f"{_option(name)} {text!r}: must be {kind.words}")
 
 
@@ -293,7 +299,7 @@ def _text(name: str, number: float) -> str:
     return f"{number * 100:.3g}%" if kind is _SHARE else f"{number:g}"
 
 
-def _plot(path: str, job: Inputs) -> None:
+def _plot(file: str, job: Inputs) -> None:
     """Plot the goodput of jobs from one replica to at least 131,072 GPUs."""
     try:
         from matplotlib.figure import Figure
@@ -312,6 +318,6 @@ def _plot(path: str, job: Inputs) -> None:
     axes.set(xscale="log", xlabel="GPUs", ylabel="goodput in %", ylim=(0, 100))
     axes.legend(loc="lower left")
     try:
-        figure.savefig(path, dpi=110)
+        figure.savefig(file, dpi=110)
     except (OSError, ValueError) as error:
-        raise ConfigError(f"{path!r} cannot be written: {error}") from None
+        raise ConfigError(f"{file!r} cannot be written: {error}") from None

@@ -23,6 +23,7 @@ import psutil
 
 from resilient.errors import ConfigError
 from resilient.stderr import one_line, printable
+from resilient_run import values
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.copies import JobCopies
 from resilient_run.report.history import History
@@ -101,11 +102,18 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         description="Show the incidents of a training, their machines, and what they have cost.",
     )
     report.add_argument(
-        "logdir", metavar="LOGDIR", help="the log directory of the job, or its journal"
+        "logdir",
+        type=values.path,
+        metavar="LOGDIR",
+        help="the log directory of the job, or its journal",
     )
     report.add_argument("--json", action="store_true", help="print the figures as one JSON object")
-    report.add_argument("--metric", metavar="NAME", help="the value to plot (default: loss)")
-    report.add_argument("--html", metavar="FILE", help="write the page of the job to this file")
+    report.add_argument(
+        "--metric", type=values.filled, metavar="NAME", help="the value to plot (default: loss)"
+    )
+    report.add_argument(
+        "--html", type=values.path, metavar="FILE", help="write the page of the job to this file"
+    )
     report.set_defaults(command=_report)
     status = commands.add_parser(
         "status",
@@ -114,6 +122,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     )
     status.add_argument(
         "logdir",
+        type=values.path,
         metavar="LOGDIR",
         nargs="?",
         help="the log directory of the job (default: your running job, or else the newest one)",

@@ -43,6 +43,7 @@ from resilient_run import slurm
 from resilient_run.commands.adapt import jobs
 from resilient_run.commands.adapt.link import JOB_VARIABLE, Farewell
 from resilient_run.decisions.cluster.hang_detector import Limits
+from resilient_run.durations import EXAMPLES, seconds_in
 from resilient_run.exit_codes import EXIT_CODES, CannotBegin
 from resilient_run.health import custom_checks, machine_file
 from resilient_run.health.link_verdicts import retry_s
@@ -163,10 +164,7 @@ def make_parser(*, shows_all: bool = False) -> argparse.ArgumentParser:
     unique = around(lambda matches, text: matches(text) if len(matches(text)) == 1 else [])
     patch(parser, "_get_option_tuples", unique)
     for option in OPTIONS:
-        if option.name not in parser._option_string_actions:
-            option.add_to(parser)
-        elif option.default is not None and f"PET_{option.attribute.upper()}" not in os.environ:
-            parser.set_defaults(**{option.attribute: option.default})
+        option.add_to(parser)
     return parser
 
 
@@ -360,10 +358,12 @@ def _make_config(
 
 
 def _default_grace_s() -> float:
-    text = os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", DEFAULT_GRACE_S)
-    with contextlib.suppress(ValueError):
-        return float(text)
-    raise ConfigError(f"TORCH_ELASTIC_SHUTDOWN_TIMEOUT={text}: must be a number of seconds")
+    text = os.environ.get("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(DEFAULT_GRACE_S))
+    if (seconds := seconds_in(text)) is None:
+        raise ConfigError(
+            f"TORCH_ELASTIC_SHUTDOWN_TIMEOUT={text}: must be a time such as {EXAMPLES}"
+        )
+    return seconds
 
 
 def _check_ranks(args: argparse.Namespace, num_ranks: int) -> None:
@@ -394,7 +394,7 @@ def _own_address(args: argparse.Namespace, endpoints: Sequence[str]) -> tuple[st
 
 
 def _make_launch(args: argparse.Namespace) -> zygote.Launch:
-    target = args.training_script
+    target = os.path.expanduser(args.training_script)
     kind = "command" if args.no_python else "module" if args.module else "script"
     if kind == "command":
         if shutil.which(target) is None:

@@ -35,6 +35,7 @@ from resilient.state.copies.checkpoint_catalog import CheckpointSummary, FolderS
 from resilient.state.copies.checkpoint_files import check_files
 from resilient.stderr import printable, say
 from resilient.storage import Place, place_of
+from resilient_run import values
 from resilient_run.commands import control, doctor, plan, report
 from resilient_run.commands.adapt import command as adapt_command
 from resilient_run.commands.check import command as check_command
@@ -91,7 +92,10 @@ def _parser() -> argparse.ArgumentParser:
         "there is no checkpoint, or if the command line is wrong.",
     )
     checkpoints.add_argument(
-        "directory", metavar="DIR", help="the --checkpoint-dir or --checkpoint-copy-to of a job"
+        "directory",
+        type=values.path,
+        metavar="DIR",
+        help="the --checkpoint-dir or --checkpoint-copy-to of a job",
     )
     checkpoints.add_argument(
         "--verify", action="store_true", help="read every byte, and compare the checksums"
@@ -106,10 +110,13 @@ def _parser() -> argparse.ArgumentParser:
     )
     export.add_argument(
         "checkpoint",
+        type=values.path,
         metavar="CHECKPOINT",
         help="a --checkpoint-dir, of which the newest step is used, or a step-* directory in it",
     )
-    export.add_argument("out", metavar="OUT", help="a .safetensors, .pt or .pth file")
+    export.add_argument(
+        "out", type=values.path, metavar="OUT", help="a .safetensors, .pt or .pth file"
+    )
     export.add_argument(
         "--object",
         default="",

@@ -34,6 +34,7 @@ from typing import Any
 import msgspec
 
 from resilient.errors import ConfigError
+from resilient_run import values
 from resilient_run.health.checks import Check, HealthVerdict
 from resilient_run.health.probes import subprocess_guard
 from resilient_run.health.threads import in_thread
@@ -59,6 +60,11 @@ def entry_points() -> list[str]:
 
 def is_script(what: str) -> bool:
     return os.sep in what
+
+
+def read_name(text: str) -> str:
+    """Return the check that the value of an option names."""
+    return values.path(text) if is_script(text) else text.strip()
 
 
 def refuse(what: str, option: str = "--health-check") -> None:

@@ -30,6 +30,7 @@ from resilient.errors import ConfigError
 from resilient.protocol import events as ev
 from resilient.protocol.model import Machine
 from resilient.stderr import one_line
+from resilient_run import values
 
 FILE_NAME = "machines.txt"
 KEEP_DAYS = 14
@@ -192,7 +193,9 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         description="Print the excluded machines of a machine file, separated by commas, as "
         "--exclude of Slurm takes them. The line is empty if there are none, or no file yet.",
     )
-    excluded.add_argument("file", metavar="FILE", help=f"the file, such as LOGDIR/{FILE_NAME}")
+    excluded.add_argument(
+        "file", type=values.path, metavar="FILE", help=f"the file, such as LOGDIR/{FILE_NAME}"
+    )
     excluded.set_defaults(command=_print_listed)
 
 

@@ -17,6 +17,8 @@ from urllib.parse import urlsplit
 from resilient.errors import ConfigError
 
 _NAME = re.compile(r"[\w.-]{1,64}", re.ASCII)
+_ADDRESS = re.compile(r"\w+://|([\w.-]+|\[[\w:.%]+\]):\d+([/,\s]|$)", re.ASCII)
+"""The beginning of a URL, or HOST:PORT."""
 _PORTS = range(20000, 32000)
 """Linux gives these ports to no connection, so none takes them while an instance restarts."""
 
@@ -73,14 +75,18 @@ def read(args: Namespace, count_gpus: Callable[[], int]) -> tuple[InstanceSpec, 
             specs.append(_started(name, counts[name], text, port, own))
             counts[name] += 1
     for name in sorted(names - started):  # all nodes must find the addresses in the same order
-        urls = {_url(name, url) for key, text in given if key == name for url in text.split(",")}
+        urls = {_url(name, url) for key, text in given if key == name for url in _items(text)}
         specs += (InstanceSpec(name, number, url) for number, url in enumerate(sorted(urls)))
     return tuple(replace(spec, probe=_probe(spec, probes)) for spec in specs)
 
 
 def is_list(text: str) -> bool:
     """Return whether a value of `--service` has addresses, and no command."""
-    return text.startswith(("http://", "https://"))
+    return bool(_ADDRESS.match(text.strip()))
+
+
+def _items(text: str) -> list[str]:
+    return text.replace(",", " ").split()
 
 
 def _pairs(
@@ -88,13 +94,13 @@ def _pairs(
 ) -> list[tuple[str, str]]:
     pairs = []
     for value in values:
-        name, _, text = value.partition("=")
-        if not _NAME.fullmatch(name) or not text.strip():
+        name, _, text = map(str.strip, value.partition("="))
+        if not _NAME.fullmatch(name) or not text:
             raise ConfigError(f"{option} {value!r}: must be NAME={what}, with a name such as gen")
         if known is not None and name not in known:
             command = "" if what == "PATH" else "COMMAND"
             raise ConfigError(f"{option} {value} needs --service {name}={command}")
-        pairs.append((name, text.strip()))
+        pairs.append((name, text))
     return pairs
 
 
@@ -108,16 +114,19 @@ def _numbers(option: str, values: Sequence[str], known: set[str]) -> dict[str, i
 
 def _probe(spec: InstanceSpec, probes: dict[str, str]) -> str:
     text = probes.get(spec.service, spec.probe)
-    if text != "tcp" and not re.fullmatch(r"/[!-~]*", text):
+    if text.lower() == "tcp":
+        return ""
+    if not re.fullmatch(r"/[!-~]*", text):
         raise ConfigError(f"--service-probe {spec.service}={text}: give tcp, or a path as /health")
-    return "" if text == "tcp" else text
+    return text
 
 
 def _url(name: str, text: str) -> str:
     try:
-        url = urlsplit(text := text.strip().rstrip("/"))
-        if is_list(text) and url.hostname and url.port != 0 and not url.username:
-            return text
+        url = urlsplit(text if "://" in text else f"http://{text}")
+        has_host = is_list(text) and url.hostname and url.port != 0 and not url.username
+        if has_host and url.scheme in ("http", "https"):
+            return url.geturl().rstrip("/")
     except ValueError:
         pass
     raise ConfigError(f"--service {name}: each address must have the form http://HOST:PORT")
@@ -142,6 +151,7 @@ def _started(name: str, number: int, text: str, port: int | None, gpus: str) -> 
         words = shlex.split(text)
     except ValueError as error:
         raise ConfigError(f"--service {name}: {str(error).lower()}") from None
+    words[0] = os.path.expanduser(words[0])
     if shutil.which(words[0]) is None:
         raise ConfigError(f"--service {name}: there is no command {words[0]!r} to be executed")
     if port is None and "{port}" not in text:

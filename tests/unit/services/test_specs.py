@@ -36,6 +36,26 @@ def test_all_nodes_find_listed_addresses_in_the_same_order():
 
 
 @pytest.mark.parametrize(
+    "text",
+    [
+        "gen=http://a:1, http://b:2\r",
+        "gen=http://a:1,http://b:2,",
+        "gen=http://a:1\nhttp://b:2",
+        "gen=http://a:1 http://b:2",
+        "gen=HTTP://a:1,Http://b:2",
+        "gen = a:1,b:2",
+    ],
+)
+def test_addresses_are_read_as_people_type_them(text):
+    assert [spec.address for spec in read(text)] == ["http://a:1", "http://b:2"]
+
+
+def test_a_command_may_be_in_the_home_directory(monkeypatch):
+    monkeypatch.setenv("HOME", "/bin")
+    assert read("gen=~/sh {port}")[0].command[0] == "/bin/sh"
+
+
+@pytest.mark.parametrize(
     ("services", "options", "line"),
     [
         (["vllm serve"], {}, "must be NAME=COMMAND"),
@@ -43,7 +63,9 @@ def test_all_nodes_find_listed_addresses_in_the_same_order():
         (["gen=sh '{port}"], {}, "no closing quotation"),
         (["gen=sh"], {}, "write {port} where"),
         (["gen=sh {port}", "gen=http://a"], {}, "either commands or addresses"),
-        (["gen=http://a:1,b:2"], {}, "http://HOST:PORT"),
+        (["gen=http://a:1,b"], {}, "http://HOST:PORT"),
+        (["gen=a:1 --flag"], {}, "http://HOST:PORT"),
+        (["gen=grpc://a:1"], {}, "http://HOST:PORT"),
         (["gen=sh {port}"] * 2, {"service_gpus": ["gen=4"]}, "services 8, but this node has 8"),
         (["gen=sh {port}"], {"service_gpus": ["gen=1,1"]}, "give one number"),
         (["gen=http://a"], {"service_gpus": ["gen=1"]}, "needs --service gen=COMMAND"),

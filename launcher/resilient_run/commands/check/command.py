@@ -43,6 +43,7 @@ from resilient_run.commands.check.compare import (
     samples_of,
 )
 from resilient_run.services.specs import is_list
+from resilient_run.values import positive_time_s
 
 MIN_STEPS = 4
 SHOWN_LINES = 12
@@ -103,10 +104,10 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
     add("--steps", type=int, default=40, metavar="N", help="steps of each run (default: 40)")
     add("--fixed-size", action="store_true", help="leave out the run on fewer ranks")
     add("--paths", action="store_true", help="run once, and list what a fault does to each value")
-    add("--timeout", type=float, default=900, metavar="SECONDS", help="of a run (default: 900)")
+    add("--timeout", type=positive_time_s, default="15m", metavar="TIME", help="of a run (15m)")
     add("--adapt", action="store_true", help="run SCRIPT as with resilient-run --adapt")
     for name in (*SERVICE_OPTIONS, "--service-timeout"):
-        metavar = "NAME=VALUE" if name in SERVICE_OPTIONS else "SECONDS"
+        metavar = "NAME=VALUE" if name in SERVICE_OPTIONS else "TIME"
         add(
             name, action="append", dest="of_services", default=[], type=f"{name}={{}}".format,
             metavar=metavar, help="as for resilient-run",
@@ -119,6 +120,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
 
 def _check(options: argparse.Namespace) -> int:
     options.program = _command_in(options)
+    options.script = os.path.expanduser(options.script)
     if options.nproc_per_node is None and not options.program:
         options.nproc_per_node = 3
     is_alone = options.nproc_per_node is not None and options.nproc_per_node < 2

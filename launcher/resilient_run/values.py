@@ -1,0 +1,76 @@
+"""Reads the values that users type, in the same way for all options and commands.
+
+Each function takes the text of an option, and can serve as a `type` of argparse. Its
+ArgumentTypeError says what is wrong with the text, and the caller adds the name of the option.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from argparse import ArgumentTypeError
+
+from resilient.protocol.injections import KINDS
+from resilient_run.durations import EXAMPLES, seconds_in
+
+_KINDS = {kind.lower(): kind for kind in KINDS}
+
+
+def filled(text: str) -> str:
+    """Return a text that is not empty. An unset variable must not turn an option off silently."""
+    if not text.strip():
+        raise ArgumentTypeError("the value is empty: give one, or leave the option out")
+    return text
+
+
+def path(text: str) -> str:
+    """Return a path with ~ expanded. Shells do not expand it in `--option=~/dir` or in quotes."""
+    expanded = os.path.expanduser(filled(text).strip())
+    if expanded.startswith("~") and not os.path.exists(expanded):
+        raise ArgumentTypeError(f"the home directory {expanded.partition('/')[0]} is not known")
+    return expanded
+
+
+def time_s(text: str) -> float:
+    """Return the seconds of a time, which may be 0."""
+    if (seconds := seconds_in(text)) is None:
+        raise ArgumentTypeError(f"must be a time such as {EXAMPLES}")
+    return seconds
+
+
+def positive_time_s(text: str) -> float:
+    if not (seconds := seconds_in(text)):
+        raise ArgumentTypeError(f"must be a time above zero, such as {EXAMPLES}")
+    return seconds
+
+
+def size_bytes(text: str) -> float:
+    """Return the bytes of a size such as 94MB, 12G or 1.5GiB, in any letter case.
+
+    A size needs a unit, because nobody who writes 12 means twelve bytes.
+    """
+    found = re.fullmatch(r"(\d*\.?\d+) ?(?:b|([kmgt])(i?)b?)", text.strip().lower())
+    if found is None:
+        raise ArgumentTypeError("must be a size such as 94MB, 12GB or 1.5GiB")
+    power = " kmgt".index(found[2] or " ")
+    return float(found[1]) * float((1024 if found[3] else 1000) ** power)
+
+
+def fault(text: str) -> str:
+    """Return a value of `--inject` in the strict form that `injections.parse` checks.
+
+    This drops spaces and empty items, ignores the letter case, and converts a time to seconds.
+    """
+    kind, _, rest = map(str.strip, text.partition(":"))
+    items = []
+    for item in filter(str.strip, rest.split(",")):
+        key, equals, value = map(str.strip, item.partition("="))
+        key = key.lower()
+        if key == "seconds":
+            if (seconds := seconds_in(value)) is None:
+                raise ArgumentTypeError(f"seconds= must be a time such as {EXAMPLES}")
+            value = f"{seconds:.15g}"
+        elif re.fullmatch(r"[0-9]+(_[0-9]+)*", value) and key != "service":
+            value = str(int(value))
+        items.append(key + equals + (value if key == "service" else value.lower()))
+    return _KINDS.get(kind.lower(), kind) + ":" * bool(items) + ",".join(items)
