@@ -74,6 +74,7 @@ class Options:
         earlier_copies: the directory and the URL of each earlier training, if they are copied.
         results_directory, results_copy: see `WorkerSettings`.
         has_sequel: see `CheckpointOptions`.
+        may_use_cuda: False if the ranks run a build of torch without CUDA.
     """
 
     launch: Launch
@@ -134,6 +135,7 @@ class Options:
     results_directory: str = ""
     results_copy: str = ""
     has_sequel: bool = False
+    may_use_cuda: bool = True
 
     @property
     def checkpoints(self) -> CheckpointOptions:

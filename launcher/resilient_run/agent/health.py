@@ -50,9 +50,6 @@ LINKS_EVERY_S = 2.0
 LONG_EVERY = 180
 """The number of health intervals between two runs of the long checks. By default, this is half an
 hour."""
-PINNING_S_PER_BYTE, MIN_PATIENCE_S = 1e-10, 60.0
-"""NVML does not answer while any process pins memory (TensorRT-LLM issue 17429), which takes 0.1 s
-for each GB (vllm issue 51080). So it may be silent while all memory of the host is pinned."""
 
 
 class Health:
@@ -87,11 +84,12 @@ class Health:
         """
         self._options, self._node, self._num_slots = options, options.node, options.num_slots
         self._see, self._say, self._drain = see, say, drain
-        self._processes, self._gpus = processes, gpu.Gpus()
+        self._processes, self._gpus = processes, gpu.Gpus(may_use_cuda=options.may_use_cuda)
         self._standings: dict[int | None, Standing] = {}  # by slot; None is the node
         self._before: Host | None = None
         self._last_checks: dict[str, list[Check]] = {}  # the last checks of each reader
         self._noted: dict[tuple[str, int | None], HealthVerdict] = {}
+        self._without_result: set[str] = set()  # the checks for which this was said
         self._has_begun = False
         self._held: list[ev.HealthNoted] = []  # notes from before the start
         self._tasks: list[asyncio.Task[None]] = []
@@ -110,12 +108,17 @@ class Health:
 
         One bad value is enough here. Afterwards, the node must be healthy as many times in a row as
         while the job runs.
+
+        Raises:
+            ConfigError: a check of the user cannot run.
         """
         of_node = (check for check in self._long_checks if check.slot is None)
         is_free = not any(self._processes())  # ranks may have come from an earlier training
         if is_free and not (self._long_checks and is_fit(of_node)):
             await self._run_long_checks()
         checks = await self._round()
+        if is_free:
+            custom_checks.refuse_failed(checks)
         self._standings = standings(self._standings, checks, num_bad=1)
         why = self._standings[None].reason
         if not why:
@@ -153,16 +156,18 @@ class Health:
             self.take(await self._round())
 
     def watch_driver(self, now_s: float) -> None:
-        """Decide whether the next round blames the driver for its silence. On a node with ranks,
-        it does so only if the driver is silent and no step is made, both for a long time."""
-        memory_bytes = (self._before and self._before.memory_bytes) or 0
-        patience_s, step = max(PINNING_S_PER_BYTE * memory_bytes, MIN_PATIENCE_S), self._step()
+        """Decide whether the next round blames the driver for its silence. It does so only if the
+        driver is silent and no step is made, both for a long time. Even on a node without ranks,
+        another job may keep the driver busy."""
+        patience_s = gpu.longest_pause_s(self._before.memory_bytes if self._before else None)
+        step = self._step()
         if step != self._last_step:
             self._last_step, self._stepped_s = step, now_s
         if not self._gpus.is_silent:
             self._answered_s, self._has_named_silence = now_s, False
-        silent_s, still_s = now_s - self._answered_s, now_s - self._stepped_s
-        self._may_be_busy = step is not None and min(silent_s, still_s) < patience_s
+        silent_s = now_s - self._answered_s
+        still_s = silent_s if step is None else now_s - self._stepped_s
+        self._may_be_busy = min(silent_s, still_s) < patience_s
         if self._may_be_busy and silent_s >= patience_s and not self._has_named_silence:
             self._has_named_silence = True
             self._say(
@@ -251,6 +256,7 @@ class Health:
         """Report new findings, each of them once, to the user and to the journal."""
         for check in checks:
             if check.verdict is HealthVerdict.UNKNOWN:
+                self._note_no_result(check)
                 continue
             key = check.name, check.slot
             if check.verdict in _LOGGED and self._noted.get(key) is not check.verdict:
@@ -263,6 +269,13 @@ class Health:
                 else:
                     self._held.append(note)
             self._noted[key] = check.verdict
+
+    def _note_no_result(self, check: Check) -> None:
+        """Say once that a check of the user has no result. A long check has its own line."""
+        is_own = check.name.startswith(custom_checks.PREFIX) and check not in self._long_checks
+        if is_own and check.name not in self._without_result:
+            self._without_result.add(check.name)
+            self._say(f"the health check has no result: {text_of(check)}")
 
     async def _round(self) -> list[Check]:
         """Run all checks in a thread. If they hang, only the next round is delayed."""
@@ -292,7 +305,11 @@ class Health:
         checks = self._remember("host", judge(host, self._before))
         self._before = host
         left_s = by_s - time.monotonic()
-        of_gpus = self._gpus.checks(self._num_slots, ours, left_s, may_be_busy=self._may_be_busy)
+        # Before the start, one reading decides. So it waits for the end of a pause.
+        pause_s = 0.0 if self._has_begun else gpu.longest_pause_s(host.memory_bytes)
+        of_gpus = self._gpus.checks(
+            self._num_slots, ours, left_s, may_be_busy=self._may_be_busy, pause_s=pause_s
+        )
         checks += self._remember("gpu", of_gpus)
         for what, run in runs:
             checks += self._remember(what, run.result())

@@ -61,7 +61,7 @@ from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.decisions.job import failover, late_workers
 from resilient_run.decisions.members.standby import readiness
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.exit_codes import EXIT_CODES, exit_code
+from resilient_run.exit_codes import EXIT_CODES, CannotBegin, exit_code
 from resilient_run.health.threads import in_thread
 from resilient_run.network import addresses, names, peers
 from resilient_run.network.neighbours import Neighbours
@@ -443,9 +443,14 @@ class Agent:
 
     async def _wait_fit(self) -> None:
         """Wait until the health checks allow this node to train."""
-        while why := await self.health.look():
-            self.feed(nm.Unfit(why))
-            await asyncio.sleep(UNFIT_S)
+        try:
+            while why := await self.health.look():
+                self.feed(nm.Unfit(why))
+                await asyncio.sleep(UNFIT_S)
+        except ConfigError as error:  # a broken machine can crash a check, and then others go on
+            has_peers = self.options.rendezvous.has_peers
+            self._end_with(CannotBegin(str(error), Outcome.UNFIT) if has_peers else error)
+            return
         if self.state.arrival.unfit_s is not None:
             self.console.say("this node is clean again")
 

@@ -38,13 +38,17 @@ class MachineRecords:
         if not self._path:
             return Machine(name)
         try:
-            return (await within(TIMEOUT_S, self._read())).get(name, Machine(name))
+            return machine_file.record_of(name, await within(TIMEOUT_S, self._read()))
         except (OSError, UnsupportedFormat, asyncio.TimeoutError) as error:
             self._say(f"the machine file {self._path} cannot be read: {str(error) or 'no answer'}")
             return Machine(name)
 
     async def _read(self) -> dict[str, Machine]:
-        return await asyncio.wrap_future(in_thread(machine_file.read, self._path))
+        warnings: list[str] = []  # only the event loop may print
+        found = await asyncio.wrap_future(in_thread(machine_file.read, self._path, warnings.append))
+        for warning in warnings:
+            self._say(warning)
+        return found
 
     def write(self, effects: Iterable[ev.Effect]) -> None:
         """Begin to write the changes among these effects, after all earlier ones."""

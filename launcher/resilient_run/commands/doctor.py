@@ -44,7 +44,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         help="check whether this node can train",
         description="Check the GPUs, the links, the memory and the disks of this node.",
         epilog="Exit code: 0 if the node can train, also with warnings; 1 if it should not; 2 if "
-        "the command line is wrong.",
+        "the command line is wrong, or if a check of your own cannot run.",
     )
     doctor.add_argument("--json", action="store_true", help="print the checks as a JSON list")
     doctor.add_argument(
@@ -85,7 +85,7 @@ def check_node(
     """Run all checks at the same time, and then the long ones.
 
     Raises:
-        ConfigError: one of the user's checks is neither a script nor the name of a function.
+        ConfigError: one of the user's checks cannot run.
     """
     whats = [*own_checks, *custom_checks.entry_points()]
     for what in own_checks:
@@ -93,16 +93,20 @@ def check_node(
     for what in long_checks:
         custom_checks.refuse(what, "--long-check")
     runs = [custom_checks.start(what) for what in whats]
-    checks = judge(read_host("" if is_url(checkpoint_dir) else checkpoint_dir)) + gpu_checks()
+    host = read_host("" if is_url(checkpoint_dir) else checkpoint_dir)
+    checks = judge(host) + gpu_checks(host.memory_bytes)
     if checkpoint_dir and is_fit(checks):
         checks += _storage_checks(checkpoint_dir)
     with suppress(OSError, futures.TimeoutError):
         checks += Links().checks(in_thread(read_links).result(TIMEOUT_S), os.environ, 0.0)
     checks += [check for run in runs for check in run.result()]
+    custom_checks.refuse_failed(checks)
     long_run = custom_checks.LongChecks(long_checks, _DAY_S)
     found = long_run.result.result() or {}
     long_run.stop()
-    return checks + [check for its in found.values() for check in its]
+    checks += [check for its in found.values() for check in its]
+    custom_checks.refuse_failed(checks)
+    return checks
 
 
 def _storage_checks(directory: str) -> list[Check]:

@@ -45,7 +45,7 @@ from resilient_run.commands.adapt.link import JOB_VARIABLE, Farewell
 from resilient_run.decisions.cluster.hang_detector import Limits
 from resilient_run.durations import EXAMPLES, seconds_in
 from resilient_run.exit_codes import EXIT_CODES, CannotBegin
-from resilient_run.health import custom_checks, machine_file
+from resilient_run.health import custom_checks, host_lists, machine_file
 from resilient_run.health.link_verdicts import retry_s
 from resilient_run.network import addresses, nccl_files
 from resilient_run.network.names import NodeName
@@ -276,8 +276,16 @@ def _make_options(args: argparse.Namespace) -> Options:
         injections=of_ranks,
         service_injections=of_services,
         instances=instances,
+        may_use_cuda=_may_use_cuda(args),
         error_file=os.environ.get("TORCHELASTIC_ERROR_FILE", ""),
     )
+
+
+def _may_use_cuda(args: argparse.Namespace) -> bool:
+    import torch
+
+    has_our_torch = not args.no_python and not os.environ.get("PYTHON_EXEC")
+    return torch.version.cuda is not None or not has_our_torch
 
 
 def _count_gpus() -> int:
@@ -304,7 +312,7 @@ def _machine_name() -> str:
     """Return the name of this machine for the scheduler. Slurm may know it by another name than
     its host name, and the host name in a pod is that of the pod."""
     given = os.environ.get("RESILIENT_MACHINE", "")
-    if given and not re.fullmatch(machine_file.NAME, given):
+    if given and not re.fullmatch(host_lists.NAME, given):
         raise ConfigError(f"RESILIENT_MACHINE={given}: must have the form of a host name")
     return given or os.environ.get("SLURMD_NODENAME") or socket.gethostname()
 

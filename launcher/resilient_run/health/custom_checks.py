@@ -10,15 +10,18 @@ Each check runs in a process of its own, with a time limit. So it cannot block o
 `subprocess_guard` kills everything that the check has started. For a function, the process is
 `python -m resilient_run.health.custom_checks WHAT`.
 
+A check that crashes or cannot be started returns a `FailedRun`. At the start of a job this is an
+error, because the user relies on a check that would never exclude anything.
+
 A *long check* has the same forms, but may take minutes, and may use the GPUs.
 """
 
 from __future__ import annotations
 
 import contextlib
-import importlib
 import importlib.metadata
 import os
+import pkgutil
 import re
 import selectors
 import signal
@@ -26,7 +29,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from typing import Any
@@ -49,7 +52,31 @@ LONG_GRACE_S = 10.0
 a daemon, and would continue after SIGKILL."""
 MAX_TEXT = 300
 MAX_KEPT_BYTES = 64 << 10
-_BY_CODE = {0: HealthVerdict.OK, 1: HealthVerdict.WARN, 2: HealthVerdict.EXCLUDE}
+PREFIX = "own."
+"""Begins the name of a check that does not name itself."""
+_BY_CODE = {
+    0: HealthVerdict.OK,
+    1: HealthVerdict.WARN,
+    2: HealthVerdict.EXCLUDE,
+    3: HealthVerdict.UNKNOWN,
+}
+_NOT_EXECUTED = (126, subprocess_guard.NOT_STARTED)
+_HOW_TO_EXECUTE = (
+    "a script needs a first line such as #!/bin/sh, Unix line endings, no byte order mark, and the "
+    "programs that it calls"
+)
+
+
+class FailedRun(Check):
+    """The result of a check that has crashed, could not be started, or has an invalid answer."""
+
+
+def refuse_failed(checks: Iterable[Check]) -> None:
+    """Raise ConfigError if one of these checks could not run."""
+    for check in checks:
+        if isinstance(check, FailedRun):
+            name = check.name.removeprefix(PREFIX)
+            raise ConfigError(f"the health check {name} cannot run: {check.reason}")
 
 
 def entry_points() -> list[str]:
@@ -112,12 +139,12 @@ class LongChecks:
 
 
 def _run(what: str, timeout_s: float, stopped: socket.socket | None = None) -> list[Check]:
-    name = f"own.{os.path.basename(what) if is_script(what) else what}"
+    name = PREFIX + (os.path.basename(what) if is_script(what) else what)
     command = [what] if is_script(what) else [sys.executable, "-m", __name__, what]
     try:
         answer = run_guarded(command, timeout_s, stopped)
     except OSError as error:
-        return [Check(name, "not run", HealthVerdict.UNKNOWN, error.strerror or str(error))]
+        return [FailedRun(name, "not run", HealthVerdict.UNKNOWN, error.strerror or str(error))]
     if answer is None:
         why = f"the check has not answered in {timeout_s:g} s, and was killed"
         return [Check(name, "no answer", HealthVerdict.UNKNOWN, why)]
@@ -126,12 +153,14 @@ def _run(what: str, timeout_s: float, stopped: socket.socket | None = None) -> l
         return _read(name, out)
     lines = [line for line in out.splitlines() if line.strip()]
     reading = (lines[0] if lines else f"exit code {code}")[:MAX_TEXT]
-    verdict = (
-        _BY_CODE.get(code, HealthVerdict.UNKNOWN) if is_script(what) else HealthVerdict.UNKNOWN
-    )
-    output = (lines[1:] or err.strip().splitlines()[-1:]) if code else []
-    why = (output[-1] if output else f"exit code {code}")[:MAX_TEXT] if code else ""
-    return [Check(name, reading, verdict, why)]
+    errors = err.strip().splitlines()
+    if is_script(what) and code in _BY_CODE:
+        why = (lines[1:] or errors or [f"exit code {code}"])[-1][:MAX_TEXT] if code else ""
+        return [Check(name, reading, _BY_CODE[code], why)]
+    why = (errors or lines[1:] or [f"exit code {code}"])[-1][:MAX_TEXT]
+    if is_script(what) and code in _NOT_EXECUTED:
+        why += f" ({_HOW_TO_EXECUTE})"
+    return [FailedRun(name, reading, HealthVerdict.UNKNOWN, why)]
 
 
 def run_guarded(
@@ -213,12 +242,14 @@ def _read(name: str, out: str) -> list[Check]:
         return [replace(check, name=check.name or name) for check in checks]
     except msgspec.DecodeError as error:
         why = f"the output of the check is invalid: {error}"
-        return [Check(name, "no answer", HealthVerdict.UNKNOWN, why)]
+        return [FailedRun(name, "no answer", HealthVerdict.UNKNOWN, why)]
 
 
 def _checks_of(answer: Any) -> list[Check]:
     """Convert the result of a function to checks. The name "" stands for the name of the
     function."""
+    if getattr(answer, "shape", None) == ():  # a comparison of numpy or torch gives no bool
+        answer = answer.item()
     if answer is None or answer is True:
         return [Check("", "fit", HealthVerdict.OK)]
     if answer is False:
@@ -227,7 +258,7 @@ def _checks_of(answer: Any) -> list[Check]:
         return [Check("", "warning", HealthVerdict.WARN, answer)]
     if isinstance(answer, Check):
         return [answer]
-    checks = list(answer)
+    checks = list(answer) if isinstance(answer, Iterable) else [answer]
     if not all(isinstance(check, Check) for check in checks):
         raise TypeError("the check must return a bool, a text, or Check objects")
     return [replace(check, reading=str(check.reading)) for check in checks]  # it may be a number
@@ -235,9 +266,8 @@ def _checks_of(answer: Any) -> list[Check]:
 
 def main(arguments: Sequence[str]) -> int:
     """Call one function, and print its result."""
-    module, _, function = arguments[0].partition(":")
     sys.path.insert(0, os.getcwd())
-    checks = _checks_of(getattr(importlib.import_module(module), function)())
+    checks = _checks_of(pkgutil.resolve_name(arguments[0])())
     print(msgspec.json.encode(checks).decode())
     return 0
 

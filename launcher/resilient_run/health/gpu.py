@@ -30,6 +30,7 @@ from resilient_run.health.gpu_verdicts import (
     complete,
     judge,
     judge_count,
+    may_need,
     since,
     slots_on,
     visible,
@@ -40,10 +41,13 @@ from resilient_run.lifeline import Lifeline
 TIMEOUT_S = 1.8
 """How long `Gpus.read` waits for an answer, unless the caller passes another time."""
 HANG_S = 1.5
-"""NVML counts as hung if an answer takes longer than this. The start of the process that asks NVML
+"""NVML is overdue if an answer takes longer than this. The start of the process that asks NVML
 does not count, because it may take longer on a busy machine."""
 SETUP_S = 60.0
 """The limit for the first answer. Before this answer, the driver may have to set up all devices."""
+PINNING_S_PER_BYTE, MIN_PATIENCE_S = 1e-10, 60.0
+"""NVML does not answer while any process pins memory (TensorRT-LLM issue 17429), which takes 0.1 s
+for each GB (vllm issue 51080). So it may be silent while all memory of the host is pinned."""
 
 _DRIVER = Path("/dev/nvidiactl")
 _BUS = Path("/sys/bus/pci/devices")
@@ -75,15 +79,24 @@ class Readings:
     count: int = 0
 
 
+def longest_pause_s(memory_bytes: int | None) -> float:
+    """Return for how long a healthy driver may be silent on a host with this much memory."""
+    return max(PINNING_S_PER_BYTE * (memory_bytes or 0), MIN_PATIENCE_S)
+
+
 class Gpus:
     """Reads the devices of this host. The process that asks NVML runs until `close`.
 
     If this process hangs, no other one is started, because it would hang as well. A process that
     the driver blocks cannot be killed either. Each later reading checks whether the old process has
     answered after all.
+
+    Args:
+        may_use_cuda: without this, or if all GPUs are hidden, the driver is not even asked.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, may_use_cuda: bool = True) -> None:
+        self._may_use_cuda = may_use_cuda
         self._process: subprocess.Popen[str] | None = None
         self._lines: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         self._is_awaited = False
@@ -99,12 +112,19 @@ class Gpus:
         """Whether the last request has no answer yet."""
         return self._is_awaited
 
+    @property
+    def _is_needed(self) -> bool:
+        first = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0].strip()
+        return self._may_use_cuda and (first.isdigit() or first.startswith(("GPU-", "MIG-")))
+
     def ask(self, ours: Iterable[int] = ()) -> None:
         """Request a reading, so that the caller can do something else before it calls `read`.
 
         ours: the pids of this job. The memory that these processes use on a device is not reported
         as used by others.
         """
+        if not self._is_needed:
+            self._last = Readings(ProbeStatus.ABSENT, problem="the job uses no GPU")
         if self._last.state is ProbeStatus.ABSENT or self._is_awaited:
             return
         if self._process is None:
@@ -123,14 +143,16 @@ class Gpus:
             self._process.stdin.write(json.dumps(pids) + "\n")
             self._process.stdin.flush()
 
-    def read(self, ours: Iterable[int] = (), timeout_s: float = TIMEOUT_S) -> Readings:
+    def read(
+        self, ours: Iterable[int] = (), timeout_s: float = TIMEOUT_S, pause_s: float = 0.0
+    ) -> Readings:
         """Return a reading. Wait for at most `timeout_s`, and not longer than it takes to know that
-        NVML hangs."""
+        NVML hangs. It hangs when its answer is overdue by `pause_s`."""
         self.ask(ours)
         if self._last.state is ProbeStatus.ABSENT:
             return self._last
         try:
-            line = self._answer(time.monotonic() + timeout_s)
+            line = self._answer(time.monotonic() + timeout_s, pause_s)
         except queue.Empty:
             state = ProbeStatus.STUCK if time.monotonic() >= self._hangs_at_s else ProbeStatus.LATE
             self._last = Readings(state, problem="NVML has not answered in time")
@@ -148,10 +170,10 @@ class Gpus:
                 self._last = Readings(problem=f"the answer of NVML is invalid: {error}")
         return self._last
 
-    def _answer(self, deadline_s: float) -> str | None:
+    def _answer(self, deadline_s: float, pause_s: float) -> str | None:
         """Return the next answer. Raise queue.Empty if there is none in time."""
         while True:
-            left_s = min(deadline_s, self._hangs_at_s) - time.monotonic()
+            left_s = min(deadline_s, self._hangs_at_s + pause_s) - time.monotonic()
             line = self._lines.get(timeout=max(0.0, left_s))
             output = "" if line is None else line.strip()
             if output == nvml_probe.STARTED:
@@ -168,16 +190,23 @@ class Gpus:
         timeout_s: float = TIMEOUT_S,
         *,
         may_be_busy: bool = False,
+        pause_s: float = 0.0,
     ) -> list[Check]:
         """Read and judge all devices.
 
         num_slots: the number of local ranks. Rank i uses the i-th device of CUDA_VISIBLE_DEVICES.
         None: there are as many ranks as devices.
-        may_be_busy: a missing answer says nothing, because a rank may keep the driver busy.
+        may_be_busy: a missing answer says nothing, because a process may keep the driver busy.
+        pause_s: wait this much longer for an overdue answer, before the driver is blamed.
         """
+        if not self._is_needed:
+            return [Check("gpu.driver", "no GPU is visible here", HealthVerdict.OK)]
         found = self.read(ours, timeout_s)
+        if found.state is ProbeStatus.STUCK and self.is_silent and pause_s:
+            found = self.read(ours, pause_s, pause_s)
         if found.state is ProbeStatus.STUCK and not (may_be_busy and self.is_silent):
             why = "the driver hangs, or does not fit its library: restart the machine"
+            why += ". A job that needs no GPU can set CUDA_VISIBLE_DEVICES=-1"
             return [Check("gpu.answers", found.problem, HealthVerdict.EXCLUDE, why)]
         if found.state in (ProbeStatus.LATE, ProbeStatus.STUCK):
             return [Check("gpu.answers", found.problem, HealthVerdict.UNKNOWN)]
@@ -187,16 +216,21 @@ class Gpus:
                 why = "there is an NVIDIA driver, but its devices cannot be checked"
                 return [Check("gpu.driver", reading, HealthVerdict.WARN, why)]
             return [Check("gpu.driver", reading, HealthVerdict.UNKNOWN)]
+        return self._judge(found, num_slots)
+
+    def _judge(self, found: Readings, num_slots: int | None) -> list[Check]:
+        """Judge the devices that the slots use, and keep the readings for the next comparison."""
         devices = [
             since(device, self._before.get(device.uuid))
             for device in complete(found.devices, self._before)
         ]
         self._before.update({device.uuid: device for device in devices if not device.error})
-        seen = visible(os.environ.get("CUDA_VISIBLE_DEVICES"), [device.uuid for device in devices])
+        chosen = os.environ.get("CUDA_VISIBLE_DEVICES")
+        seen = visible(chosen, [device.uuid or f"lost-{device.index}" for device in devices])
         checks = []
         for device in devices:
-            if device.error and not device.uuid:
-                checks += judge(device)  # this device belongs to no known rank
+            if not device.uuid and may_need(device, devices, chosen, num_slots):
+                checks += judge(device)  # CUDA may renumber the others, so no slot is certain
             for slot in slots_on(device, seen, num_slots):
                 checks += judge(device, slot)
         missing = judge_count(found.count, _num_on_bus(), len(seen), num_slots)
@@ -267,10 +301,10 @@ def _num_on_bus() -> int:
     return found
 
 
-def gpu_checks() -> list[Check]:
-    """Check all GPUs once. Wait until the driver has set them up."""
+def gpu_checks(memory_bytes: int | None) -> list[Check]:
+    """Check all GPUs once, on a host with this much memory. Wait until the driver answers."""
     gpus = Gpus()
     try:
-        return gpus.checks(timeout_s=SETUP_S)
+        return gpus.checks(timeout_s=SETUP_S, pause_s=longest_pause_s(memory_bytes))
     finally:
         gpus.close()

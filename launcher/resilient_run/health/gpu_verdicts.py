@@ -25,6 +25,7 @@ RECOVERIES = {
     2: "a restart of the machine",
     3: "an end to its traffic with other devices",
     4: "a reset when it is idle",
+    5: "a recovery of its IMEX domain",
     6: "a reset of its bus",
     7: "a restart of the machine",
 }
@@ -322,6 +323,25 @@ def slots_on(device: Device, seen: list[str], num_slots: int | None = None) -> l
         for slot in range(len(seen) if num_slots is None else num_slots)
         if seen and device.uuid and _is_part(seen[slot % len(seen)], device)
     ]
+
+
+def may_need(
+    lost: Device, devices: list[Device], value: str | None, num_slots: int | None = None
+) -> bool:
+    """Return whether a slot may need a device whose UUID cannot be read.
+
+    Args:
+        value: that of CUDA_VISIBLE_DEVICES. A UUID of no readable device may be that of `lost`.
+        num_slots: None: as many as devices.
+    """
+    entries = [str(device.index) for device in devices] if value is None else value.split(",")
+    readable = [device for device in devices if device.uuid]
+    return any(
+        not any(its.uuid.startswith(entry) or _is_part(entry, its) for its in readable)
+        if entry.startswith(("GPU-", "MIG-"))
+        else entry == str(lost.index)
+        for entry in map(str.strip, entries[:num_slots])
+    )
 
 
 def _is_part(uuid: str, device: Device) -> bool:

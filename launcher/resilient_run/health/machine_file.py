@@ -5,8 +5,9 @@
     # n1  # 2026-03-14 faults=1 usual=0.00
 
 Slurm reads this as a list of hosts with comments. So only the line of a listed machine begins with
-its name. A person may delete a line, or add one with a name. A job changes no line that a person
-has written. decisions/hardware/machine_records.py decides what is recorded.
+its name. A person may delete a line, or add one with a list of names. A job changes no line that a
+person has written. As in host names, the letter case does not matter.
+decisions/hardware/machine_records.py decides what is recorded.
 
 A writer locks the file, reads it, and renames a new file over it. So a reader needs no lock.
 """
@@ -19,7 +20,7 @@ import os
 import re
 import stat
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import date
 
@@ -29,8 +30,9 @@ from resilient import migration
 from resilient.errors import ConfigError
 from resilient.protocol import events as ev
 from resilient.protocol.model import Machine
-from resilient.stderr import one_line
+from resilient.stderr import one_line, say
 from resilient_run import values
+from resilient_run.health.host_lists import NAME, names_in
 
 FILE_NAME = "machines.txt"
 KEEP_DAYS = 14
@@ -42,20 +44,22 @@ HEADER = "# The machines that resilient-run has excluded. Delete the line of a r
 VERSION = 1
 """A file without a line for its version has version 1."""
 _VERSION = re.compile(r"# format version (\d{1,9})")
-NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,252}"
 _RECORD = re.compile(
     rf"(?P<unlisted># )?(?P<name>{NAME})  # (?P<day>\d{{4}}-\d\d-\d\d) "
     r"faults=(?P<faults>\d{1,9}) usual=(?P<usual>\d{1,9}\.\d+)"
     r"(?P<repair> needs=repair)? ?(?P<evidence>.*)"
 )
-_BY_HAND = re.compile(rf"(?P<name>{NAME})\s*(#\s*(?P<evidence>.*))?")
 
 Records = dict[str, tuple[Machine, date]]
 """The records by the names of their machines, each with the day of its last change."""
 
 
-def read(path: str) -> dict[str, Machine]:
+def read(path: str, warn: Callable[[str], None] = say) -> dict[str, Machine]:
     """Return the records by the names of their machines. A missing file has none.
+
+    Args:
+        warn: gets a message for each line that cannot be read. The other lines still count, because
+            a mistake in a shared file must not stop all jobs.
 
     Raises:
         OSError: the file cannot be read.
@@ -67,10 +71,21 @@ def read(path: str) -> dict[str, Machine]:
     except FileNotFoundError:
         return {}
     found = {name: machine for name, (machine, _) in records.items()}
-    for line in filter(None, map(_BY_HAND.fullmatch, other_lines)):
-        evidence = _shortened(line["evidence"] or "a person has added it")
-        found[line["name"]] = Machine(line["name"], evidence, needs_repair=True)
+    spelled = _speller(found)  # Slurm knows a machine by the name that a job has recorded
+    for number, line in other_lines.items():
+        hosts, _, comment = line.partition("#")
+        evidence = _shortened(comment.strip() or "a person has added it")
+        try:
+            for name in map(spelled, names_in(hosts)):
+                found[name] = Machine(name, evidence, needs_repair=True)
+        except ValueError as error:
+            warn(f"line {number} of {path} excludes no machine: {line[:60]!r}: {error}")
     return found
+
+
+def record_of(name: str, found: dict[str, Machine]) -> Machine:
+    """Return the record of a machine among those that `read` has found, or an empty one."""
+    return replace(found.get(_speller(found)(name), Machine(name)), name=name)
 
 
 def listed(path: str) -> list[str]:
@@ -93,7 +108,7 @@ def update(path: str, changes: Iterable[ev.MachineChange]) -> None:
         for change in changes:
             _apply(records, change)
         in_order = sorted(records.values(), key=lambda its: (not its[0].evidence, its[0].name))
-        lines = [HEADER, f"# format version {VERSION}", *other_lines]
+        lines = [HEADER, f"# format version {VERSION}", *other_lines.values()]
         lines += (_line(*record) for record in in_order)
         directory, name = os.path.split(path)
         fd, new = tempfile.mkstemp(dir=directory, prefix=f".{name}.")
@@ -126,7 +141,10 @@ def _locked(path: str) -> Iterator[tuple[str, int]]:
 
 
 def _apply(records: Records, change: ev.MachineChange) -> None:
+    spelled = _speller(records)
+
     def add(name: str, num_faults: int = 0, usual_faults: float = 0.0, **listing: object) -> None:
+        name = spelled(name)
         old, day = records.get(name, (Machine(name), date.today()))
         new = replace(
             old,
@@ -142,6 +160,7 @@ def _apply(records: Records, change: ev.MachineChange) -> None:
         case ev.ListMachine(name, evidence, needs_repair):
             add(name, evidence=_shortened(evidence), needs_repair=needs_repair)
         case ev.ClearMachine(name, with_faults):
+            name = spelled(name)
             machine, day = records.pop(name, (Machine(name), date.today()))
             if (machine.num_faults or machine.usual_faults) and not with_faults:
                 records[name] = replace(machine, evidence="", needs_repair=False), day
@@ -151,11 +170,19 @@ def _apply(records: Records, change: ev.MachineChange) -> None:
                 add(other, usual_faults=number / len(others))
 
 
-def _parse(text: str) -> tuple[Records, list[str]]:
-    """Return the records that have not ended, and the lines that a person has written."""
+def _speller(names: Iterable[str]) -> Callable[[str], str]:
+    """Return a function that gives a name the letter case that it has among `names`."""
+    known = set(names)
+    by_lower = {name.lower(): name for name in sorted(known)}
+    return lambda name: name if name in known else by_lower.get(name.lower(), name)
+
+
+def _parse(text: str) -> tuple[Records, dict[int, str]]:
+    """Return the records that have not ended, and the lines of people by their numbers."""
     records: Records = {}
-    other_lines = []
-    for line in map(str.strip, text.splitlines()):
+    other_lines = {}
+    # A byte order mark is also in the middle of a file after `cat`, or after a write of 0.1.0.
+    for number, line in enumerate(map(str.strip, text.replace("\ufeff", "").splitlines()), 1):
         if version := _VERSION.fullmatch(line):
             migration.check_version(int(version[1]), VERSION, VERSION, "the machine file")
             continue
@@ -163,7 +190,8 @@ def _parse(text: str) -> tuple[Records, list[str]]:
         try:
             day = date.fromisoformat(found["day"] if found else "")
         except ValueError:
-            other_lines += [line] * (line not in ("", HEADER))
+            if line not in ("", HEADER):
+                other_lines[number] = line
             continue
         if found and (date.today() - day).days <= KEEP_DAYS:
             evidence = "" if found["unlisted"] else _shortened(found["evidence"] or "no evidence")

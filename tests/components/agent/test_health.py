@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from resilient.errors import ConfigError
 from resilient.protocol.events import HealthCheckFailed, HealthRestored
 from resilient_run.agent import health as rounds
 from resilient_run.agent.health import Health
+from resilient_run.commands import run
 from resilient_run.health.host_verdicts import Host
 from resilient_run.options import Options
 from tests.components.health.conftest import H100, PLAIN, endless_timers  # noqa: F401 (autouse)
-from tests.support.waiting import wait_until
+from tests.support.waiting import ENDLESS_S, wait_until
 
 ANY: Any = None
 OPTIONS = Options(ANY, ANY, 2, ANY, ANY, "id", node="n0", health_interval=0.0)
@@ -23,14 +26,14 @@ OPTIONS = Options(ANY, ANY, 2, ANY, ANY, "id", node="n0", health_interval=0.0)
 class FailoverInputs(Health):
     """With all that it tells, and rounds one by one."""
 
-    def __init__(self, *checks: str, checkpoint_dir: str = "") -> None:
+    def __init__(self, *checks: str, checkpoint_dir: str = "", options: Options = OPTIONS) -> None:
         self.events: list[object] = []
         self.reasons: list[str] = []
         self.budgeted_bytes = 0
         self.step: int | None = None
         self.lines: list[str] = []
         super().__init__(
-            replace(OPTIONS, health_check=checks, checkpoint_dir=checkpoint_dir),
+            replace(options, health_check=checks, checkpoint_dir=checkpoint_dir),
             see=self.events.append,
             say=self.lines.append,
             processes=lambda: [],
@@ -96,7 +99,7 @@ def test_a_driver_is_asked_while_a_file_system_hangs(nvml, health, monkeypatch) 
 
 @pytest.mark.parametrize(
     ("steps", "num_rounds"),
-    [([None] * 20, 2), ([7] * 20, 8), ([*range(9), *[8] * 11], 16), (range(20), None)],
+    [([None] * 20, 8), ([7] * 20, 8), ([*range(9), *[8] * 11], 16), (range(20), None)],
     ids=["no_ranks", "no_steps", "the_steps_stop", "the_steps_go_on"],
 )
 def test_a_silent_driver_is_blamed_only_if_the_steps_stop_too(
@@ -105,6 +108,7 @@ def test_a_silent_driver_is_blamed_only_if_the_steps_stop_too(
     """The rounds are 10 s apart, and to pin the memory of this host would take 60 s."""
     monkeypatch.setattr(rounds, "read_host", lambda *_, **__: Host(600 * 10**9, 10**11))
     monkeypatch.setattr(rounds.gpu, "HANG_S", 0.0)
+    health.start()
     nvml(H100, hang=True)
     drained = []
     for number, health.step in enumerate(steps):
@@ -133,3 +137,53 @@ def test_the_directory_of_checkpoints_is_looked_at_while_a_job_runs(tmp_path: Pa
     (disk,) = [check for check in health._read() if check.name == "host.disk"]
     health.stop()
     assert disk.verdict.value == "warn" and "any more" in disk.reason
+
+
+def test_the_start_waits_for_the_end_of_a_pause_of_the_driver(nvml, health, monkeypatch) -> None:
+    """The driver answers only after its answer has been found overdue."""
+    monkeypatch.setattr(rounds.gpu, "HANG_S", 0.0)
+    monkeypatch.setattr(rounds.gpu, "MIN_PATIENCE_S", ENDLESS_S)
+    read = health._gpus.read
+
+    def read_and_go_on(*arguments):
+        readings = read(*arguments)
+        nvml(H100, PLAIN)
+        return readings
+
+    monkeypatch.setattr(health._gpus, "read", read_and_go_on)
+    nvml(H100, PLAIN, hang=True)
+    assert asyncio.run(health.look()) == ""
+    assert any(check.name == "gpu.ecc" for check in health._last_checks["gpu"])
+
+
+def test_a_driver_that_stays_silent_keeps_the_node_from_starting(nvml, health, monkeypatch) -> None:
+    monkeypatch.setattr(rounds.gpu, "HANG_S", 0.0)
+    monkeypatch.setattr(rounds.gpu, "longest_pause_s", lambda memory_bytes: 0.1)
+    nvml(H100, hang=True)
+    assert "NVML has not answered in time" in asyncio.run(health.look())
+
+
+def test_a_check_that_crashes_is_an_error_at_the_start_and_a_warning_later(nvml, tmp_path) -> None:
+    (check := tmp_path / "fans.sh").write_text("#!/bin/sh\necho no sensor >&2\nexit 9\n")
+    check.chmod(0o755)
+    health = FailoverInputs(str(check))
+    try:
+        with pytest.raises(ConfigError, match=r"fans\.sh cannot run: no sensor"):
+            asyncio.run(health.look())
+        health.start()
+        health.round(3)
+    finally:
+        health.stop()
+    assert sum("has no result: own.fans.sh" in line for line in health.lines) == 1
+    assert not health.reasons
+
+
+def test_a_broken_driver_does_not_concern_a_build_of_torch_without_cuda(nvml, monkeypatch) -> None:
+    nvml(H100, refuses=["Driver/library version mismatch", 18])
+    for cuda, is_fit in (("13.0", False), (None, True)):
+        monkeypatch.setattr("torch.version.cuda", cuda)
+        options = replace(OPTIONS, may_use_cuda=run.parse([__file__]).may_use_cuda)
+        health = FailoverInputs(options=options)
+        why = asyncio.run(health.look())
+        health.stop()
+        assert (why == "") is is_fit, why

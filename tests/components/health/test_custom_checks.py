@@ -33,6 +33,9 @@ def several():
     print("what it prints does not matter")
     return [Check("lab.a", "1", HealthVerdict.OK), Check("lab.b", 2, HealthVerdict.EXCLUDE, "bad")]
 def number(): return [1]
+def compares():
+    import numpy
+    return numpy.float64(95) < 80
 def raises(): raise OSError("no such sensor")
 def exits(): os._exit(7)
 def hangs(): time.sleep(777)
@@ -61,6 +64,7 @@ def said(name: str) -> list[Check]:
         ("text", [HealthVerdict.WARN], "the fan is loud"),
         ("one", [HealthVerdict.EXCLUDE], "too slow"),
         ("several", [HealthVerdict.OK, HealthVerdict.EXCLUDE], ""),
+        ("compares", [HealthVerdict.EXCLUDE], "the check has returned False"),
         ("number", [HealthVerdict.UNKNOWN], "TypeError"),
         ("raises", [HealthVerdict.UNKNOWN], "no such sensor"),
         ("exits", [HealthVerdict.UNKNOWN], "exit code 7"),
@@ -93,7 +97,8 @@ def test_scripts(tmp_path: Path, code: int, verdict: str) -> None:
     (check,) = custom_checks.start(what).result()
     assert (check.name, check.reading) == ("own.check.sh", "31 degrees")
     assert check.verdict.value == verdict
-    assert check.reason == ("look at the fan" if code else "")
+    assert isinstance(check, custom_checks.FailedRun) is (code > 3)
+    assert check.reason.partition(" (")[0] == ("look at the fan" if code else "")
 
 
 def count_time_from(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -238,6 +243,27 @@ def test_doctor_for_other_tools(tmp_path, capsys) -> None:
 def test_doctor_refuses_what_is_no_check(capsys) -> None:
     assert tools_command.main(["doctor", "--health-check", "nonsense"]) == 2
     assert "must be module:function" in capsys.readouterr().err
+
+
+FANS = b"#!/bin/sh\necho fan 3 is dead\nexit 2\n"
+
+
+@pytest.mark.parametrize(
+    ("option", "text", "cause"),
+    [
+        ("--health-check=./fans.sh", FANS.replace(b"\n", b"\r\n"), "Unix line endings"),
+        ("--health-check=./fans.sh", b"#!/usr/bin/env sh\r\nexit 2\r\n", "Unix line endings"),
+        ("--health-check=./fans.sh", b"\xef\xbb\xbf" + FANS, "no byte order mark"),
+        ("--long-check=./fans.sh", FANS.partition(b"\n")[2], "a first line such as #!/bin/sh"),
+        ("--health-check=lab_checks:fan", b"", "has no attribute 'fan'"),
+    ],
+)
+def test_doctor_refuses_a_check_that_cannot_run(tmp_path, capsys, option, text, cause) -> None:
+    (tmp_path / "fans.sh").write_bytes(text)
+    (tmp_path / "fans.sh").chmod(0o755)
+    assert tools_command.main(["doctor", option]) == 2
+    printed = capsys.readouterr()
+    assert "cannot run: " in printed.err and cause in printed.err and not printed.out
 
 
 def test_doctor_finds_a_directory_that_cannot_be_written(tmp_path, capsys) -> None:

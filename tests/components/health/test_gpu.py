@@ -229,6 +229,42 @@ def test_a_device_that_was_lost_from_the_start_is_not_taken_for_its_neighbour(nv
 
 
 @pytest.mark.parametrize(
+    ("visible", "num_slots", "is_needed"),
+    [
+        ("0", 1, False),
+        ("GPU-b,0", 2, False),
+        (None, 2, False),
+        (None, 3, True),
+        ("0,3", 2, True),
+        ("GPU-a,GPU-c", 2, True),
+    ],
+)
+def test_a_lost_device_counts_only_if_a_rank_needs_it(
+    nvml, gpus, monkeypatch, visible, num_slots, is_needed
+) -> None:
+    if visible is not None:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    nvml(H100, PLAIN, {"lost": True}, {"lost": True})
+    checks = gpus.checks(num_slots)
+    assert set(bad(checks)) == ({("gpu.answers", "exclude", None)} if is_needed else set())
+    assert any(check.name == "gpu.ecc" for check in checks), "the first GPU is still judged"
+
+
+@pytest.mark.parametrize("visible", ["", "-1"])
+def test_a_broken_driver_does_not_concern_a_job_without_gpus(nvml, gpus, monkeypatch, visible):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    nvml(H100, refuses=["Driver/library version mismatch", 18])
+    gpus.ask()
+    assert bad(gpus.checks(1)) == [] and gpus._process is None
+
+
+def test_a_device_that_needs_its_imex_domain_says_so(nvml, gpus) -> None:
+    nvml({**H100, "fields": {"230": 5}})
+    (check,) = [its for its in gpus.checks() if its.name == "gpu.recovery"]
+    assert check.verdict is HealthVerdict.EXCLUDE and "IMEX domain" in check.reason
+
+
+@pytest.mark.parametrize(
     ("error", "state"),
     [
         (["Insufficient Permissions", 4], ProbeStatus.ABSENT),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date, timedelta
@@ -12,6 +13,7 @@ import pytest
 from resilient.errors import UnsupportedFormat
 from resilient.protocol import events as ev
 from resilient.protocol.model import Machine
+from resilient_run.agent.machine_records import MachineRecords
 from resilient_run.commands.tools import main
 from resilient_run.health import machine_file
 
@@ -114,3 +116,67 @@ def test_a_file_that_commit_e51145ab_has_written_is_read(path, monkeypatch):
     assert machine_file.listed(str(path)) == ["n2", "n7"]
     assert found["n2"] == Machine("n2", "a bad link", needs_repair=True)
     assert (found["n1"], found["n3"]) == (Machine("n1", "", 1), Machine("n3", "", 0, 1.0))
+
+
+def as_an_agent_reads(path: Path, name: str) -> tuple[Machine, list[str]]:
+    lines: list[str] = []
+    return asyncio.run(MachineRecords(str(path), lines.append).read(name)), lines
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "gpu-17\r\n\r\ngpu-18  \r\n",
+        "\ufeffgpu-17\ngpu-18\n",
+        f"{machine_file.HEADER}\n\ufeffgpu-17\ngpu-18\n",
+        "gpu-17,gpu-18\n",
+        "gpu-17, gpu-18,  # their fans",
+        "gpu-17 gpu-18\n",
+        "gpu-[17-18]\n",
+        "GPU-17\nGpu-18\n",
+    ],
+)
+def test_a_list_is_read_as_people_write_it_also_after_a_job_has_written(path, text):
+    path.write_bytes(text.encode())
+    for _ in range(2):
+        assert [name.lower() for name in machine_file.listed(str(path))] == ["gpu-17", "gpu-18"]
+        machine, lines = as_an_agent_reads(path, "gpu-17")
+        assert machine.name == "gpu-17" and machine.evidence and not lines
+        update(path, ev.CountFault("a", ("b",)))
+
+
+def test_ranges_have_the_meaning_that_slurm_gives_them(path):
+    path.write_text("n[08-10,7],login\nr[1-2]n[9-10].lab\n")
+    names = "login n08 n09 n10 n7 r1n10.lab r1n9.lab r2n10.lab r2n9.lab"
+    assert " ".join(machine_file.listed(str(path))) == names
+
+
+def test_a_machine_has_one_record_in_any_letter_case(path):
+    path.write_text("GPU-17\n")
+    update(path, ev.CountFault("gpu-17", ("a",)), ev.ListMachine("B", "no link"))
+    assert machine_file.listed(str(path)) == ["B", "gpu-17"]
+    assert update(path, ev.ClearMachine("b")).keys() == {"a", "gpu-17"}
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        (b"gpu-17 bad fan", "comments after a #"),
+        (b"gpu-17 2027-01-05", "comments after a #"),
+        (b"gpu-18: Xid 79", "comments after a #"),
+        ("gpu-17".encode("utf-16"), "in UTF-8"),
+        (b"gpu-[17-", "such as gpu-7 or gpu-[7-9]"),
+        (b"gpu-[18-17]", "must begin with its lower end"),
+        (b"gpu-[1-999999999]", "at most 10000 names"),
+        (b"--all", "the form of a host name"),
+    ],
+)
+def test_each_line_that_cannot_be_read_is_named_and_the_others_count(path, capsys, line, cause):
+    path.write_bytes(b"# broken\n%s\nn1\n%s\n" % (line, line))
+    assert main(["excluded", str(path)]) == 0
+    printed = capsys.readouterr()
+    machine, of_agent = as_an_agent_reads(path, "n1")
+    assert printed.out == "n1\n" and machine.evidence
+    for warnings in (printed.err.splitlines(), of_agent):
+        for number, warning in zip((2, 4), warnings, strict=True):
+            assert f"line {number} of {path}" in warning and cause in warning

@@ -113,14 +113,13 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
             metavar=metavar, help="as for resilient-run",
         )  # fmt: skip
     add("-m", "--module", action="store_true", help="SCRIPT is a module, as with python -m")
-    add("script", metavar="SCRIPT", help="a script with @resilient.train")
+    add("script", type=os.path.expanduser, metavar="SCRIPT", help="a script with @resilient.train")
     add("arguments", nargs=argparse.REMAINDER, help="the arguments of the script")
     parser.set_defaults(command=_check)
 
 
 def _check(options: argparse.Namespace) -> int:
     options.program = _command_in(options)
-    options.script = os.path.expanduser(options.script)
     if options.nproc_per_node is None and not options.program:
         options.nproc_per_node = 3
     is_alone = options.nproc_per_node is not None and options.nproc_per_node < 2
@@ -141,7 +140,8 @@ def _command_in(options: argparse.Namespace) -> list[str]:
     command = words[words.index("--") + 1 :] if "--" in words else []
     # Some releases of argparse drop a `--` among the arguments.
     parsed = [word for word in (options.script, *options.arguments) if word != "--"]
-    return command if parsed == [word for word in command if word != "--"] else []
+    given = [word for word in command if word != "--"]
+    return command if parsed == [*map(os.path.expanduser, given[:1]), *given[1:]] else []
 
 
 class RunFailed(Exception):

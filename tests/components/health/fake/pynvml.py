@@ -1,8 +1,8 @@
 """Stands in for NVML, which this machine may not have: plays recorded answers.
 
 $FAKE_NVML: a file of JSON, read again at each call: {"devices": [{"uuid": "GPU-a", "ecc": [0, 3]}],
-"hang": true (the next reading never comes back), "sets_up": true (nor does the first call, as long
-as this is there), "refuses": ["text", 9] (the first call raises), "broken": true (later ones do)}.
+"hang": true (no reading comes back as long as this is there), "sets_up": true (nor does the first
+call), "refuses": ["text", 9] (the first call raises), "broken": true (later ones do)}.
 """
 
 from __future__ import annotations
@@ -53,9 +53,8 @@ def nvmlInit() -> None:
 
 
 def nvmlDeviceGetCount() -> int:
-    told = _told()
-    if told.get("hang"):
-        time.sleep(600)
+    while (told := _told()).get("hang"):
+        time.sleep(0.01)
     if told.get("broken"):
         raise NVMLError("Unknown Error")
     return len(told["devices"])

@@ -73,6 +73,15 @@ def test_a_node_that_is_not_fit_begins_nothing(launcher, probe, tmp_path):
 
 
 @pytest.mark.slow
+def test_a_check_that_cannot_run_begins_nothing(launcher, probe, tmp_path):
+    job, gate = start(launcher, probe, tmp_path / "out", "--health-check=probe_a:misspelt")
+    gate.open()
+    assert job.wait() == 2 and "Traceback" not in job.stderr, job.stderr
+    assert "error: the health check probe_a:misspelt cannot run: AttributeError" in job.stderr
+    assert not list((tmp_path / "out").iterdir())
+
+
+@pytest.mark.slow
 def test_a_warning_is_said_once_and_reported(launcher, probe, tmp_path, capsys):
     probe.say(("warn", None))
     job, gate = start(launcher, probe, tmp_path / "out", num_ranks=1)
