@@ -95,6 +95,7 @@ llama-venv:
 test-large: large-venv ## test DeepSpeed (Python 3.11 or later)
 	$(GPU_VENV)-large/bin/python -m pytest $(RECORD) --device cuda $(if $(HAS_GPU),,-n 2 --dist worksteal) \
 	  -m '$(BY_DAY) slow' -k 'not torchtitan' tests/jobs/recovery/large
+	$(GPU_VENV)-large/bin/python -m pytest -k 'zero2 or zero3' tests/jobs/recovery/formats
 
 large-venv: $(GPU_VENV)-large/.large gpu-venv
 

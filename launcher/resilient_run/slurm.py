@@ -298,7 +298,8 @@ def avoidable(
     kinds = {kind for name, _, kind in rows if name in allocated}
     usable = {name for name, state, _ in rows if state.rstrip("~#-") in _USABLE}
     alike = usable.intersection(name for name, _, kind in rows if kind in kinds) - {*excluded}
-    known = sorted({name for name, _, _ in rows}.intersection(listed).difference(excluded))
+    wanted = {name.lower() for name in listed}
+    known = sorted({name for name, _, _ in rows if name.lower() in wanted}.difference(excluded))
     # The nodes of this allocation come first, because Slurm is likely to choose them again.
     costly = sorted(alike.intersection(known), key=lambda name: (name not in allocated, name))
     needed = costly[max(len(alike) - len(allocated), 0) :]

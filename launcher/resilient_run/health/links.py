@@ -16,11 +16,11 @@ import psutil
 
 from resilient_run.health.checks import Check
 from resilient_run.health.link_verdicts import LinkHistory, LinkReading, judge, retry_s, used_links
+from resilient_run.network import nccl_files
 
 _INFINIBAND = Path("/sys/class/infiniband")
 _GPU_DRIVERS = (Path("/dev/nvidiactl"), Path("/dev/kfd"))
 _IP = (socket.AF_INET, socket.AF_INET6)
-_NCCL_CONF = Path("/etc/nccl.conf")
 
 
 class Links:
@@ -29,7 +29,7 @@ class Links:
     def __init__(self) -> None:
         self._first: list[LinkReading] = []
         self._histories: dict[str, LinkHistory] = {}
-        self._of_files = _variables_of_files()
+        self._of_files = nccl_files.read()
 
     def checks(
         self, links: list[LinkReading], variables: Mapping[str, str], now_s: float
@@ -74,14 +74,3 @@ def is_reachable(address: str) -> bool:
     """Return whether other hosts can use this IP address."""
     known = ipaddress.ip_address(address)
     return not (known.is_loopback or known.is_link_local or known.is_unspecified)
-
-
-def _variables_of_files() -> dict[str, str]:
-    """Return the variables from NCCL's own files, with which a cluster often chooses the ports."""
-    variables = {}
-    for path in (_NCCL_CONF, os.environ.get("NCCL_CONF_FILE") or "~/.nccl.conf"):
-        with suppress(OSError):
-            for line in Path(os.path.expanduser(path)).read_text(errors="replace").splitlines():
-                name, _, value = line.partition("=")
-                variables[name] = value.strip()
-    return variables

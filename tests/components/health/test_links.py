@@ -24,7 +24,7 @@ def set_ports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[dict
     """Give this machine a GPU and the files of PORTS. Return a function that changes them."""
     monkeypatch.setattr(links, "_INFINIBAND", tmp_path)
     monkeypatch.setattr(links, "_GPU_DRIVERS", (tmp_path,))
-    monkeypatch.setattr(links, "_NCCL_CONF", tmp_path / "nccl.conf")
+    monkeypatch.setattr(links.nccl_files, "SYSTEM_FILE", str(tmp_path / "nccl.conf"))
     monkeypatch.setenv("NCCL_CONF_FILE", str(tmp_path / "own.conf"))
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
 

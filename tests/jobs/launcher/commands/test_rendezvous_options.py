@@ -387,6 +387,6 @@ def test_the_machine_has_the_name_that_the_scheduler_knows(
 
 def test_a_requeued_job_avoids_only_as_many_machines_as_it_can_spare() -> None:
     nodes = "a comp gpu\nb comp gpu\nc idle~ gpu\nd down* gpu\ne idle cpu\n"
-    assert slurm.avoidable(["b", "d", "gone"], nodes, ["a", "b"], []) == ["b", "d"]
+    assert slurm.avoidable(["B", "d", "gone"], nodes, ["a", "b"], []) == ["b", "d"]
     assert slurm.avoidable(["a", "b", "c"], nodes, ["b", "c"], []) == ["b"]
     assert slurm.avoidable(["b"], nodes, ["a", "b"], ["c"]) == []
