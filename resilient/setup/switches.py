@@ -23,6 +23,7 @@ import torch.utils.deterministic
 
 from resilient.packages import Packages, namespace_of
 from resilient.setup.holders import MISSING, Content, Holder
+from resilient.torch_private.tensors import all_global_hooks
 
 _ATTRIBUTES = (
     # The older interface for the precision comes first, because it also sets the newer one.
@@ -55,6 +56,7 @@ def of_process() -> list[Holder]:
         _switch("gc.isenabled", gc.isenabled, lambda is_on: gc.enable() if is_on else gc.disable()),
         _switch("gc.get_threshold", gc.get_threshold, lambda values: gc.set_threshold(*values)),
         *_of_torch(),
+        *(_hook_table(name, table) for name, table in all_global_hooks().items()),
     ]
 
 
@@ -120,6 +122,23 @@ def _switch(path: str, get: Callable[[], Any], put: Callable[[Any], object]) -> 
             return {}
 
     return Holder(path, read, lambda name, value: value is MISSING or put(value))
+
+
+def _hook_table(name: str, table: dict[int, Any]) -> Holder:
+    """Return the holder of some hooks for all modules or optimizers, which would run twice."""
+
+    def write(key: str, hook: Any) -> None:
+        table.pop(int(key), None) if hook is MISSING else table.update({int(key): hook})
+        for number in sorted(table):  # hooks run in the order of their numbers
+            table[number] = table.pop(number)
+
+    def read() -> Content:
+        return {str(key): hook for key, hook in table.items() if not is_ours(hook)}
+
+    def is_ours(hook: Any) -> bool:  # the job removes these itself
+        return str(getattr(hook, "__module__", "")).partition(".")[0] == "resilient"
+
+    return Holder(f"torch's {name.strip('_').replace('_', ' ')}", read, write)
 
 
 def _attribute(path: str, owner: Any) -> Holder:

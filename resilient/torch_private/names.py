@@ -55,7 +55,7 @@ NEEDED: Names = {
     "torch:": "_assert_async _disable_dynamo",
     "torch:autograd": "_engine_run_backward _profiler_enabled",
     "torch:Tensor": "_backward_hooks _lazy_clone _make_wrapper_subclass "
-    "_post_accumulate_grad_hooks _version",
+    "_indices _post_accumulate_grad_hooks _values _version",
     "torch:UntypedStorage": "_cdata",
     "torch:_C": "DisableTorchFunction _current_autograd_node "
     "_current_graph_task_id _dispatch_key_for_device _get_deterministic_fill_uninitialized_memory "

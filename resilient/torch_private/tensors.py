@@ -223,6 +223,21 @@ def global_hooks() -> tuple[dict[int, Any], ...]:
     return nn.modules.module._global_forward_pre_hooks, nn.modules.module._global_forward_hooks
 
 
+def all_global_hooks() -> dict[str, dict[int, Any]]:
+    """Return torch's tables of the hooks for all modules and for all optimizers, by their names."""
+    modules = nn.modules.module, sys.modules["torch.optim.optimizer"]
+    items = (item for module in modules for item in vars(module).items())
+    return {
+        name: its for name, its in items if name.startswith("_global_") and isinstance(its, dict)
+    }
+
+
+def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the indices and the values of a sparse tensor by reference. To coalesce them first
+    would change the order of later sums."""
+    return tensor._indices(), tensor._values()
+
+
 tensor_hooks = attrgetter("_backward_hooks", "_post_accumulate_grad_hooks")
 """Return the two dictionaries with the hooks of a tensor. Each is None before its first hook."""
 

@@ -5,6 +5,7 @@ No tensor is copied. A value that `encoding.pack` does not know becomes a tuple 
 
 * A protected parameter, or its `id`, becomes its name.
 * A tensor that consists of other tensors, such as a moment with 8 bits, becomes these tensors.
+* A sparse tensor becomes its indices and its values.
 * A view of another tensor of the optimizer becomes its place in that tensor.
 * An object of the optimizer's own package becomes its attributes. So does a tensor of this package
   that has no memory of its own.
@@ -41,6 +42,7 @@ from resilient.torch_private.tensors import (
     is_wrapper,
     local_tensor,
     new_wrapper,
+    sparse_parts,
     with_local_tensor,
 )
 
@@ -224,6 +226,8 @@ class ValueReader:
         is_own = is_wrapper(local) and self.known.class_named(kind.__module__, kind.__qualname__)
         if is_own or is_traceable_wrapper_subclass(local):
             return self._take_apart(tensor, place, depth + 1)
+        if tensor.is_sparse and not is_dtensor(tensor):
+            return self._take_sparse_apart(tensor, place)
         if has_own_dispatch(local):
             raise ConfigError(
                 f"{place.path} is a {type(local).__name__}, which does not list the tensors inside "
@@ -241,6 +245,13 @@ class ValueReader:
         storage = plain_storage(tensor)
         base = None if storage is None else self._bases.get(storage)
         return None if base is tensor else base
+
+    def _take_sparse_apart(self, tensor: Tensor, place: TensorPlace) -> Any:
+        self.watch.is_blind = True  # an operation in place gives the tensor other parts
+        parts = sparse_parts(tensor)
+        for name, part in zip(("indices", "values"), parts, strict=True):
+            self.places[id(part)] = TensorPlace(f"{place.path}.{name}", place.parameter, True)
+        return TAG, "sparse", *parts, tensor.shape, tensor.is_coalesced()
 
     def _take_apart(self, tensor: Tensor, place: TensorPlace, depth: int) -> Any:
         local, (path, parameter, _) = local_tensor(tensor), place
@@ -322,6 +333,11 @@ class ValueBuilder:
             base, dtype, offset, shape, strides = self.build(parts, parameter)
             view = torch.empty(0, dtype=dtype, device=base.device)
             return view.set_(base.untyped_storage(), offset, shape, strides)
+        if tag == "sparse":
+            indices, values, shape, is_coalesced = self.build(parts, parameter)
+            return torch.sparse_coo_tensor(
+                indices, values, shape, check_invariants=True, is_coalesced=is_coalesced
+            )
         if tag == "tensor":
             return self._put_together(parameter, *self.build(parts, parameter))
         module, name, content = parts
