@@ -20,7 +20,7 @@ import inspect
 import itertools
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -261,6 +261,8 @@ class Indexed:
         is_batched = plain.batch_sampler is not None
         self._loading = Loading(plain.dataset, plain.collate_fn, is_batched)
         self._sampler: Any = plain.batch_sampler if is_batched else plain.sampler
+        self._given_size = plain.batch_size or 1
+        self._looked: tuple[_Pass, WorkerRandom | None] | None = None  # see `peek`
         self._is_persistent = plain.persistent_workers
         self._workers: Loader | None = None
         if plain.num_workers:
@@ -314,10 +316,33 @@ class Indexed:
         self._shuffler = Shuffler(sampler, size, self._loading.dataset)
         self._attributes = self._shuffler.read()
 
+    def _follow_batch_size(self) -> None:
+        """Take the size that the script's `BatchSampler` has now.
+
+        The division keeps the first size, which identifies the loader. It may have adopted that of
+        a checkpoint, if the script computes its sizes from the number of ranks.
+
+        Raises:
+            ConfigError: the size has changed, but a framework makes the batches.
+        """
+        if (first := self.division.batch_size) is None:
+            return
+        given = self._sampler
+        if self._prepared is None:
+            size = max(1, round(given.batch_size * first / self._given_size))
+            self._shuffler.set_batches(size, given.drop_last)
+        elif given.batch_size != self._given_size:
+            raise ConfigError(f"a prepared loader cannot get another batch size{OR_KEEP}")
+
     @property
     def is_even(self) -> bool:
         """Whether the shards take turns in one order of the samples, however many they are."""
         return self._shuffler.is_even
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether a framework arranges the order; see `follow`."""
+        return self._prepare is not None
 
     def follow(self, prepare: Callable[[Division], Any]) -> None:
         """Take the order from the loader of Accelerate that this function returns."""
@@ -326,11 +351,13 @@ class Indexed:
 
     def _dealer(self, num_replicas: int, *, trains: bool = True) -> Dealer:
         division = self.division
+        if self._pass is None or not self._hooks.protected:
+            self._follow_batch_size()
         if not trains:
             return Dealer(num_replicas, num_replicas, 1)
         is_whole = division.exact or division.whole_batches or not self._loading.is_batched
         return Dealer(
-            division.num_shards, num_replicas, division.batch_size or 1, is_whole,
+            division.num_shards, num_replicas, self._shuffler.batch_size or 1, is_whole,
             division.equal_batches, division.max_batch_size, division.size_multiple,
             division.is_summed,
         )  # fmt: skip
@@ -366,14 +393,16 @@ class Indexed:
             is_alone: the other ranks may not draw now, so there must be no collective.
         """
         division, shuffler, trains = self.division, self._shuffler, self._hooks.protected
-        dealer = self._dealer(division.num_replicas, trains=trains)
+        writes = self._hooks.writes
+        variables = writes.moments.get(PASS, {})
+        with writes.as_at(variables) if position.num_before else nullcontext():
+            self._follow_batch_size()
+            dealer = self._dealer(division.num_replicas, trains=trains)
         is_moved = not shuffler.is_whole and dealer.num_shards != division.num_replicas
         if self._prepared is not None:  # Accelerate also passes the epoch to the data set
             self._prepared.set_epoch(position.epoch)
         self._was_moved |= is_moved
         start = self._start if position.num_before else None
-        writes = self._hooks.writes
-        variables = writes.moments.get(PASS, {})
         if start is not None:
             if start.is_own:
                 start = start._replace(generators=self._restore_own_draw(is_moved or dealer.cuts))
@@ -657,9 +686,23 @@ class Indexed:
             for request in itertools.islice(current.requests(0), 1 + num_later):
                 data, workers = self._load(current, request, workers)
                 batches.append(own_copy(data) if num_later else data)
+            self._looked = current, workers
             return batches
         finally:
             self.end_pass()
+
+    def look_on(self) -> Iterator[Any]:
+        """Yield the microbatches after that of the last `peek`, until the end of the data."""
+        assert self._looked is not None
+        current, workers = replace(self._looked[0], substitute=None, stop=None), self._looked[1]
+        try:
+            for request in current.requests(1):
+                data, workers = self._load(current, request, workers)
+                yield data
+        finally:
+            self.end_pass()
+        if self._is_persistent and self._hooks.is_after_batches:  # the next pass continues there
+            self._keep(_Random(workers))
 
     def end_pass(self, *, is_final: bool = False) -> None:
         """Stop the data workers, unless they are persistent and the loader may be read again."""
@@ -803,6 +846,7 @@ class Indexed:
     def end_epoch(self) -> None:
         self.end_pass()
         self._pass, self._start, self._attributes = None, None, self._shuffler.read()
+        self._looked = None
 
     def identity(self) -> dict[str, Any]:
         return self._identity | {SHARING: self._sharing}

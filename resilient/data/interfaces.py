@@ -133,12 +133,14 @@ class Hooks(Protocol):
     Attributes:
         trains: the script may train on the loader. If it has protected another loader, this one is
             for an evaluation, and there are no gradients.
+        is_on_trial: an epoch has created the loader, and no optimizer has used its batches yet.
         own_state: what a protected loader needs to continue on this rank, such as the random state
             of its data workers. It is a part of the small state, and b"" if there is none.
         writes: what the script has changed in the pipeline of a protected loader.
     """
 
     trains: bool
+    is_on_trial: bool
     own_state: bytes
     writes: Writes
 
@@ -149,6 +151,10 @@ class Hooks(Protocol):
     @property
     def epoch(self) -> int:
         """The number of the epoch that the loader must read."""
+
+    @property
+    def newest_epoch(self) -> int:
+        """The number of the epoch whose batches a look shows, also after the last epoch."""
 
     @property
     def has_unused_batch(self) -> bool:
@@ -209,8 +215,14 @@ class Hooks(Protocol):
     def withdraw_end(self) -> None:
         """Handle a further batch after the step that was announced as the last one."""
 
+    def open_pass(self) -> None:
+        """Handle a call of `iter`, after which a new loader may count as protected."""
+
     def begin_pass(self) -> bool:
-        """Handle a new iterator. Return False if it may only show the first batch of the epoch."""
+        """Handle the first request to an iterator. Return False if it may only show batches."""
+
+    def ask_to_look(self) -> None:
+        """Handle a further request to such an iterator. Raise ConfigError if the script trains."""
 
     def is_first_pass(self) -> bool:
         """Return whether this is the first call for this loader, also before a fault."""

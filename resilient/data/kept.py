@@ -145,7 +145,7 @@ class KeptLoader(StandIn, Replicated):
         update_size: a framework steps after each so many batches, also across the end of an epoch.
     """
 
-    update_size = 1
+    update_size, num_restored = 1, 0
 
     # The advice in the lines, which differs for `job.adapt`.
     _REBUILD = "rebuild=True to job.loader()"
@@ -192,6 +192,8 @@ class KeptLoader(StandIn, Replicated):
 
     @property
     def num_done(self) -> int:
+        if not self._hooks.protected:
+            return self.num_restored
         return self._num_done if self._hooks.has_unused_batch else self._num_given
 
     @property
@@ -214,6 +216,7 @@ class KeptLoader(StandIn, Replicated):
         # Accelerate would end its accumulation when the last batch is read ahead.
         if self._lookahead is not None and hasattr(self.iterable, "end_of_dataloader"):
             raise ConfigError(NOT_PREPARED)
+        self._hooks.open_pass()
         if not self._hooks.protected:
             return self._evaluation(as_lists(iterator_of(self.iterable, 0), self._lookahead))
         # Torch draws a seed in this call, and not at the first batch.
@@ -228,9 +231,10 @@ class KeptLoader(StandIn, Replicated):
     def _batches(self, opened: list[NewPass]) -> Iterator[Any]:
         hooks, reader = self._hooks, self._reader
         if (self._is_looping and self.num_done) or not hooks.begin_pass():
-            if (batch := self._peek(opened)) is not END:
+            for batch in self._look(opened):
                 yield batch
-            raise ConfigError(READ_TWICE)
+                hooks.ask_to_look()
+            return
         self.seek()
         if not self._num_given:
             reader.adopt(opened.pop() if opened else reader.open())
@@ -244,34 +248,50 @@ class KeptLoader(StandIn, Replicated):
                 if log.has_ended and self._ahead is None:
                     break
         except GeneratorExit:
-            if log is reader.passes[-1]:  # else the script has kept the iterator of a look
+            # The script may have kept the iterator of a look.
+            if reader is self._reader and log is reader.passes[-1]:
                 hooks.abandon_pass()
                 self._was_dropped = bool(self.num_done) and not hooks.is_after_batches
             raise
         finally:
-            self._is_looping &= log is not reader.passes[-1]
+            self._is_looping &= reader is not self._reader or log is not reader.passes[-1]
         hooks.end_pass()
 
-    def _peek(self, opened: list[NewPass]) -> Any:
-        """Return the first batch of a new pass, on which the script does not train."""
+    def _look(self, opened: list[NewPass]) -> Iterator[Any]:
+        """Yield the batches of a new pass, on which the script does not train.
+
+        Raises:
+            ConfigError: the script asks for a further batch, which the training would then miss.
+        """
         reader = self._reader
         if self._num_given and reader.iterator is self.iterable:  # the look takes its next batch
             reader.add_up()
             log = reader.passes[-1]
             used, batch = log.used or log.reads, reader.read()
             log.used = used if self._hooks.is_after_batches else None
-            return self._item_of(batch)
+            yield from () if batch is END else [self._item_of(batch)]
+            raise ConfigError(READ_TWICE)
         if self._way is not None or (self._num_given and reader.iterator is not None):
             batches = iterator_of(self.iterable, self._hooks.epoch)
             for _ in range(reader.passes[-1].num_early):
                 with suppress(Exception):  # the batch belongs to a skipped step
                     next(batches)
-            return next(as_lists(batches, self._lookahead), END)
+            yield from as_lists(batches, self._lookahead)
+            return
         reader.adopt(opened.pop() if opened else reader.open())
-        batch = reader.for_loop(reader.read())
-        reader.passes[-1].used = Reads()
-        reader.drop()
-        return self._item_of(batch)
+        log, batch = reader.passes[-1], reader.for_loop(reader.read())
+        try:
+            while True:
+                log.used = Reads()
+                if batch is END:
+                    return
+                yield self._item_of(batch)
+                if log is not reader.passes[-1]:
+                    raise ConfigError(READ_TWICE)
+                batch = reader.read()
+        finally:
+            if log is reader.passes[-1]:
+                reader.drop()
 
     def _item_of(self, batch: Any, index: int = 0) -> Any:
         """Return what the loop gets for the newest read, which has this index in its step."""
@@ -470,6 +490,8 @@ class KeptLoader(StandIn, Replicated):
         libraries.check_sets(name, self._parts, *place, self._is_divided)
         if hooks.step and self._saved_identity:
             self._restore_log()
+        elif hooks.is_on_trial:
+            pass  # it may be an evaluation, even on one rank
         elif self._num_shared < NUM_SHARED and hooks.has_peers and not is_group_fake():
             self._refuse_same_samples()
         if (trained := reader.trained) is not None:

@@ -18,10 +18,11 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from enum import Enum
+from itertools import islice
 from typing import Any, NamedTuple, Protocol
 
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader
 
 from resilient.data.indexed import PASS, SAMPLES, SHARING, Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
@@ -43,12 +44,13 @@ from resilient.torch_private.data_loader import pin_memory
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
 _OTHER_SAMPLES = "data has other samples or another order"
 _NAME_THE_LOSS = 'pass normalization="step" to job.loader(). normalization="batch" hides this line'
+_KEEP = ": pass your own DataLoader with rebuild=False, which keeps it"
 _EXACT_TOKENS = "multiply the loss by job.first_world_size, and count no tokens of padding"
 
 READ_TWICE = (
-    "the script reads the protected loader a second time in the same epoch. Read it once in each "
-    "epoch of job.epochs(). To train on two data sets, use torch.utils.data.ConcatDataset or "
-    "zip(loader_a, loader_b)"
+    "the script reads the protected loader a second time in the same epoch, but it may train on it "
+    "only once. To evaluate, create another loader. To repeat it, or to train on two data sets, "
+    "protect a single loader, such as job.loader(lambda: itertools.chain(loader_a, loader_b))"
 )
 
 SAME_DATA = (
@@ -147,11 +149,14 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     Attributes:
         is_at_end: the loop has received the last global batch of the epoch.
+        num_restored: `num_done` of a loader of the epoch whose restored pass has not begun yet.
         seed: the argument of `Job.loader`.
         source: turns the position into batches.
         would_read_ahead: the loader whose place this one takes loads each batch one step early.
         wrapper: is set if the script uses Accelerate.
     """
+
+    num_restored = 0
 
     def __init__(
         self,
@@ -175,6 +180,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if prefetcher is not None:
             dataset = prefetcher.plain
         refuse_rebuilding(dataset, parts_in(dataset).values())
+        self._given = dataset if isinstance(dataset, DataLoader) else None
         if isinstance(dataset, DataLoader):
             kind = _class_of(dataset)
             dataset, batch_size, options = arguments_of(dataset)
@@ -202,6 +208,10 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             super().__init__(dataset, batch_size, **options)
         except ValueError as error:
             raise ConfigError(f"job.loader(): {error}") from None
+        given = getattr(self._given, "batch_sampler", None)
+        if batch_size and type(given) is BatchSampler:
+            # The script may change the size of the batches through either loader.
+            vars(self)["batch_sampler"] = given
         self.seed, self._normalization = seed, normalization_of(normalization, context.exact)
         num_replicas = self._given_shards(num_replicas, context)
         size = (batch_size or 1) * accumulate * (num_replicas or context.first_world_size)
@@ -249,7 +259,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._is_step_due, self._must_ask = True, division.needs_step_due
         self._has_read = False
         self.wrapper: Wrapper | None = None
-        self.would_read_ahead, self._collate_fn = False, self.collate_fn
+        self.would_read_ahead, self._settings = False, self._read_settings()
+        self._loop: object = None  # stands for the iterator on which the script trains
         self.prefetcher = prefetcher
 
     def _given_shards(self, num_replicas: int | None, context: LoaderContext) -> int | None:
@@ -306,7 +317,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         After a fault, it includes those before the fault: `enumerate(loader, loader.num_done)`.
         """
         if not self._hooks.protected:
-            return 0
+            return self.num_restored
         num_done = (self._num_taken - self._hooks.has_unused_batch) * self.source.num_per_step
         return min(num_done, len(self.source)) if isinstance(self.source, Indexed) else num_done
 
@@ -315,6 +326,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             raise ConfigError(NOT_PREPARED)
         if self.wrapper is not None and (batches := self.wrapper.evaluation()):
             return batches
+        self._hooks.open_pass()
         self._draw_seed()
         batches = self._batches() if self.wrapper is None else self.wrapper.wrap(self._batches())
         return PassIterator(batches, self._hooks)
@@ -334,9 +346,10 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         hooks = self._hooks
         if not hooks.protected:
             self.end_epoch()
-        if not hooks.begin_pass():
-            yield self._place(self._peek())
-            raise ConfigError(READ_TWICE)
+        if (self._loop is not None and self.num_done) or not hooks.begin_pass():
+            yield from self._look()
+            return
+        loop = self._loop = object()
         try:
             for position, batch in self._global_batches():
                 weighted = self._weighted(batch, self._normalization)
@@ -350,11 +363,33 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
                 self._check_asked()
                 self._name_padding(batch)
         except GeneratorExit:
-            hooks.abandon_pass()
+            if self._loop is loop:  # else the script has kept the iterator of a look
+                hooks.abandon_pass()
             raise
         finally:
-            self.close(is_final=False)
+            if self._loop in (loop, None):
+                self._loop = None
+                self.close(is_final=False)
         hooks.end_pass()
+
+    def _look(self) -> Iterator[Any]:
+        """Yield the batches of the epoch for an evaluation. The position stays as it is."""
+        hooks, moments = self._hooks, dict(self._hooks.writes.moments)
+        try:
+            yield self._place(self._peek())
+            if self._gives_lists or not isinstance(self.source, Indexed):
+                raise ConfigError(READ_TWICE)
+            later = self.source.look_on()
+            while True:
+                hooks.ask_to_look()
+                with hooks.writes.reading():
+                    found = list(islice(later, 1))
+                if not found:
+                    return
+                yield self._place(found[0])
+        finally:
+            if self._loop is not None:  # its data workers begin again with the values of its pass
+                hooks.writes.moments |= moments
 
     def _peek(self) -> Any:
         """Return the first item of the epoch, on which the script does not train."""
@@ -362,16 +397,14 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if not self._num_taken:
             substitute, num_later = self._next_substitute(), self._num_later(0)
         with self._hooks.writes.reading():
-            batches = self.source.peek(self._hooks.epoch, substitute, num_later)
+            batches = self.source.peek(self._hooks.newest_epoch, substitute, num_later)
         return batches if self._gives_lists else batches[0]
 
     def _global_batches(self) -> Iterator[tuple[Position, GlobalBatch]]:
         """Yield the remaining global batches of the epoch. Each request commits the last step."""
-        if self.collate_fn is not self._collate_fn:
-            raise ConfigError(
-                "a loader that the job has built cannot get another collate_fn: pass your own "
-                "DataLoader with rebuild=False, which keeps it"
-            )
+        for name, value in self._read_settings().items():
+            if value != self._settings[name]:
+                raise ConfigError(f"a built loader cannot get another {name}{_KEEP}")
         if isinstance(self.source, Indexed):  # Lightning sets it after the loader is created
             self.source.use_worker_init_fn(self.worker_init_fn)
         while self._hooks.ask() and not self.is_at_end:
@@ -382,6 +415,17 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             self._num_taken, self.is_at_end = self._num_taken + 1, batch.is_last
             self._hooks.begin_step(batch)
             yield position, batch
+
+    def _read_settings(self) -> dict[str, Any]:
+        """Return the settings that decide the batches, but whose changes are not followed."""
+        loaders = [self] if self._given is None else [self, self._given]
+        found: dict[str, Any] = {"collate_fn": [loader.collate_fn for loader in loaders]}
+        if self.batch_size:
+            batches: Any = self.batch_sampler
+            found["sampler"] = id(batches.sampler)
+            if not isinstance(self.source, Indexed):
+                found["batch size"] = batches.batch_size
+        return found
 
     def _batch_at(self, position: Position) -> GlobalBatch | None:
         self._substitute = self._next_substitute()
@@ -426,9 +470,15 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             )
 
     def _name_late_writes(self) -> None:
-        """Say once if a step has changed what torch would still read in this pass."""
+        """Say once if a step has changed what torch would still read in this pass.
+
+        Raises:
+            ConfigError: it is the batch size, so the next batch is known to differ.
+        """
         writes, source = self._hooks.writes, self.source
         parts = {key: writes.watch.place_of(key)[0] for key in writes.changed_since(PASS)}
+        if ".batch_sampler.batch_size" in parts and self.batch_size and not self.drop_last:
+            raise ConfigError(f"a built loader gets another batch size only between epochs{_KEEP}")
         if isinstance(source, Indexed):
             late = [key for key, part in parts.items() if source.reads_early(part)]
         else:
@@ -578,7 +628,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         carries_draws = isinstance(source, Indexed) and source.carries_draws
         if carries_draws and 0 < self._num_taken < (source.steps_per_epoch or 0):
             self._name_other_numbers("torch's persistent data workers read beyond an early end")
-        self._num_taken, self.is_at_end = 0, False
+        self._num_taken, self.is_at_end, self._loop = 0, False, None
         self.source.end_epoch()
         self._hooks.writes.end_epoch()
 

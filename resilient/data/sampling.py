@@ -86,7 +86,7 @@ class Shuffler:
     """
 
     def __init__(self, sampler: Any, batch_size: int | None, dataset: Any) -> None:
-        self._sampler, self._batch_size, self._dataset = sampler, batch_size, dataset
+        self._sampler, self.batch_size, self._dataset = sampler, batch_size, dataset
         self.parts = list(parts_of(sampler, dataset))
         self._placed = [part for part in reversed(self.parts) if _place_of(part)]
         self.is_whole = not self._placed
@@ -97,6 +97,11 @@ class Shuffler:
         self._is_checked = all(type(part) in _REPEATABLE for part in self.parts)
         self._is_known_to_move = self._is_checked
 
+    def set_batches(self, size: int, drop_last: bool) -> None:
+        """Change the batches of the next draws. The `BatchSampler` is not that of the script."""
+        self.batch_size = self._sampler.batch_size = size
+        self._sampler.drop_last = drop_last
+
     def length(self, num_shards: int, *, is_moved: bool) -> int:
         """Return the number of batches in a shard.
 
@@ -106,11 +111,11 @@ class Shuffler:
         if not self.is_whole:
             with self._moved(0, num_shards) if is_moved else contextlib.nullcontext():
                 return len(self._sampler)
-        whole = self._sampler.sampler if self._batch_size else self._sampler
+        whole = self._sampler.sampler if self.batch_size else self._sampler
         return len(self._batches_of(range(-(-len(whole) // num_shards))))
 
     def _batches_of(self, items: Any) -> Any:
-        size = self._batch_size
+        size = self.batch_size
         return BatchSampler(items, size, self._sampler.drop_last) if size else items
 
     def shard_of(self, whole: list[Any], shard: int, num_shards: int) -> list[Any]:
@@ -122,7 +127,7 @@ class Shuffler:
 
     def draw(self) -> list[Any]:
         """Read the sampler, as a DataLoader would."""
-        return list(self._sampler.sampler if self.is_whole and self._batch_size else self._sampler)
+        return list(self._sampler.sampler if self.is_whole and self.batch_size else self._sampler)
 
     def draw_together(self, *, may_differ: bool = False) -> tuple[list[Any], DrawStart]:
         """Draw with the random numbers of rank 0, and return the start of the draw, too.

@@ -42,7 +42,7 @@ from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
 from resilient.gradients.weights import LossWeights
 from resilient.state.small_state.rng import set_seed
 from resilient.stderr import say
-from resilient.torch_private.ddp import bypass_reducer
+from resilient.torch_private.ddp import bypass_reducer, describe_wrapper
 from resilient.torch_private.tensors import count_nodes, fsdp_modules
 
 
@@ -52,6 +52,8 @@ class Gradients:
     Attributes:
         group: the process group of DDP, if the ranks train in groups; see loop/diloco.py.
         weights: applies the weight of the current microbatch.
+        wrappers: the newest DDP module of each model that the script may wrap again.
+        forms: the result of `describe_wrapper` for each of them. The tuple is replaced.
 
     Args:
         exact: the argument of `@resilient.train`.
@@ -71,6 +73,8 @@ class Gradients:
         self._generation_context, self._device = generation_context, device
         self._exact, self._clock = exact, clock
         self.group: Any = None
+        self.wrappers: list[DistributedDataParallel] = []
+        self.forms: tuple[str, ...] = ()
         self._reducers: list[BackwardHooks] = []
         self._timers: list[DdpWatch] = []  # on a mesh, DDP is watched only for the clock
         self._wrapped: set[int] = set()  # the identities of the parameters in DDP modules
@@ -108,10 +112,10 @@ class Gradients:
     # ------------------------------------------------------------ before the loop
 
     def add(self, ddp: DistributedDataParallel) -> None:
-        """Handle a new DDP module.
+        """Handle a new DDP module. It replaces an older one with the same parameters.
 
         Raises:
-            ConfigError: one of its parameters was already added, or it is not supported.
+            ConfigError: only some of its parameters were already added, or it is not supported.
         """
         context, module = self._generation_context, ddp.module
         rank, world_size = context.replica
@@ -122,6 +126,8 @@ class Gradients:
                 f"DistributedDataParallel must average over all {world_size} replicas: remove "
                 'process_group= and device_mesh=, or pass device_mesh=job.mesh["dp"]'
             )
+        if self._replace(ddp):
+            return
         for name, param in module.named_parameters():
             if id(param) in self._wrapped:
                 raise ConfigError(
@@ -141,8 +147,26 @@ class Gradients:
         self.weights.add(module, is_stage=context.mesh is not None)
         if context.mesh is None:
             self._reducers.append(DdpWatch(ddp, self._clock))
+            if self.group is None:
+                self.wrappers.append(ddp)
+                self.forms += (describe_wrapper(ddp),)
         else:
             self._timers.append(DdpWatch(ddp, self._clock))
+
+    def _replace(self, ddp: DistributedDataParallel) -> bool:
+        """Let a DDP module take the place of one with the same parameters, if there is one."""
+        own = set(ddp.parameters())
+        for index, old in enumerate(self.wrappers):
+            if own and own == set(old.parameters()):
+                place = [its.module for its in self._reducers].index(old.module)
+                self._reducers[place].detach()
+                self._reducers[place] = DdpWatch(ddp, self._clock)
+                self.wrappers[index] = ddp
+                self.forms = *self.forms[:index], describe_wrapper(ddp), *self.forms[index + 1 :]
+                self._wrapped.update(id(param) for param in own if param.requires_grad)
+                self.weights.add(ddp.module)
+                return True
+        return False
 
     def add_protected(self, objects: Mapping[str, Any], data_axis: DeviceMesh) -> None:
         """Average the gradients of the protected modules over the replicas of a mesh from now on.
@@ -355,7 +379,7 @@ class Gradients:
             reducer.detach()
         self.weights.detach()
         self._self_checks, self._reducers, self._untrained, self._optimizers = [], [], [], []
-        self.group, self._timers = None, []
+        self.group, self._timers, self.wrappers = None, [], []
 
 
 def _ids_in(optimizers: list[torch.optim.Optimizer]) -> set[int]:

@@ -61,7 +61,9 @@ class LossWeights:
             is_stage: it may belong to a pipeline. Some schedules compute the gradients with
                 `torch.autograd.grad`, whose results otherwise get no weight.
         """
-        self._waiting += [(param, is_stage) for param in module.parameters() if param.requires_grad]
+        known = {*self._weighed, *(id(param) for param, _ in self._waiting)}
+        new = (param for param in module.parameters() if id(param) not in known)
+        self._waiting += [(param, is_stage) for param in new if param.requires_grad]
 
     def add_sharded(self, module: nn.Module) -> None:
         """Add a module, after `fully_shard` and before its first forward pass."""

@@ -2,7 +2,7 @@
 
 Each loader has its own `BatchHooks`. If the script has passed the loader to `job.protect`, each
 request for a batch commits the last step. Otherwise the batches are for an evaluation, and commit
-nothing. `data.interfaces.Hooks` describes the calls.
+nothing, unless new_loaders.py adopts them. `data.interfaces.Hooks` describes the calls.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import torch
 
 from resilient.checks.reads import NUM_STEPS
 from resilient.data.kept import AnyLoader
-from resilient.data.loader import JobLoader
+from resilient.data.loader import READ_TWICE, JobLoader
 from resilient.data.processes import FirstPasses
 from resilient.data.reader import Way
 from resilient.data.splitting import is_stream
@@ -43,6 +43,7 @@ class BatchHooks:
 
     Attributes:
         name: the name of the loader in `job.protect`; "" if it is not protected.
+        is_on_trial: the loader counts as protected, but the steps do not know it yet.
 
     Args:
         at_first_request: is called when the script requests its first protected batch.
@@ -61,7 +62,9 @@ class BatchHooks:
         verify: Callable[[], None],
         first_passes: FirstPasses,
     ) -> None:
-        self.name, self.trains = "", True
+        self.name, self.trains, self.is_on_trial = "", True, False
+        self._has_trial_batch = False
+        self._updates: list[Callable[[], None]] = []  # see `call_before_records`
         self._steps, self._epochs, self._page = steps, epochs, context.page
         self._context, self._generation_context = context, generation_context
         self._keeps_size = generation_context.resume_point.precautions.keeps_size
@@ -69,7 +72,8 @@ class BatchHooks:
         self._at_first_request, self._verify = at_first_request, verify
         self.writes, self._first_passes = Writes(), first_passes
         self._place = ""  # the lines of the script that have begun the current pass
-        self._first_steps: set[int] = set()  # those in which this pass has given a batch
+        self._steps_of_pass: set[int] = set()  # those in which this pass has given a batch
+        self._num_updates = 0  # that of the steps, when this pass began
 
     @property
     def protected(self) -> bool:
@@ -78,6 +82,10 @@ class BatchHooks:
     @property
     def epoch(self) -> int:
         return self._epochs.num_ended if self.protected else 0
+
+    @property
+    def newest_epoch(self) -> int:
+        return self._epochs.newest
 
     @property
     def own_state(self) -> bytes:
@@ -89,6 +97,7 @@ class BatchHooks:
 
     def call_before_records(self, update: Callable[[], None]) -> None:
         self._rank_state.before_record.append(update)
+        self._updates.append(update)
 
     @property
     def step(self) -> int:
@@ -104,9 +113,14 @@ class BatchHooks:
     def may_resize(self) -> bool:
         return self.protected and self._context.may_resize and not self._keeps_size
 
+    @property
+    def is_resized(self) -> bool:
+        """Whether the job has another number of replicas than the training had at first."""
+        return self._generation_context.replica[1] != self._epochs.loaders[0].first_world_size
+
     def keep_size(self, why: str) -> None:
         # A job of a fixed size reports this, too, because a standby node may have more slots.
-        if self.protected and not self._keeps_size:
+        if self.protected and not self.is_on_trial and not self._keeps_size:
             generation, line = self._generation_context.generation, why * self.may_resize
             self._context.client.send(ev.SizeFixed(wire.SELF, generation, line))
             self._keeps_size = True
@@ -131,6 +145,27 @@ class BatchHooks:
     def show_step(self, step: int | None) -> None:
         self._epochs.shown_step = step
 
+    # ------------------------------------------------------------ a trial
+
+    def _stays_on_trial(self) -> bool:
+        if self.is_on_trial and self._steps.is_made:  # a gradient scaler has skipped the optimizer
+            self._epochs.new_loaders.adopt()
+        return self.is_on_trial
+
+    def end_trial(self) -> None:
+        """Let the batches of the epoch begin, because the script trains on this pass."""
+        self.is_on_trial = self._has_trial_batch = False
+        self._epochs.may_train(self._place)
+
+    def end_protection(self) -> None:
+        """Let the further passes over a new loader be for an evaluation."""
+        for update in self._updates:
+            self._rank_state.before_record.remove(update)
+        self.loader.end_epoch()
+        self.name, self._updates = "", []
+        self.trains = self.is_on_trial = self._has_trial_batch = False
+        self.writes.begin("", None, {})
+
     # ------------------------------------------------------------ a pass over a loader
 
     @property
@@ -150,11 +185,16 @@ class BatchHooks:
 
     @property
     def has_unused_batch(self) -> bool:
-        return self in self._steps.pending and not self._steps.has_trained
+        return self._has_trial_batch or (
+            self in self._steps.pending and not self._steps.has_trained
+        )
+
+    def open_pass(self) -> None:
+        self._steps_of_pass, self._num_updates = set(), self._steps.num_updates
+        self._epochs.new_loaders.begin_pass(self)
 
     def begin_pass(self) -> bool:
         if not self.protected:
-            self._first_steps.clear()
             return True
         if self._take_back() and not (self.loader.num_done and self._steps.has_committed):
             self._epochs.has_only_looked(self._place)
@@ -163,24 +203,39 @@ class BatchHooks:
             its.f_lineno for its in frames if is_script_module(its.f_globals.get("__name__", ""))
         ]
         self._place = " ".join(map(str, lines))
-        return self._epochs.may_train(self._place)
+        if self.is_on_trial:
+            return True
+        may_train = self._epochs.may_train(self._place)
+        if may_train and self.loader in self._epochs.new_loaders.loaders:
+            self._epochs.new_loaders.restore_writes(self)
+        return may_train
+
+    def ask_to_look(self) -> None:
+        self._steps.check_in_evaluation()
+        if self._steps.num_updates != self._num_updates:
+            raise ConfigError(READ_TWICE)
 
     def is_first_pass(self) -> bool:
         return isinstance(self.loader, JobLoader) and self._first_passes.is_first(self.loader)
 
     def end_pass(self) -> None:
-        if self.protected:
+        if self._stays_on_trial():
+            self._epochs.new_loaders.withdraw(self)
+        elif self.protected:
             self._epochs.has_ended_pass = True
             self._steps.end_pass()
             self._verify_state()
 
     def ask_after_end(self) -> None:
-        if self.protected:
+        if self.protected and not self.is_on_trial:
             self._steps.end_late_step()
 
     def abandon_pass(self) -> None:
         steps = self._steps
         if not self.protected or steps.phase is StepPhase.ENDED or steps.is_after_batches:
+            return
+        if self._stays_on_trial():
+            self._epochs.new_loaders.withdraw(self)
             return
         # The error of a read drops the iterators in the same instruction as the end of a `zip`.
         if steps.has_failed_read or not is_left_by_script(sys._getframe(1)):
@@ -200,7 +255,7 @@ class BatchHooks:
 
     def _take_back(self) -> bool:
         """Give the last batch back if no optimizer step has used it. Return whether this was so."""
-        if not self.has_unused_batch or self._steps.is_after_batches:
+        if not self.has_unused_batch or self._steps.is_after_batches or self.is_on_trial:
             return False
         self._steps.take_back(self)
         self.loader.take_back()
@@ -217,7 +272,7 @@ class BatchHooks:
 
     def ask(self) -> bool:
         steps = self._steps
-        if not self.protected:
+        if not self.protected or self._stays_on_trial():
             steps.begin_call()
             steps.check_in_evaluation()
             self._check_unprotected()
@@ -228,7 +283,8 @@ class BatchHooks:
         if self in steps.pending and steps.is_after_batches:
             raise ConfigError(
                 "the script reads a protected loader after another one has ended. An epoch ends "
-                "with the shortest protected loader, as in zip(loader_a, loader_b)"
+                "with the shortest protected loader. To repeat this one, protect a single loader, "
+                "such as job.loader(lambda: zip(long_loader, itertools.cycle(short_loader)))"
             )
         if self in steps.pending:
             steps.extend_step(ends_epoch=self.loader.is_at_end)
@@ -249,16 +305,23 @@ class BatchHooks:
                 "job.protect(model=model, optimizer=optimizer, loader=loader) comes before the "
                 "loop. Otherwise a fault loses the training state"
             )
-        if steps.step <= NUM_STEPS and torch.is_grad_enabled():
-            self._first_steps.add(steps.step)
-        if (self.trains and steps.has_trained) or len(self._first_steps) >= NUM_STEPS:
+        if torch.is_grad_enabled():
+            self._steps_of_pass.add(steps.step)
+        # Within a step and after the batches, a recovery repeats the whole pass.
+        may_be_loop = self.trains or steps.phase is StepPhase.BEFORE_BATCHES
+        if (may_be_loop and steps.has_trained) or len(self._steps_of_pass) >= NUM_STEPS:
             raise ConfigError(
                 "the batches of the training loop are not protected, so a fault would repeat them. "
-                "Pass each loader of the training to job.protect(), and evaluate in torch.no_grad()"
+                "Pass each loader of the training to job.protect(), and evaluate in "
+                "torch.no_grad(). For another loader in each epoch, protect job.loader(make), "
+                "where make(epoch) returns it"
             )
 
     def begin_step(self, batch: GlobalBatch) -> None:
-        if self.protected:
+        if self.is_on_trial:
+            self._has_trial_batch = True
+        elif self.protected:
+            self._epochs.new_loaders.check_continued()
             self.writes.name_missing()
             together = [self, *(its for its in self._steps.pending if isinstance(its, BatchHooks))]
             rebuilt = (its.loader for its in together if isinstance(its.loader, JobLoader))
@@ -267,8 +330,12 @@ class BatchHooks:
                     "a step cannot use iterable data together with another protected loader, "
                     "because their padding differs: combine the data in one data set"
                 )
-            is_last = batch.is_last or self._epochs.has_made(self._steps.step + 1)
-            self._steps.begin_step(self, ends_epoch=is_last and self.loader in self._epochs.loaders)
+            self.announce_step(is_last=batch.is_last)
+
+    def announce_step(self, *, is_last: bool) -> None:
+        """Let the step in progress own the newest batch. is_last: of the loader."""
+        is_last = is_last or self._epochs.has_made(self._steps.step + 1)
+        self._steps.begin_step(self, ends_epoch=is_last and self.loader in self._epochs.all_loaders)
 
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         if index and self.protected and self._steps.optimizers and self._steps.has_trained:
@@ -276,17 +343,23 @@ class BatchHooks:
                 "optimizer.step() was called too early, because more batches belong to this step: "
                 "write `if loader.step_due:` before optimizer.step() and optimizer.zero_grad()"
             )
-        if self.protected:
+        if self.protected and not self.is_on_trial:
             self._steps.gradients.name_lost_weight(batch, index)
         self._steps.has_failed_read = False
         if self.trains:
             self._steps.gradients.begin_microbatch(batch, index)
-        if self.protected and (inputs := self._context.repetitions.inputs) is not None:
+        if (inputs := self._inputs) is not None:
             own = batch.microbatches[index].num_samples, batch.num_samples
             self._steps.gradients.weights.weigh(*inputs.deliver(self.name, own)[0])
 
+    @property
+    def _inputs(self) -> Any:
+        """The inputs of a step that `--verify-every` repeats, or None."""
+        is_training = self.protected and not self.is_on_trial
+        return self._context.repetitions.inputs if is_training else None
+
     def deliver(self, data: Any, weight: float = 1.0) -> tuple[Any, float]:
-        if not self.protected or (inputs := self._context.repetitions.inputs) is None:
+        if (inputs := self._inputs) is None:
             return data, weight
         (weight,), data = inputs.deliver(self.name, (weight,), data)
         return data, weight

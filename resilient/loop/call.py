@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 import torch
 import torch.distributed as dist
@@ -37,6 +38,7 @@ from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
 from resilient.gradients.pipeline import Pipeline
+from resilient.gradients.wrappers import GradientState
 from resilient.loop import choices, epochs, sections
 from resilient.loop.anomalies import Anomalies
 from resilient.loop.batch_hooks import BatchHooks
@@ -66,7 +68,7 @@ from resilient.state.gather import distinct_words, make_own_group, maxima, reduc
 from resilient.state.manifest import Mesh
 from resilient.state.objects.fills import Fills
 from resilient.state.objects.nested import SEPARATOR, with_nested
-from resilient.state.objects.optimizers import KeptGradients, with_driven
+from resilient.state.objects.optimizers import with_driven
 from resilient.state.objects.plain import State
 from resilient.state.objects.shard import derived_ids, shards_in
 from resilient.state.objects.walk import ATOMS
@@ -119,6 +121,7 @@ class TrainCall:
         self._mesh: DeviceMesh | None = None
         self._data_mesh: DeviceMesh | None = None
         self._batch_hooks: list[BatchHooks] = []
+        self._of_loop = WeakSet[BatchHooks]()  # the data of an old epoch must not stay in memory
         self._versions: list[Versions] = []
         self._has_requested_batch = self._needs_first_weights = False
         self.must_stop = False
@@ -246,6 +249,9 @@ class TrainCall:
 
     def _broadcast(self, tensors: list[Tensor], group: Any, send: ddp.Send) -> None:
         """Take part in the broadcast of DDP's constructor; see first_weights.py."""
+        if self.steps.is_protected:  # no restore follows
+            send(tensors)
+            return
         if self.generation_context.resume_point.kind is not ResumeKind.INITIAL:
             tensors = first_weights.to_broadcast_again(tensors, group, self.context.protected)
         if tensors:
@@ -278,7 +284,7 @@ class TrainCall:
             generation_context.replica,
             generation_context.is_first_of_replica,
             context.exact,
-            context.first_world_size,
+            next((its.first_world_size for its in self.epochs.loaders), context.first_world_size),
             self.saved_objects,
             lambda: context.streams.claim(hooks.name),
             context.protected.changes.note if generation_context.resume_point.is_start else None,
@@ -294,12 +300,16 @@ class TrainCall:
                 self._first_passes.note_drawn(loader)
         else:
             adapters.accept_kept_loaders()
-        self._batch_hooks.append(hooks)
+        if self.epochs.loaders:
+            self._of_loop.add(hooks)
+            self.epochs.new_loaders.add(hooks)
+        else:
+            self._batch_hooks.append(hooks)
         return loader
 
     def _is_in_protected(self, loader: DataLoader) -> bool:
         """Return whether a protected loader reads this one."""
-        watched = [hooks.writes for hooks in self._batch_hooks if hooks.protected]
+        watched = [its.writes for its in (*self._batch_hooks, *self._of_loop) if its.protected]
         parts = (part for writes in watched for part in writes.watch.parts.values())
         return any(writes.is_reading for writes in watched) or any(part is loader for part in parts)
 
@@ -311,7 +321,7 @@ class TrainCall:
             id(one): one for one in (*objects.values(), *inner) if type(one) not in (*ATOMS, tuple)
         }
         by_id[id(torch.default_generator)] = torch.default_generator
-        self._first_passes.protected = set(by_id)
+        self._first_passes.protected, self.epochs.new_loaders.protected = set(by_id), by_id
         found: dict[str, Any] = {FirstPasses.NAME: self._first_passes}
         for hooks in self._batch_hooks:
             if hooks.protected:
@@ -500,9 +510,11 @@ class TrainCall:
         """Prepare for the code between `protect` and the first step."""
         steps = self.steps
         ddp.refuse_uneven_joins()
+        watched = self.epochs.new_loaders.watched
+        watched += [hooks.writes for hooks in self._batch_hooks if hooks.protected]
         if steps.has_loaders and not self.generation_context.rank:
             self._other_reads = OtherReads(
-                [hooks.writes for hooks in self._batch_hooks if hooks.protected],
+                watched,
                 lambda: steps.step if steps.has_committed else None,
             )
         for hooks in self._batch_hooks:
@@ -515,6 +527,10 @@ class TrainCall:
             ):
                 hooks.loader.resume()
         if self.epochs.loaders:
+            steps.claim_batches = self.epochs.new_loaders.adopt
+            self.context.protected.rank_state.before_record.append(
+                self.epochs.new_loaders.keep_writes
+            )
             self.context.protected.replay.watch_writes()
             return
         if not steps.has_loaders:  # the next call of the runtime comes after the next step
@@ -578,7 +594,7 @@ class TrainCall:
         for adapter in adapters.active():
             objects |= adapter.own_objects(FrameworkLoop(self, {}))
         optimizers = [its for its in objects.values() if isinstance(its, Optimizer)]
-        objects[KeptGradients.NAME] = KeptGradients(optimizers)
+        objects[GradientState.NAME] = GradientState(optimizers, self.steps.gradients)
         if self.steps.sections.recurring.tasks:
             objects[sections.NAME] = self.steps.sections.recurring
         if loaders:
@@ -739,6 +755,7 @@ class TrainCall:
             self.steps.rounds.refuse_within("job.skip()")
         if self.context.protected.live.stepped:
             raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
+        self.epochs.new_loaders.adopt()
         self.steps.end_step(always=True)
         if not any(hooks.protected for hooks in self._batch_hooks):  # `commit` may not follow
             self.steps.go_on()
@@ -875,11 +892,12 @@ class TrainCall:
             self._checks.close()
         if self._other_reads is not None:
             self._other_reads.close()
-        for hooks in self._batch_hooks:
+        for hooks in (*self._batch_hooks, *self._of_loop):
             if is_interrupted and not self.is_rehearsal:
                 with suppress(RuntimeError):  # the fault may be one of the device
                     hooks.writes.name_unrecorded(says_limits=not self.generation_context.rank)
             hooks.loader.release()
+        self.epochs.new_loaders.close()
         self._first_passes.close(is_interrupted=is_interrupted)
         libraries.end_call(is_interrupted=is_interrupted)
         self.context.protected.rank_state.before_record.clear()

@@ -42,6 +42,7 @@ from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import batch_seed
 from resilient.loop.context import ProcessContext
+from resilient.loop.new_loaders import NewLoaders
 from resilient.loop.result import Result
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol.model import ResumeKind
@@ -104,6 +105,7 @@ class Epochs(Replicated):
     Attributes:
         num_ended: the number of epochs that have ended on every rank.
         loaders: the protected loaders.
+        new_loaders: those that take their place in the current epoch.
         has_returned: the train function has returned on every rank after the committed step.
         is_left_by_return: a `return` has ended the current epoch.
         at_ended_loop: functions that are called in place of a loop whose train function has
@@ -125,6 +127,7 @@ class Epochs(Replicated):
         self._result = result
         self.num_ended = 0
         self.loaders: list[AnyLoader] = []
+        self.new_loaders = NewLoaders(steps, context.protected.rank_state, exact=context.exact)
         self.repeated_step: int | None = None
         self.shown_step: int | None = None
         self._context, self._generation_context, self._steps = context, generation_context, steps
@@ -154,6 +157,11 @@ class Epochs(Replicated):
         return self._restored_loop > 0
 
     @property
+    def newest(self) -> int:
+        """The number of the current epoch. After the loop, it is that of the last one."""
+        return max(self.num_ended - (not self._is_in_epoch), 0)
+
+    @property
     def are_ahead(self) -> bool:
         """Whether the script has yet to come to its first loop over `job.epochs`."""
         return bool(self.loaders) and not self._loop
@@ -178,7 +186,11 @@ class Epochs(Replicated):
     @property
     def _is_within_batches(self) -> bool:
         """Whether the job has already trained on batches of the current epoch."""
-        return any(loader.num_done for loader in self.loaders)
+        return self.new_loaders.are_expected or any(its.num_done for its in self.all_loaders)
+
+    @property
+    def all_loaders(self) -> list[AnyLoader]:
+        return self.loaders + self.new_loaders.loaders
 
     def has_made(self, num_steps: int) -> bool:
         """Return whether the current loop over the epochs ends after this number of steps."""
@@ -189,7 +201,7 @@ class Epochs(Replicated):
         """Whether the current epoch has work left, with which a later loop continues."""
         if self._was_left and not self.has_ended_pass:
             return True  # even after the last batch, the code after the batches is missing
-        is_whole = any(loader.is_at_end for loader in self.loaders)
+        is_whole = any(loader.is_at_end for loader in self.all_loaders)
         return (self.has_made(self._steps.step) or self._was_left) and not is_whole
 
     @property
@@ -344,6 +356,7 @@ class Epochs(Replicated):
         self._is_over = self.is_left_by_return = False
         self._knew_of_stop = None
         self._steps.begin_epoch()
+        self.new_loaders.begin_epoch()
         self._protected.result.forget()
         self._replay.watch_writes()
         if self._context.exact:  # the generators are not a part of the state then
@@ -375,7 +388,7 @@ class Epochs(Replicated):
     def may_train(self, place: str) -> bool:
         """Return whether the script may train on a new iterator over a protected loader.
 
-        Otherwise the iterator only shows the first batch of the epoch, as in `next(iter(loader))`.
+        Otherwise the iterator only shows the batches of the epoch, as for `update_bn(loader)`.
 
         Args:
             place: the lines of the script that have created the iterator.
@@ -383,6 +396,8 @@ class Epochs(Replicated):
         Raises:
             ConfigError: the script is not in a loop over `job.epochs`.
         """
+        if self._loop and not self._is_in_epoch:  # the loop had ended before this call
+            return False
         if not self._is_in_epoch:
             raise ConfigError(
                 "the loop over the protected loader must be in a loop over job.epochs(), so that "
@@ -406,7 +421,7 @@ class Epochs(Replicated):
     def _begin_batches(self, start: EpochStart) -> None:
         """Handle the end of the code before the batches."""
         self.close()
-        for loader in self.loaders:  # the rewind undoes what this does to protected objects
+        for loader in self.all_loaders:  # the rewind undoes what this does to protected objects
             if isinstance(loader, KeptLoader):
                 loader.seek()
         self._rank_state.set_anchor("batches")
@@ -456,6 +471,7 @@ class Epochs(Replicated):
                 self.num_ended += 1
                 for loader in self.loaders:
                     loader.end_epoch()
+                self.new_loaders.end_epoch()
             self._is_in_epoch, self.has_returned = False, has_returned
             self._is_over = self._was_left and not is_any_stopped
 
@@ -517,11 +533,13 @@ class Epochs(Replicated):
             "lines": self._lines,
             "has_returned": self.has_returned,
             "is_over": self._is_over,
+            **self.new_loaders.state_dict(),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.num_ended = state["num_ended"]
         self._is_over = state["is_over"]
+        self.new_loaders.load_state_dict(state)
         # A job that is started again from its last checkpoint may want to train for longer.
         is_same_job = self._generation_context.resume_point.kind is not ResumeKind.DISK
         self.has_returned = (state["has_returned"] and is_same_job) or self._context.has_sequel

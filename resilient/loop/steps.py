@@ -186,6 +186,8 @@ class Steps:
         lines: those of `job.log` that are not written yet.
         optimizers: the protected optimizers.
         rounds: is set if the script uses DiLoCo.
+        num_updates: the number of steps of the protected optimizers in this call.
+        claim_batches: is called before each vote for a step; see new_loaders.py.
         before_optimizer: functions that all ranks call at least once in each step, before any of
             them changes its state. They get the optimizer, or None if none has stepped.
         before_commit: functions that all ranks call when a step is made.
@@ -211,6 +213,8 @@ class Steps:
         self.finite_checks: list[Callable[[bool], None]] = []
         self.optimizers: Sequence[Optimizer] = ()
         self.rounds: Rounds | None = None
+        self.num_updates = 0
+        self.claim_batches: Callable[[], object] = bool
         self.before_optimizer: list[Callable[[Optimizer | None], None]] = []
         self.before_commit: list[Callable[[], None]] = []
         self.after_commit: list[Callable[[], None]] = []
@@ -396,6 +400,7 @@ class Steps:
                 self._hooks.append(optimizer.register_step_post_hook(self._after_inner_step))
 
     def _after_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
+        self.num_updates += 1
         if not self._has_prepared:  # it has ignored its closure
             self._prepare_step(optimizer)
         self._gate.detach()
@@ -411,6 +416,7 @@ class Steps:
                 "late: pass accumulate=, and read no further batch once loader.step_due is true"
             )
         self.rounds.has_stepped = True
+        self.num_updates += 1
         self.gradients.flush(optimizer)
 
     def begin(self, step: int) -> None:
@@ -536,7 +542,7 @@ class Steps:
         self.is_protected, self.optimizers, self.rounds, self._hooks = False, (), None, []
         self.after_commit, self.between_steps, self.after_batches = [], [], []
         self.before_last_step, self.before_optimizer, self.before_commit = [], [], []
-        self.finite_checks, self.before_section = [], []
+        self.finite_checks, self.before_section, self.claim_batches = [], [], bool
         self.sections.recurring.tasks.clear()
         self.sections.after_section.clear()
         self.pending.clear()
@@ -634,6 +640,7 @@ class Steps:
     ) -> None:
         """Confirm the gradients of the step, unless this rank has done so; see votes.py."""
         self.leave_with(None)
+        self.claim_batches()
         self.votes.before_optimizer(is_gated=is_gated, may_pause=may_pause)
         for call in self.before_optimizer:
             call(optimizer)

@@ -14,6 +14,7 @@ themselves keep working.
 
 from __future__ import annotations
 
+import json
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack, suppress
@@ -33,9 +34,16 @@ Send = Callable[[list[Tensor]], None]
 POSITIONS = {"process_group": 6, "delay_all_reduce_named_params": 12, "mixed_precision": 14}
 """The places of some arguments of the constructor. A library's patch may hide its signature."""
 
+_FIRST_ARGUMENTS = (
+    *("module", "device_ids", "output_device", "dim", "broadcast_buffers", "init_sync"),
+    *("process_group", "bucket_cap_mb", "find_unused_parameters"),
+)
+_OF_PROCESS = ("device_ids", "output_device", "init_sync")
+
 _generation = ExitStack()
 _in_constructor: set[int] = set()  # the ids of modules
 _with_reducer: weakref.WeakSet[Any] = weakref.WeakSet()  # also copies, which run no constructor
+_options: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
 
 
 def begin_generation(
@@ -79,6 +87,11 @@ def begin_generation(
             _refuse('torch._dynamo.config.optimize_ddp = "python_reducer"')
         self.reducer._push_all_rebuilt_params()
         self._has_rebuilt_buckets = self.reducer._rebuild_buckets()
+        _options[self] = {
+            name: value
+            for name, value in (dict(zip(_FIRST_ARGUMENTS, args, strict=False)) | kwargs).items()
+            if isinstance(value, int | float | list) and name not in _OF_PROCESS
+        }
         add(self)
 
     @torch._disable_dynamo
@@ -94,14 +107,55 @@ def begin_generation(
     waits.never_compile(kind._sync_buffers, with_callees=False)  # all stand-ins have this code
 
 
+def describe_wrapper(module: DistributedDataParallel) -> str:
+    """Return the arguments of `wrap_again` for a new DDP module, as JSON."""
+    are_trained = "".join(f"{param.requires_grad:d}" for param in module.parameters())
+    return json.dumps([are_trained, _options[module]], sort_keys=True)
+
+
+def wrap_again(module: Any, are_trained: str, options: dict[str, Any], *, num_hooks: int) -> None:
+    """Turn a DDP module into a new wrapper of its model, without a collective.
+
+    Args:
+        are_trained: has a 1 for each parameter whose gradients are averaged.
+        num_hooks: the number of its communication hooks, which it takes from its present form.
+    """
+    hooks, params = comm_hooks_of(module), list(module.parameters())
+    flags, was_training = [param.requires_grad for param in params], module.training
+    if module in _with_reducer:
+        module.reducer._remove_autograd_hooks()
+    for param, flag in zip(params, are_trained, strict=True):
+        param.requires_grad_(flag == "1")
+    DistributedDataParallel.__init__(
+        module, module.module, module.device_ids, module.output_device, init_sync=False, **options
+    )
+    module.training = was_training
+    for param, was_trained in zip(params, flags, strict=True):
+        param.requires_grad_(was_trained)
+    if num_hooks > len(hooks):
+        _remove_reducer(
+            module,
+            "the loop has wrapped this model in DistributedDataParallel again, with a hook for its "
+            "communication. Do so in each later epoch, too, because a recovery begins there",
+        )
+        return
+    for hook, state in hooks[:num_hooks]:
+        module.register_comm_hook(state, hook)
+
+
+def comm_hooks_of(module: DistributedDataParallel) -> list[tuple[Any, Any]]:
+    """Return the functions and the states that the script has given to `register_comm_hook`."""
+    return list(getattr(module, "_comm_hooks", ()))
+
+
 def refuse_uneven_joins() -> None:
     """Raise ConfigError in `join()` if other ranks train on, until the end of the generation."""
 
     def refuse(*_: Any) -> NoReturn:
         raise ConfigError(
             "this rank has run out of batches in join() of DDP, but all ranks must make the same "
-            "steps: pass throw_on_early_termination=True to join(), or give job.loader() the whole "
-            "data set and a batch size"
+            "steps: pass throw_on_early_termination=True to join(), or give job.loader() a batch "
+            "size and the whole data set, or a function make(shard, num_shards, epoch)"
         )
 
     kind = DistributedDataParallel
@@ -152,7 +206,7 @@ def modules() -> list[DistributedDataParallel]:
 
 def comm_hook_states() -> list[Any]:
     """Return the states that the script has given to `register_comm_hook` in this generation."""
-    return [state for module in _with_reducer for _, state in getattr(module, "_comm_hooks", ())]
+    return [state for module in _with_reducer for _, state in comm_hooks_of(module)]
 
 
 def exchange_nothing() -> None:

@@ -19,7 +19,7 @@ class Hooks:
     """Takes the place of the job for a protected loader, and records what it is told."""
 
     protected = trains = True
-    has_unused_batch = is_after_batches = has_peers = False
+    has_unused_batch = is_after_batches = has_peers = is_on_trial = False
     step = way = 0
     may_resize, why_fixed = True, ""
     skipped: StepSpans = ()
@@ -63,7 +63,8 @@ class Hooks:
         pass
 
     begin_microbatch = end_pass = abandon_pass = loaded = show_step = withdraw_end = _ignore
-    ask_after_end = _ignore
+    ask_after_end = open_pass = ask_to_look = _ignore
+    newest_epoch = property(lambda self: self.epoch)
 
     def call_before_records(self, update: Callable[[], None]) -> None:
         self.update = update

@@ -623,3 +623,22 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
     assert done.stderr == ""
     pids = done.stdout.split()
     assert len(pids) == 2 and not any(is_running(int(pid)) for pid in pids)
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+def test_a_new_batch_size_gives_the_batches_of_torch(drop_last):
+    loader = make_loader(own := DataLoader(range(11), 2, drop_last=drop_last), 2)
+    for size in (2, 4, 3):
+        own.batch_sampler.batch_size = size
+        assert len(loader) == len(own)
+        assert [batch.tolist() for batch in loader] == [batch.tolist() for batch in own]
+        loader.end_epoch()
+
+
+def test_a_new_batch_size_within_an_epoch_is_never_ignored():
+    loader = make_loader(range(8), 2)
+    loader.watch_writes("loader", {})
+    next(batches := iter(loader))
+    loader.batch_sampler.batch_size = 4
+    with pytest.raises(ConfigError, match="another batch size only between epochs"):
+        next(batches)

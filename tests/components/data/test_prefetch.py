@@ -180,9 +180,10 @@ def test_a_caught_error_never_looks_like_the_end_of_the_epoch():
         next(batches)
 
 
-def test_another_collate_fn_is_never_ignored():
-    loader = make_loader(range(4), 2)
-    loader.collate_fn = list
+@pytest.mark.parametrize("is_of_script", [False, True])
+def test_another_collate_fn_is_never_ignored(is_of_script):
+    loader = make_loader(own := DataLoader(range(4), 2), 2)
+    (own if is_of_script else loader).collate_fn = list
     with pytest.raises(ConfigError, match="another collate_fn"):
         list(loader)
 

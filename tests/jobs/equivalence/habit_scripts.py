@@ -4,10 +4,16 @@ table.py."""
 from __future__ import annotations
 
 import functools
+import itertools
 
 import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.optim.swa_utils import AveragedModel, update_bn
+from torch.utils.data import DataLoader, DistributedSampler
 
-from tests.jobs.equivalence.parts import Points, loss_of, net, parallel
+from tests.jobs.equivalence.parts import Points, adam, fit, loss_of, net, parallel, update
+from tests.jobs.equivalence.recording import note_samples, reached
 from tests.jobs.equivalence.table import row
 
 # ------------------------------------------------------------ the arguments of `optimizer.step`
@@ -79,3 +85,151 @@ def closure_as_in_lightning(job):
         return torch.optim.Adam(params, **defaults, fused=True)
 
     return fit_with(job, adam, lambda optimizer, backward: optimizer.step(closure=backward).item())
+
+
+# ------------------------------------------------------------ loaders that change
+
+
+class Noisy(Points):
+    def input_of(self, index):
+        return self.inputs[index] + torch.rand(())
+
+
+def own_loader(data, batch_size, epoch=0, **options):
+    sampler = DistributedSampler(data)
+    sampler.set_epoch(epoch)
+    return DataLoader(data, batch_size, sampler=sampler, **options)
+
+
+@row("rank=1,step=15 rank=0,step=18 rank=1,step=20", without=("fewer",), is_stopped=True)
+def batch_size_doubled_in_each_epoch(job):
+    own = own_loader(Points(), 2)
+
+    def double(epoch):
+        own.sampler.set_epoch(epoch)
+        own.batch_sampler.batch_size *= 2
+
+    return fit(job, DDP(net()), job.loader(own), before_epoch=double)
+
+
+@row("rank=1,step=15", also_in=("fsdp", "exact"))
+def batch_size_changed_once(job):
+    loader = job.loader(Points(), 4, shuffle=True)
+
+    def change(epoch):
+        if epoch == 0:
+            loader.batch_sampler.batch_size = 6
+
+    return fit(job, parallel(net()), loader, before_epoch=change)
+
+
+def fit_on_new_loaders(job, make, data):
+    """The other loaders of an epoch, and a look at its own one, must stay evaluations."""
+    model = parallel(net(nn.Dropout(0.1) if data is Noisy else nn.Identity()))
+    optimizer, first = adam(model), job.loader(Points(), 4, shuffle=True)
+    job.protect(model=model, optimizer=optimizer, loader=first)
+    for epoch in job.epochs(4):
+        scale = job.world_size * sum(len(ids) for ids, _, _ in job.loader(Points(12), 2)) / 24
+        loader = make(data(48 + 24 * epoch), 12 - 3 * epoch, epoch) if epoch else first
+        next(iter(loader))
+        for batch in loader:
+            (scale * loss_of(model, batch)).backward()
+            update(optimizer)
+    return {"model": model, "optimizer": optimizer}
+
+
+NEW_EPOCHS = "rank=1,step=14 rank=0,step=16 rank=1,step=17 rank=0,step=23,at=after-step"
+
+
+@row(NEW_EPOCHS, also_in=("fsdp",), is_stopped=True)
+def new_loader_in_each_epoch(job):
+    return fit_on_new_loaders(job, lambda data, size, _: job.loader(data, size, True), Points)
+
+
+@row(NEW_EPOCHS, without=("fewer", "resize"), is_stopped=True)
+def new_kept_loader_in_each_epoch(job):
+    def make(*arguments):
+        return job.loader(own_loader(*arguments), rebuild=False)
+
+    return fit_on_new_loaders(job, make, Noisy)
+
+
+@row("rank=1,step=2 rank=0,step=7 rank=1,step=20", without=("fewer",))
+def short_loader_repeated_in_a_kept_one(job):
+    """The refusal of two protected loaders recommends this form."""
+    long, short = own_loader(Points(), 4), own_loader(Points(32), 4)
+    loader = job.loader(lambda: zip(long, itertools.cycle(short)))
+    return fit(job, DDP(net()), loader, loss=lambda m, two: loss_of(m, two[0]) + loss_of(m, two[1]))
+
+
+def fit_and_update_statistics(job, loader):
+    """Read the training loader again within an epoch, after its batches, and after the loop."""
+    model = DDP(net(nn.BatchNorm1d(8)))
+    optimizer, average = adam(model), AveragedModel(model.module)
+    job.protect(model=model, optimizer=optimizer, loader=loader, average=average)
+
+    def update_statistics():
+        update_bn((inputs for _, inputs, _ in loader), average)
+
+    for _ in job.epochs(2):
+        for batch in loader:
+            if job.step == 5:
+                update_statistics()
+            loss_of(model, batch).backward()
+            update(optimizer)
+        average.update_parameters(model.module)
+        update_statistics()
+    reached("end")
+    update_statistics()
+    return {"model": model, "optimizer": optimizer, "average": average}
+
+
+@row("rank=1,step=8 rank=0,step=15 rank=1,at=end", without=("fewer",))
+def statistics_from_the_training_loader(job):
+    return fit_and_update_statistics(job, job.loader(Noisy(), 4, shuffle=True, num_workers=1))
+
+
+@row("rank=1,step=8 rank=0,step=12 rank=1,at=end", without=("fewer",))
+def statistics_from_a_kept_loader(job):
+    return fit_and_update_statistics(job, job.loader(own_loader(Noisy(), 4), rebuild=False))
+
+
+# ------------------------------------------------------------ the model and its optimizer
+
+
+@row("rank=1,step=15 rank=0,step=30", also_on=3, also_in=("gpu",), is_stopped=True)
+def wrapped_again_after_unfreezing(job):
+    module = net()
+    module[0].requires_grad_(False)
+    model = DDP(module)
+    optimizer, loader = adam(module), job.loader(Points(48 * job.first_world_size), 4)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(3):
+        if epoch == 1:
+            model = DDP(module.requires_grad_(True))
+        for batch in loader:
+            loss_of(model, batch).backward()
+            update(optimizer)
+    return {"model": module, "optimizer": optimizer}
+
+
+@row("rank=1,step=5 rank=0,step=20,at=after-step", without=("resize",), is_stopped=True)
+def sparse_momentum(job):
+    model = DDP(nn.Embedding(40, 3, sparse=True, dtype=torch.float64))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+
+    def loss(model, batch):
+        note_samples(batch[0])
+        return nn.functional.cross_entropy(model(batch[0] % 40), batch[2])
+
+    fit(job, model, optimizer=optimizer, loss=loss)
+    (state,) = optimizer.state.values()
+    return {"model": model, "momentum": state["momentum_buffer"].to_dense()}
+
+
+@row("rank=1,step=5")
+def hook_for_all_modules(job):
+    nn.modules.module.register_module_forward_hook(
+        lambda module, _, output: output / 2 if type(module) is nn.Linear else None
+    )
+    return fit(job, DDP(net()))

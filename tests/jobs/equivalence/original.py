@@ -90,7 +90,8 @@ class OwnLoader(Counted):
         vars(self).update(own=loader, commit=commit, lookahead=lookahead)
 
     def __iter__(self) -> Any:
-        return self._counted(iter(self.own))
+        is_function = not hasattr(type(self.own), "__iter__") and callable(self.own)
+        return self._counted(iter(self.own() if is_function else self.own))
 
     def __len__(self) -> int:
         return len(self.own)
@@ -136,6 +137,7 @@ class PlainJob:
             options["batch_sampler"] = EveryNth(options["batch_sampler"])
         elif "sampler" not in options:
             options["sampler"] = DistributedSampler(data, shuffle=shuffle, seed=seed)
+            options["sampler"].set_epoch(max(self._num_epochs - 1, 0))
             self._told_the_epoch.append(options["sampler"])
         elif not isinstance(options["sampler"], DistributedSampler):
             options["sampler"] = EveryNth(options["sampler"])

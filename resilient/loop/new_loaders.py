@@ -1,0 +1,208 @@
+"""Lets a loader that an epoch creates before its batches take the place of the protected ones.
+
+A script may choose another resolution or batch size in this way. But it may also create a loader
+for an evaluation there, and nothing tells the two apart before an optimizer steps. So each pass
+over such a loader begins *on trial*: the loader notes all that a recovery needs, but the steps know
+nothing of it. The first optimizer step adopts the pass, and the batches of the epoch begin there.
+
+A recovery runs the code before the batches again, which creates the same loaders in the same order.
+So the number of a loader in its epoch, and the number of its pass, show which pass continues.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+import torch
+
+from resilient.data.indexed import Indexed
+from resilient.data.kept import AnyLoader, KeptLoader
+from resilient.data.variables import Writes
+from resilient.errors import ConfigError
+from resilient.loop.steps import StepPhase, Steps
+from resilient.state.small_state.rank_state import RankState
+
+if TYPE_CHECKING:
+    from resilient.loop.batch_hooks import BatchHooks
+
+_NAME = "new loader "
+
+
+class NewLoaders:
+    """The loaders that the current epoch has created before its batches.
+
+    Attributes:
+        protected: the protected objects by their ids, once `job.protect` has been called.
+        watched: has the `writes` of each loader that is protected now.
+
+    Args:
+        rank_state: keeps the position of each rank.
+    """
+
+    def __init__(self, steps: Steps, rank_state: RankState, *, exact: bool) -> None:
+        self.protected: dict[int, Any] = {}
+        self.watched: list[Writes] = []
+        self._steps, self._rank_state, self._exact = steps, rank_state, exact
+        self._names: dict[BatchHooks, str] = {}
+        self._num_passes: dict[BatchHooks, int] = {}
+        self._adopted: list[BatchHooks] = []
+        self._saved: dict[str, Any] = {}  # the states whose passes have not begun again yet
+
+    @property
+    def loaders(self) -> list[AnyLoader]:
+        """The loaders on which the epoch trains."""
+        return [hooks.loader for hooks in self._adopted]
+
+    @property
+    def are_expected(self) -> bool:
+        """Whether the epoch has trained on a loader that the script has not read again yet."""
+        return bool(self._saved)
+
+    def add(self, hooks: BatchHooks) -> None:
+        """Note a loader that the script has just created."""
+        steps = self._steps
+        # With DiLoCo and with `exact`, a step differs from an evaluation before its optimizer.
+        is_usual = bool(steps.optimizers) and steps.rounds is None and not self._exact
+        if is_usual and steps.phase is StepPhase.BEFORE_BATCHES:
+            self._names[hooks] = name = f"{_NAME}{len(self._names) + 1}"
+            self._num_passes[hooks] = 0
+            if name in self._saved:  # the script may ask for this number before the pass
+                hooks.loader.num_restored = self._saved[name]["num_done"]
+
+    def begin_pass(self, hooks: BatchHooks) -> None:
+        """Handle a new iterator of any loader, before it reads or draws anything."""
+        if self._steps.phase is not StepPhase.BEFORE_BATCHES:
+            return
+        for other in self._names:  # the script has only looked at their batches
+            if other.is_on_trial and (other is hooks or other.has_unused_batch or hooks.protected):
+                self.withdraw(other)
+        if hooks not in self._names or hooks in self._adopted:
+            return
+        self._num_passes[hooks] += 1
+        name, loader = self._names[hooks], hooks.loader
+        if not isinstance(loader, KeptLoader) and (
+            not isinstance(loader.source, Indexed) or loader.source.is_prepared
+        ):
+            return  # an evaluation would read it in another way
+        if name in self._saved and self._saved[name]["pass"] == self._num_passes[hooks]:
+            self._protect(hooks, self._saved.pop(name)["state"])
+        elif name not in self._saved and torch.is_grad_enabled():
+            self._protect(hooks, None)
+
+    def _protect(self, hooks: BatchHooks, state: dict[str, Any] | None) -> None:
+        """Let a pass continue from a state. Without one, it begins on trial."""
+        loader = hooks.loader
+        hooks.name, hooks.trains, hooks.is_on_trial = self._names[hooks], True, state is None
+        loader.num_restored = 0
+        loader.end_epoch()  # the script may have read it before
+        loader.watch_writes(hooks.name, self.protected)
+        self.watched.append(hooks.writes)
+        if state is not None:
+            self._adopt(hooks)
+            loader.load_state_dict(state)
+        if isinstance(loader, KeptLoader):
+            loader.begin_training(hooks.name)
+        elif state is not None:
+            loader.resume()
+
+    def _adopt(self, hooks: BatchHooks) -> None:
+        """Let the loader belong to the state. Collective.
+
+        Raises:
+            ConfigError: the job has another size already, which this loader cannot serve.
+        """
+        self._adopted.append(hooks)
+        if not isinstance(hooks.loader, KeptLoader):
+            hooks.loader.compare_data(hooks.has_peers)
+        if why := hooks.loader.why_fixed():
+            if hooks.is_resized:
+                raise ConfigError(f"the job has changed its size, but the {hooks.name} {why}")
+            hooks.keep_size(f"the {hooks.name} {why}")
+
+    def adopt(self) -> None:
+        """End the trial of the passes whose batches an optimizer is about to use. Collective."""
+        if self._steps.phase is not StepPhase.BEFORE_BATCHES:
+            return
+        used = [hooks for hooks in self._names if hooks.is_on_trial and hooks.has_unused_batch]
+        for hooks in used:
+            hooks.end_trial()
+            self._steps.reached("batch")
+            self._adopt(hooks)
+            hooks.announce_step(is_last=hooks.loader.is_at_end)
+
+    def withdraw(self, hooks: BatchHooks) -> None:
+        """Let a loader be one for an evaluation again."""
+        own = self._rank_state.of_loaders.items()
+        names = hooks.name, _name_of_writes(hooks)
+        self._rank_state.of_loaders = {name: data for name, data in own if name not in names}
+        self._release(hooks)
+
+    def _release(self, hooks: BatchHooks) -> None:
+        self.watched.remove(hooks.writes)
+        hooks.end_protection()
+
+    def check_continued(self) -> None:
+        """Raise ConfigError if a step begins, although a restored pass has not begun again."""
+        for name in self._saved:
+            raise ConfigError(
+                f"this epoch has trained on its {name}, but now it reads another one. Create the "
+                "same loaders before the batches of an epoch, also after an interruption"
+            )
+
+    def begin_epoch(self) -> None:
+        """Forget the loaders. If their epoch was cut short, the next ones continue for them."""
+        saved = self.state_dict()
+        self.end_epoch(keeps_positions=True)
+        self._saved = saved
+
+    def end_epoch(self, *, keeps_positions: bool = False) -> None:
+        """Let all new loaders be for an evaluation, because their epoch is over."""
+        for hooks in (hooks for hooks in self._names if hooks.protected):
+            is_kept = keeps_positions and hooks in self._adopted
+            self._release(hooks) if is_kept else self.withdraw(hooks)
+            if not isinstance(hooks.loader, KeptLoader):  # the script may use its own one again
+                hooks.loader.close()
+        self._names, self._num_passes, self._adopted, self._saved = {}, {}, [], {}
+
+    def close(self) -> None:
+        """Release the objects of the script, because the call of the train function is over."""
+        self.protected, self._names, self._num_passes, self._adopted = {}, {}, {}, []
+        self.watched = []
+
+    # ------------------------------------------------------------ the state
+
+    def keep_writes(self) -> None:
+        """Put what the steps have changed in the loaders into the small state."""
+        for hooks in self._adopted:
+            data = msgspec.msgpack.encode(hooks.writes.read())
+            self._rank_state.of_loaders = self._rank_state.of_loaders | {
+                _name_of_writes(hooks): data
+            }
+
+    def restore_writes(self, hooks: BatchHooks) -> None:
+        """Undo `keep_writes`, because the restored pass has found its position."""
+        if data := self._rank_state.of_loaders.get(_name_of_writes(hooks)):
+            hooks.writes.write(msgspec.msgpack.decode(data))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the positions by the names of the loaders."""
+        return self._saved | {
+            hooks.name: {
+                "pass": self._num_passes[hooks],
+                "num_done": hooks.loader.num_done,
+                "state": hooks.loader.state_dict(),
+            }
+            for hooks in self._adopted
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Take the entries that `state_dict` has added to a state."""
+        self._saved = {name: its for name, its in state.items() if name.startswith(_NAME)}
+        for hooks in self._adopted:
+            if hooks.name in self._saved:
+                hooks.loader.load_state_dict(self._saved.pop(hooks.name)["state"])
+
+
+def _name_of_writes(hooks: BatchHooks) -> str:
+    return f"{hooks.name} writes"
