@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
+from resilient.code.inputs import KEPT, NEWER
 from resilient.code.loading import CODE, NOT_KEPT
 from resilient.errors import ConfigError
 
@@ -19,7 +20,7 @@ def own_description() -> bytes:
 
 
 def compare(descriptions: Sequence[bytes]) -> None:
-    """Raise ConfigError if two ranks run different code.
+    """Raise ConfigError if two ranks run different code, or have read an edited and a kept file.
 
     A file that no rank keeps may differ. It is newer than the job, so the script may have made it.
     """
@@ -30,6 +31,14 @@ def compare(descriptions: Sequence[bytes]) -> None:
         for name, (value, is_kept) in json.loads(description).items():
             ranks.setdefault(name, {}).setdefault(value, rank)
             kept.update([name] if is_kept else [])
+    for name in sorted(its.removesuffix(NEWER) for its in ranks if its.endswith(NEWER)):
+        old = ranks.get(name + KEPT, {})
+        if old and (others := ranks[name + NEWER].keys() - old.keys()):
+            raise ConfigError(
+                f"{name} has changed since the job began, and the node of rank "
+                f"{ranks[name + NEWER][min(others)]} does not have its old content. Start the job "
+                "again with the content that you want"
+            )
     for name in sorted(kept):
         if len(ranks[name]) > 1:
             (one, first), (other, second), *_ = ranks[name].items()

@@ -33,6 +33,7 @@ from typing import Any
 
 from resilient.code import shelf as tables
 from resilient.code import version as versions
+from resilient.code.inputs import Keeping, SetUpFiles
 from resilient.code.shelf import GENERATED, IMPORTED, SOURCES, Shelf, additions_to, source_key
 from resilient.code.version import CodeVersion, Folders, checksum, read_file, version_on
 from resilient.errors import ConfigError
@@ -51,11 +52,14 @@ class ProcessCode:
     Attributes:
         digest: names the version of this process; "" while it has none.
         loaded: the source that this process runs, by the path of each file.
+        inputs: None in a process that no agent has started.
     """
 
     def __init__(self) -> None:
         self.digest = ""
         self.loaded: dict[str, bytes] = {}
+        self.inputs: SetUpFiles | None = None
+        self._awaits_script = False  # no loaded file has mentioned this package yet
         self._shelf: Shelf
         self._folders: Folders
         self._version: CodeVersion | None = None
@@ -93,6 +97,7 @@ class ProcessCode:
         """
         self.watch(module)
         self._shelf, self._folders, self._has_begun = Shelf(paths), Folders(base), True
+        self.inputs, self._awaits_script = SetUpFiles(self._folders, self._keeping), True
         self._first_path, self._is_of_job = sys.path[1:], bool(digest)
         self.digest = digest or self._shelf.text(tables.FIRST, "")
         version = self._wait_for(self.digest) if self.digest else None
@@ -100,6 +105,8 @@ class ProcessCode:
 
     def reach_train_function(self) -> None:
         """Take a version, unless this process has one."""
+        self._awaits_script = False
+        self.end_set_up()
         if self._has_begun and self._version is None:
             try:
                 digest, version = self._take(self.digest)
@@ -122,6 +129,20 @@ class ProcessCode:
         self._is_of_job = True
         return True
 
+    def begin_set_up(self, training: int, *, is_repeated: bool) -> None:
+        """Keep the text files that the following code reads, until `end_set_up`."""
+        if self.inputs is not None:
+            self.inputs.begin(training, is_repeated=is_repeated)
+
+    def end_set_up(self) -> None:
+        if self.inputs is not None:
+            self.inputs.end()
+
+    def _keeping(self) -> Keeping | None:
+        if self._version is None:
+            return None
+        return Keeping(self._shelf, self.digest, self._version.taken_ns)
+
     def describe(self) -> dict[str, tuple[str, bool]]:
         """Return the releases and the checksums that the ranks compare; see comparison.py."""
         if self._version is None:
@@ -130,6 +151,8 @@ class ProcessCode:
         self._note(IMPORTED, dict.fromkeys(found, ""))
         for name, source in self._own_files().items():
             found[name] = checksum(source)[:16], bool(self._checksum_of(name))
+        if self.inputs is not None:
+            found |= {name: (value, False) for name, value in self.inputs.seen.items()}
         return found | {"the code version": (self.digest, True)}
 
     # ------------------------------------------------------------ getting a version
@@ -197,6 +220,8 @@ class ProcessCode:
             is_usual = PathFinder in sys.meta_path
             sys.meta_path.insert(sys.meta_path.index(PathFinder) if is_usual else 0, self)
         self.digest, self._version = digest, version
+        if self.inputs is not None:
+            self.inputs.keep_preamble(Keeping(self._shelf, digest, version.taken_ns))
         folders = {os.path.dirname(name) for name in version.files}
         self._kept_folders = set(map(self._folders.path_of, folders))
         return True
@@ -238,6 +263,9 @@ class ProcessCode:
             self.loaded[path] = source
             self._loads.add((module, path))
             linecache.cache.pop(path, None)
+            if self._awaits_script and b"resilient" in source:  # other scripts keep Python's `open`
+                self._awaits_script = False
+                self.begin_set_up(0, is_repeated=self._version is not None)
         return source
 
     def _choose(self, module: str, path: str, on_disk: bytes | None) -> bytes | None:

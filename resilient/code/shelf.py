@@ -43,6 +43,16 @@ def additions_to(digest: str) -> str:
     return f"additions to {digest}"
 
 
+def inputs_of(digest: str) -> str:
+    """Return the table with the files of inputs.py. A key has a training's number and a name."""
+    return f"inputs of {digest}"
+
+
+def changed_inputs_of(digest: str) -> str:
+    """Return the table with the keys of those inputs that the first set-up has changed."""
+    return f"changed inputs of {digest}"
+
+
 class Shelf:
     """Tables of bytes. It keeps no file open, because a script may close all descriptors."""
 

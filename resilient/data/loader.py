@@ -180,9 +180,9 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if prefetcher is not None:
             dataset = prefetcher.plain
         refuse_rebuilding(dataset, parts_in(dataset).values())
-        self._given = dataset if isinstance(dataset, DataLoader) else None
+        self._given: DataLoader | None = None
         if isinstance(dataset, DataLoader):
-            kind = _class_of(dataset)
+            kind, self._given = _class_of(dataset), dataset
             dataset, batch_size, options = arguments_of(dataset)
         _check_options(options)
         num_later = _largest_num_later(lookahead, prefetcher)
@@ -208,10 +208,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             super().__init__(dataset, batch_size, **options)
         except ValueError as error:
             raise ConfigError(f"job.loader(): {error}") from None
-        given = getattr(self._given, "batch_sampler", None)
-        if batch_size and type(given) is BatchSampler:
-            # The script may change the size of the batches through either loader.
-            vars(self)["batch_sampler"] = given
+        self._share_batch_sampler()
         self.seed, self._normalization = seed, normalization_of(normalization, context.exact)
         num_replicas = self._given_shards(num_replicas, context)
         size = (batch_size or 1) * accumulate * (num_replicas or context.first_world_size)
@@ -262,6 +259,12 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self.would_read_ahead, self._settings = False, self._read_settings()
         self._loop: object = None  # stands for the iterator on which the script trains
         self.prefetcher = prefetcher
+
+    def _share_batch_sampler(self) -> None:
+        """Let the script change the size of the batches through its own loader, too."""
+        given = getattr(self._given, "batch_sampler", None)
+        if self.batch_size and type(given) is BatchSampler:
+            vars(self)["batch_sampler"] = given  # torch refuses an assignment
 
     def _given_shards(self, num_replicas: int | None, context: LoaderContext) -> int | None:
         """Return the argument `num_replicas`, unless it only repeats that of a sampler which gives

@@ -29,6 +29,7 @@ from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader
 from resilient.checks.reads import OtherReads
 from resilient.checks.script import ScriptChecks
+from resilient.code.loading import CODE
 from resilient.data import libraries, samples
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.data.loader import SAME_DATA, JobLoader, LoaderContext
@@ -90,6 +91,7 @@ class TrainCall:
         first_values: None if this process calls the train function only once.
         loop_changes: None in a rehearsal, and without an agent.
         handled_names: the arguments of `job.mark_handled`.
+        after_set_up: functions that are called at the beginning of `protect`.
         must_stop: the script has called `job.stop`, and the job has not stopped yet.
     """
 
@@ -116,6 +118,7 @@ class TrainCall:
         self.first_values: FirstValues | None = None
         self.loop_changes: LoopChanges | None = None
         self.handled_names: set[str] = set()
+        self.after_set_up: list[Callable[[], None]] = []
         self._checks: ScriptChecks | None = None
         self._other_reads: OtherReads | None = None
         self._mesh: DeviceMesh | None = None
@@ -410,6 +413,9 @@ class TrainCall:
         steps, context = self.steps, self.context
         self._begin_building()
         self._check_protectable(objects, has_unnamed)
+        CODE.end_set_up()
+        for call in self.after_set_up:
+            call()
         self._name_back_end()
         objects = self._with_own_objects(adapters.declare(objects))
         self._check_loaders_resize()

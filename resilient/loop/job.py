@@ -156,8 +156,8 @@ class Job:
     ) -> AnyLoader:
         """Return a loader whose position survives a fault, which skips or repeats no sample.
 
-        Pass the loader to `protect`, and read it once in each epoch of `epochs`. A loader that is
-        not passed to `protect` is for evaluation. There are two forms:
+        Pass the loader to `protect`, and train on it once in each epoch of `epochs`. Any other
+        loader is for evaluation, unless an epoch creates it and trains on it. There are two forms:
 
         * `job.loader(loader)` *keeps* your own loader. Each rank reads it as under torchrun, and
           the result has its attributes. After a fault, the job finds the position with its

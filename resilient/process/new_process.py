@@ -6,8 +6,8 @@ nothing is imported again, and the leader sees the same worker as before. There 
 for a new process:
 
 * The user or an adapter wants it, because a framework keeps state in global variables.
-* The second call has failed. `mlflow.start_run()` and `multiprocessing.set_start_method()`, for
-  example, raise an error then.
+* The second call has failed. `multiprocessing.set_start_method()`, for example, raises an error
+  then.
 * The GPU is too full for the recovery, or the leader suspects the old process of a fault.
 * The last call has changed a value that cannot be set back (setup/first_values.py).
 * An adapter finds that the last call has left memory or work behind.

@@ -65,6 +65,7 @@ from resilient.process import (
     idle_rank_transfer,
     new_process,
     preamble,
+    trackers,
     unseeded,
 )
 from resilient.process.agent_client import AgentClient
@@ -1072,7 +1073,17 @@ class _Worker:
         if self._inherits_stop and not call.is_rehearsal:
             call.stop()
         with self.first_values.calling() if self.first_values else nullcontext():
-            self._function(call)
+            self._call_like_the_first(call)
+
+    def _call_like_the_first(self, call: TrainCall) -> None:
+        """Let the set-up find the files and the run of a tracker that the first one has had."""
+        training = startup.read_settings().training
+        CODE.begin_set_up(training, is_repeated=bool(call.generation_context.generation))
+        try:
+            with trackers.continuing_run(call, training):
+                self._function(call)
+        finally:
+            CODE.end_set_up()
 
     def _renew_if_needed(self, start: wire.Start, predecessor: Page | None) -> None:
         """Leave the order to a new process, unless this one may call the train function."""

@@ -226,10 +226,8 @@ def global_hooks() -> tuple[dict[int, Any], ...]:
 def all_global_hooks() -> dict[str, dict[int, Any]]:
     """Return torch's tables of the hooks for all modules and for all optimizers, by their names."""
     modules = nn.modules.module, sys.modules["torch.optim.optimizer"]
-    items = (item for module in modules for item in vars(module).items())
-    return {
-        name: its for name, its in items if name.startswith("_global_") and isinstance(its, dict)
-    }
+    tables = (item for its in modules for item in vars(its).items() if isinstance(item[1], dict))
+    return {name: table for name, table in tables if "global" in name and "hooks" in name}
 
 
 def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:

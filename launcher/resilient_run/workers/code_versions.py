@@ -351,6 +351,9 @@ class CodeVersions:
             for name, wanted in version.configuration.items() if version is not None else ():
                 content = read_file(folders.path_of(name), versions.MAX_BYTES)
                 names += [name] if content is not None and checksum(content) != wanted else []
+            kept = self.shelf.keys(tables.inputs_of(digest))
+            kept -= self.shelf.keys(tables.changed_inputs_of(digest))
+            names = sorted(set(names) - {key.partition(" ")[2] for key in kept})
         return names
 
     def _take(self, like: str, ignored: Collection[str]) -> str:

@@ -152,3 +152,45 @@ def test_a_killed_writer_spoils_no_entry_of_the_shelf():
     assert shelf.keys("table") == {"a"}
     Shelf(shelf.paths).put("table", {"a": "second", "b": "whole"})
     assert shelf.texts("table") == {"a": "first", "b": "whole"}
+
+
+READ = "print(Path('{}').read_text(), open('{}', 'rb').read().decode())"
+
+
+def set_up(name: str, *, is_repeated: bool) -> str:
+    return f"CODE.begin_set_up(1, is_repeated={is_repeated}); {READ.format(name, name)}"
+
+
+def test_a_later_set_up_and_preamble_read_the_first_text_files(tmp_path):
+    node, early = Node(tmp_path), READ.format("early.yaml", "early.yaml")
+    node.write({"script.py": f"from pathlib import Path  # resilient\n{early}"})
+    node.write({"early.yaml": "a", "params.json": "b"})
+    assert node.run("import script", set_up("params.json", is_repeated=False)) == "a a\nb b"
+    node.write({"early.yaml": "edited"})
+    (tmp_path / "params.json").unlink()
+    later = f"{set_up('params.json', is_repeated=True)}; CODE.end_set_up(); {early}"
+    assert node.run("import script", later) == "a a\nb b\nedited edited"
+
+
+@pytest.mark.parametrize("name", ["rewritten.json", "latest.txt"])
+def test_a_text_file_that_the_job_makes_is_read_from_disk(tmp_path, name):
+    node = Node(tmp_path)
+    node.write({name: "old"})
+    by_other_rank = f"os.system('printf new > {name}'); {READ.format(name, name)}"
+    first = f"{set_up(name, is_repeated=False)}; {by_other_rank}"
+    assert node.run("", first) == "old old\nnew new"
+    assert node.run("", set_up(name, is_repeated=True)) == "new new"
+
+
+def test_a_later_node_with_an_edited_text_file_does_not_train(tmp_path):
+    first, later = Node(tmp_path), Node(tmp_path)
+    first.write({"params.json": "old"})
+    first.run("", set_up("params.json", is_repeated=False))
+    later.run()
+    first.write({"params.json": "new"})
+    describe = (
+        f"{set_up('params.json', is_repeated=True)}; print(comparison.own_description().decode())"
+    )
+    descriptions = [node.run("", describe).splitlines()[-1].encode() for node in (first, later)]
+    with pytest.raises(ConfigError, match=r"params.json has changed .* the node of rank 1"):
+        compare(descriptions)

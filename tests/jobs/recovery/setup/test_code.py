@@ -12,6 +12,7 @@ import recipe
 
 @resilient.train
 def main(job):
+    factor = int(Path("factor.txt").read_text()) if "edit" in sys.argv else 1
     if "numpy" in sys.argv:
         sys.modules["numpy"].__version__ = f"2.{job.generation and job.rank}.0"
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))
@@ -24,8 +25,9 @@ def main(job):
             if (job.generation, job.rank, job.step) == (0, 0, 1) and "edit" in sys.argv:
                 Path(recipe.__file__).write_text("RATE = 7")
                 Path("run.yaml").write_text("new")
+                Path("factor.txt").write_text("3")
                 os.unlink(__file__)
-            optimizer.param_groups[0]["lr"] = recipe.RATE
+            optimizer.param_groups[0]["lr"] = recipe.RATE * factor
             model(x).sum().backward()
             optimizer.step()
             optimizer.zero_grad()
@@ -44,6 +46,7 @@ pytestmark = pytest.mark.cpu_only
 def test_an_edit_reaches_no_later_process(launcher, command):
     for name, text in {"script.py": SCRIPT, "recipe.py": "RATE = 1", "run.yaml": "old"}.items():
         launcher.script(text, name)
+    launcher.script("1", "factor.txt")
     run = launcher(*KILL, *command.split(), "edit")
     assert (run.wait(), run.stdout) == (0, 2 * RIGHT), run.stderr
     assert run.stderr.count("is different on disk") == run.stderr.count("another run.yaml") == 1

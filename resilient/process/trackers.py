@@ -1,0 +1,55 @@
+"""Lets a recovery continue the run of MLflow that the train function has started.
+
+MLflow keeps its active run in the process. A second `mlflow.start_run()` would therefore fail on a
+survivor, and would begin another run on a replacement. So an interrupted call ends its run, and the
+next call gets MLflow's own variable for the run that it should resume. The node keeps this id.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from resilient.code.shelf import Shelf
+from resilient.loop.call import TrainCall
+from resilient.protocol import startup
+
+_TABLE, _VARIABLE = "runs of MLflow", "MLFLOW_RUN_ID"
+
+
+def _active_run() -> str:
+    """Return the id of the active run, or "". The module that has it may not be imported."""
+    module = sys.modules.get("mlflow.tracking.fluent")
+    run = module and module.active_run()
+    return str(run.info.run_id) if run else ""
+
+
+@contextmanager
+def continuing_run(call: TrainCall, training: int) -> Iterator[None]:
+    """Run a call of the train function of the training with this number."""
+    paths, place = startup.read_settings().shelf_paths, call.generation_context
+    has_shelf = bool(paths) and os.path.exists(paths[0])
+    if not has_shelf or call.is_rehearsal or _active_run():  # such a run outlives the call
+        yield
+        return
+    shelf, key = Shelf(paths), f"{training} {place.rank}"
+
+    def note() -> None:
+        if run := _active_run():
+            with suppress(OSError):
+                shelf.put(_TABLE, {key: run}, replaces=True)
+
+    if place.generation and (old := shelf.text(_TABLE, key)):
+        os.environ.setdefault(_VARIABLE, old)
+        # MLflow refuses other parameters for an old run. The attempt after that gets a new one.
+        shelf.put(_TABLE, {key: ""}, replaces=True)
+    call.after_set_up.append(note)
+    try:
+        yield
+    except BaseException:
+        with suppress(Exception):  # its server may be the cause of the fault
+            while _active_run():
+                sys.modules["mlflow.tracking.fluent"].end_run("KILLED")
+        raise
