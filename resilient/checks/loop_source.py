@@ -83,6 +83,12 @@ def loops_around(tree: ast.Module, line: int) -> tuple[ast.FunctionDef | None, l
     return function, [node for node in inside if isinstance(node, Loop)]
 
 
+def has_return(node: ast.AST) -> bool:
+    """Return whether this code has a `return` of its own function."""
+    inner = (its for its in ast.iter_child_nodes(node) if not isinstance(its, _FUNCTIONS))
+    return isinstance(node, ast.Return) or any(map(has_return, inner))
+
+
 def _around(line: int, nodes: Iterable[ast.AST]) -> list[ast.stmt]:
     return [n for n in nodes if isinstance(n, ast.stmt) and n.lineno <= line <= (n.end_lineno or 0)]
 

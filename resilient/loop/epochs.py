@@ -21,11 +21,11 @@ After a `return` within the loop, the code after the loop has never run, and doe
 
 from __future__ import annotations
 
+import ast
 import dis
 import inspect
 import linecache
 import operator
-import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -37,6 +37,7 @@ from msgspec.structs import replace
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
+from resilient.checks.loop_source import has_return, loops_around
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
@@ -107,7 +108,7 @@ class Epochs(Replicated):
         loaders: the protected loaders.
         new_loaders: those that take their place in the current epoch.
         has_returned: the train function has returned on every rank after the committed step.
-        is_left_by_return: a `return` has ended the current epoch.
+        may_have_returned: the script has left the current epoch, and its loop has a `return`.
         at_ended_loop: functions that are called in place of a loop whose train function has
             returned before. They may raise `AlreadyReturned`.
         has_told_of_stop: `job.stop_requested` has returned True.
@@ -144,7 +145,7 @@ class Epochs(Replicated):
         self._lines: list[int] = []  # the line of each loop of the job in the script
         self._restored_loop = 0  # the loop in which the restored step was made
         self.has_returned = self.has_ended_pass = self.has_told_of_stop = False
-        self.is_left_by_return = False
+        self.may_have_returned = False
         self.at_ended_loop: list[Callable[[], None]] = []
         self._knew_of_stop: bool | None = None  # at the `break` that has ended the current epoch
         self._start: EpochStart | None = None  # of the current epoch
@@ -281,9 +282,7 @@ class Epochs(Replicated):
 
     def _at_break(self, frame: FrameType) -> None:
         self._knew_of_stop = self.may_follow_signal
-        # The compiler can give a `break` the same instructions as a `return`.
-        line = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
-        self.is_left_by_return = bool(re.search(r"(^|[:;])\s*return\b", line.partition("#")[0]))
+        self.may_have_returned = _loop_has_return(frame)
         # Python ignores exceptions while it closes a generator. The next call of a method of the
         # job raises the error again.
         with suppress(Interrupted, ConfigError, RuntimeError):
@@ -353,7 +352,7 @@ class Epochs(Replicated):
     def _begin(self) -> None:
         """Prepare for the code between `for epoch` and the loop over the batches."""
         self._is_in_epoch, self.has_returned, self.has_ended_pass = True, False, False
-        self._is_over = self.is_left_by_return = False
+        self._is_over = self.may_have_returned = False
         self._knew_of_stop = None
         self._steps.begin_epoch()
         self.new_loaders.begin_epoch()
@@ -546,6 +545,15 @@ class Epochs(Replicated):
         self._restored_loop, self._lines = state["loop"], state["lines"]
         if self._loop < self._restored_loop:
             self._total, self._total_steps = state["total"], state["total_steps"]
+
+
+def _loop_has_return(frame: FrameType) -> bool:
+    """Return whether the loop that this frame leaves has a `return`. Neither the instruction nor
+    its line shows which statement leaves it, as the end of a `with` block comes in between."""
+    with suppress(SyntaxError, ValueError):  # the file has changed
+        tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename)))
+        return any(map(has_return, loops_around(tree, frame.f_lineno)[1]))
+    return False
 
 
 def _frame_of_loop(frame: FrameType | None) -> FrameType | None:

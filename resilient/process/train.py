@@ -472,7 +472,7 @@ def _call_or_repeat(call: TrainCall, function: Callable[[], Any]) -> Any:
         value = function()
     except AlreadyReturned as returned:
         return returned.value
-    if call.epochs.is_left_by_return and not call.is_rehearsal:
+    if call.epochs.may_have_returned and not call.is_rehearsal:
         early.note(call.steps.step + call.steps.is_made, value)
     early.compare(value)
     return value

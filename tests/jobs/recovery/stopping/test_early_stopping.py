@@ -94,8 +94,9 @@ def main(job):
         for batch in loader:
             model(batch.to(job.device)).sum().backward()
             optimizer.step()
-        if epoch == 1:
-            return "pruned", other
+        with torch.no_grad():
+            if epoch == 1:
+                return "pruned", other
     print("completed")
     return "completed", other
 print("%s %s\\n" % main(), end="")
