@@ -132,8 +132,9 @@ class Launch(msgspec.Struct, frozen=True):
         return self.start_method == "fork" and self.kind != "command"
 
     def argv(self, local_rank: int | None) -> list[str]:
-        """Return the target and the arguments of the worker with this local rank."""
-        arguments = (its.replace(LOCAL_RANK_MACRO, str(local_rank)) for its in self.arguments)
+        """Return the target and the arguments of the worker with this local rank. The process that
+        tries a code update has none, and gets those of the first one."""
+        arguments = (its.replace(LOCAL_RANK_MACRO, str(local_rank or 0)) for its in self.arguments)
         return [self.target, *arguments]
 
 

@@ -15,11 +15,11 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from resilient.errors import ConfigError, JobFailed
-from resilient.torch_private.elastic import parse_rendezvous_config
 from resilient_run.commands.launch.local import AgentEnd, run_agent
 from resilient_run.network.endpoints import join_host_port
 from resilient_run.rendezvous.etcd.options import DEFAULT_TTL_S, parse_lease
 from resilient_run.rendezvous.tcp.server import Server
+from resilient_run.rendezvous_options import read_conf
 
 
 def launch_on_ray(
@@ -45,7 +45,10 @@ def launch_on_ray(
     if not (counts := re.fullmatch(r"(?:\d+:)?([1-9]\d*)", str(nnodes))):
         raise ConfigError(f'nnodes={nnodes!r}: must be a number, or "MIN:MAX"')
     conf = options.get("rdzv_conf", "")
-    ttl_s = parse_lease(parse_rendezvous_config(conf).get("lease", str(DEFAULT_TTL_S)))
+    settings = read_conf(conf)
+    if any(key.startswith("secret") for key in settings):
+        raise ConfigError("a job on Ray makes its own secret: remove the secret from rdzv_conf")
+    ttl_s = parse_lease(settings.get("lease", str(DEFAULT_TTL_S)))
     run_id, secret = f"ray-{secrets.token_hex(4)}", secrets.token_hex(32)
     here = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(
         ray.get_runtime_context().get_node_id(), soft=False
