@@ -34,10 +34,10 @@ def compare(descriptions: Sequence[bytes]) -> None:
     for name in sorted(its.removesuffix(NEWER) for its in ranks if its.endswith(NEWER)):
         old = ranks.get(name + KEPT, {})
         if old and (others := ranks[name + NEWER].keys() - old.keys()):
+            path, rank = name.partition(" ")[2], ranks[name + NEWER][min(others)]
             raise ConfigError(
-                f"{name} has changed since the job began, and the node of rank "
-                f"{ranks[name + NEWER][min(others)]} does not have its old content. Start the job "
-                "again with the content that you want"
+                f"{path} has changed since the job began, and the node of rank {rank} does not "
+                "have its old content. Start the job again with the content that you want"
             )
     for name in sorted(kept):
         if len(ranks[name]) > 1:

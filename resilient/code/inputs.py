@@ -51,7 +51,8 @@ class SetUpFiles:
     """The text files that this process reads before its training.
 
     Attributes:
-        seen: the checksums of the files that this process has got in repeated code.
+        seen: the checksums of the files that this process has got in repeated code. The script
+            may rewrite a file between two trainings, so each name begins with a training's number.
 
     Args:
         keeping: returns None as long as the process has no code version.
@@ -126,7 +127,7 @@ class SetUpFiles:
         if not self._is_repeated or shelf.has(changed_inputs_of(digest), key):
             return None
         if (used := content if kept is None else kept) is not None:
-            self.seen[name + (NEWER if kept is None else KEPT)] = checksum(used)[:16]
+            self.seen[key + (NEWER if kept is None else KEPT)] = checksum(used)[:16]
         return None if kept == content else kept
 
 

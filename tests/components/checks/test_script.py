@@ -124,6 +124,34 @@ class ProtectsOneOfTwoLoaders(Script):
         job.protect(first=self.loaders[0], **objects)
 
 
+class TrainsTwiceInAnEpoch(Script):
+    def loader(self, job):
+        self.own = job.loader(DATA, 8)
+        return (batch for _ in range(2) for batch in self.own)
+
+    def protect(self, job, *, loader, **objects):
+        job.protect(loader=self.own, **objects)
+
+
+class KeepsTheLoaderOfAnEarlierEpoch(Script):
+    """A recovery in the second epoch would not have this loader."""
+
+    def loader(self, job):
+        return self
+
+    def protect(self, job, *, loader, **objects):
+        job.protect(loader=job.loader(DATA, 8), **objects)
+
+    def epochs(self, job):
+        for epoch in job.epochs(2):
+            if epoch == 0:
+                self.own = job.loader(DATA, 16)
+            yield epoch
+
+    def __iter__(self):
+        return iter(self.own)
+
+
 class ProtectsAKeptDataLoader(Script):
     def loader(self, job):
         return DataLoader(DATA, 8)
@@ -174,6 +202,8 @@ MISTAKES: dict[Callable[[], Script], str] = {
     StepsTooEarlyOnFewerRanks: "write `if loader.step_due:` before optimizer.step()",
     ZipsTwoStreams: "cannot use iterable data together with another protected loader",
     ProtectsOneOfTwoLoaders: "Pass each loader of the training to job.protect()",
+    TrainsTwiceInAnEpoch: "it may train on it only once",
+    KeepsTheLoaderOfAnEarlierEpoch: "For another loader in each epoch",
     ProtectsAKeptDataLoader: "before it, and read that loader in the loop",
     ForgetsTheScheduler: "a fault would reset the StepLR, because it is not protected",
     ForgetsTheAverage: "a fault would reset the AveragedModel, because it is not protected",

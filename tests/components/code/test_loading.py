@@ -182,6 +182,16 @@ def test_a_text_file_that_the_job_makes_is_read_from_disk(tmp_path, name):
     assert node.run("", set_up(name, is_repeated=True)) == "new new"
 
 
+def test_a_set_up_may_read_another_content_than_the_preamble(tmp_path):
+    node, read = Node(tmp_path), READ.format("run.yaml", "run.yaml")
+    node.write({"script.py": f"from pathlib import Path  # resilient\n{read}", "run.yaml": "a"})
+    node.run("import script")
+    node.write({"run.yaml": "b"})
+    check = "comparison.compare([comparison.own_description()])"
+    later = f"{set_up('run.yaml', is_repeated=True)}; {check}"
+    assert node.run("import script", later) == "a a\nb b"
+
+
 def test_a_later_node_with_an_edited_text_file_does_not_train(tmp_path):
     first, later = Node(tmp_path), Node(tmp_path)
     first.write({"params.json": "old"})

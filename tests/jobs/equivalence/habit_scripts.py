@@ -101,9 +101,9 @@ def own_loader(data, batch_size, epoch=0, **options):
     return DataLoader(data, batch_size, sampler=sampler, **options)
 
 
-@row("rank=1,step=15 rank=0,step=18 rank=1,step=20", without=("fewer",), is_stopped=True)
+@row("rank=1,step=30 rank=0,step=36 rank=1,step=38", without=("fewer",), is_stopped=True)
 def batch_size_doubled_in_each_epoch(job):
-    own = own_loader(Points(), 2)
+    own = own_loader(Points(192), 2)
 
     def double(epoch):
         own.sampler.set_epoch(epoch)
