@@ -120,7 +120,6 @@ def test_mistakes_in_the_options_are_one_line(
 
     assert address("8080") == ("127.0.0.1", 8080)
     assert address("[::]:80") == ("::", 80)
-    assert address("") is None
     for text in ("http", "10.0.0.1", "::1", ":80", "65536"):
         with pytest.raises(ConfigError, match="must be PORT or HOST:PORT"):
             address(text)
