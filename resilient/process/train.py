@@ -224,8 +224,6 @@ def train(
                 except BaseException as error:
                     if os.getpid() != pid:
                         _exit_forked_child(error)
-                    if isinstance(error, BdbQuit):  # a recovery would stop at the breakpoint again
-                        raise ConfigError("you have quit the debugger") from None
                     if not isinstance(error, SystemExit):
                         raise
                     raise _refusal_of_exit(error, call) from None
@@ -472,6 +470,8 @@ def _call_or_repeat(call: TrainCall, function: Callable[[], Any]) -> Any:
         value = function()
     except AlreadyReturned as returned:
         return returned.value
+    except BdbQuit:  # a recovery would stop at the breakpoint again
+        raise ConfigError("you have quit the debugger") from None
     if call.epochs.may_have_returned and not call.is_rehearsal:
         early.note(call.steps.step + call.steps.is_made, value)
     early.compare(value)

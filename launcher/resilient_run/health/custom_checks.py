@@ -61,6 +61,9 @@ _BY_CODE = {
     3: HealthVerdict.UNKNOWN,
 }
 _NOT_EXECUTED = (126, subprocess_guard.NOT_STARTED)
+_OF_INTERPRETER = re.compile(
+    r"^Traceback \(most recent|^(Syntax|Indentation)Error: |\d: [Ss]yntax error", re.MULTILINE
+)
 _HOW_TO_EXECUTE = (
     "a script needs a first line such as #!/bin/sh, Unix line endings, no byte order mark, and the "
     "programs that it calls"
@@ -154,13 +157,26 @@ def _run(what: str, timeout_s: float, stopped: socket.socket | None = None) -> l
     lines = [line for line in out.splitlines() if line.strip()]
     reading = (lines[0] if lines else f"exit code {code}")[:MAX_TEXT]
     errors = err.strip().splitlines()
-    if is_script(what) and code in _BY_CODE:
+    # An interpreter that cannot run a script exits with 1 or 2, like a check with a verdict.
+    if is_script(what) and code and errors and _has_windows_line_endings(what):
+        why = "the script has Windows line endings: save it with Unix line endings"
+        return [FailedRun(name, reading, HealthVerdict.UNKNOWN, why)]
+    if is_script(what) and code in _BY_CODE and not (code and _OF_INTERPRETER.search(err)):
         why = (lines[1:] or errors or [f"exit code {code}"])[-1][:MAX_TEXT] if code else ""
         return [Check(name, reading, _BY_CODE[code], why)]
     why = (errors or lines[1:] or [f"exit code {code}"])[-1][:MAX_TEXT]
     if is_script(what) and code in _NOT_EXECUTED:
         why += f" ({_HOW_TO_EXECUTE})"
     return [FailedRun(name, reading, HealthVerdict.UNKNOWN, why)]
+
+
+def _has_windows_line_endings(path: str) -> bool:
+    """Return whether a script has them where they do harm: in its first line, or for a shell."""
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        first, rest = file.readline(MAX_TEXT), file.read(MAX_KEPT_BYTES)
+        is_shell = re.search(rb"sh\b", first) is not None
+        return first.startswith(b"#!") and b"\r\n" in first + rest * is_shell
+    return False
 
 
 def run_guarded(
