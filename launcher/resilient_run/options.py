@@ -8,6 +8,7 @@ options all come from `TABLE`. To add an option, add a row and an attribute of t
 from __future__ import annotations
 
 import contextlib
+import functools
 import glob
 import hashlib
 import math
@@ -21,7 +22,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from torch.distributed.argparse_util import check_env, env
+from torch.distributed.argparse_util import env
 from torch.distributed.elastic.multiprocessing import LogsSpecs, Std
 from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
 
@@ -352,17 +353,16 @@ class Option(NamedTuple):
         parser has the option already, adjust it to this row."""
         names, value = sorted({self.name, f"--{self.attribute}"}), self.usage.partition(" ")[2]
         if of_torchrun := parser._option_string_actions.get(self.name):
-            if value in ("TIME", "DIR"):
+            if value in ("TIME", "DIR") or self.name in ("--nnodes", "--nproc-per-node"):
                 of_torchrun.type = values.filled
             if self.default is not None and f"PET_{self.attribute.upper()}" not in os.environ:
                 parser.set_defaults(**{self.attribute: self.default})
         elif not value:
-            parser.add_argument(*names, action=check_env)
+            parser.add_argument(*names, action="store_true", default=self._is_set_by_variable())
         elif value.startswith("{"):
             choices = value[1:-1].split(",")
-            parser.add_argument(
-                *names, action=env, type=str.lower, choices=choices, default=self.default
-            )
+            read = functools.partial(values.one_of, choices)  # `choices=` would miss a variable
+            parser.add_argument(*names, action=env, type=read, default=self.default)
         else:
             parser.add_argument(
                 *names,
@@ -370,6 +370,13 @@ class Option(NamedTuple):
                 type=int if value in ("N", "STEP", "STEPS") else values.filled,
                 default=None if self.default == "" else self.default,
             )
+
+    def _is_set_by_variable(self) -> bool:
+        name = f"PET_{self.attribute.upper()}"
+        text = os.environ.get(name, "0").strip().lower()
+        if not text.isdigit() and text not in ("true", "yes", "false", "no"):
+            raise ConfigError(f"{name}={text}: must be 1 or 0")
+        return text in ("true", "yes") or (text.isdigit() and int(text) > 0)
 
     def value_in(self, args: Namespace) -> Any:
         """Return the checked and converted value. A mistake raises a ConfigError."""
@@ -646,6 +653,8 @@ def read_values(args: Namespace) -> None:
     """Check and convert the values in `args`. A mistake raises a ConfigError."""
     for option in OPTIONS:
         setattr(args, option.attribute, option.value_in(args))
+    if args.standalone and args.nnodes.startswith("1:"):
+        args.nnodes = "1:1"  # no other node could find this job
     _check_checkpoints(args)
     _check_exclusions(args)
 

@@ -163,8 +163,12 @@ def _c10d(args: Any, conf: Mapping[str, str], run_id: str) -> RendezvousOptions:
         is_host = int(args.node_rank) == 0
         if not endpoint:
             master = str(args.master_addr).strip().strip("[]")
+            if master.count(":") == 1:
+                raise ConfigError(f"--master-addr {master}: give the port with --master-port")
             endpoint = join_host_port(master, args.master_port or DEFAULT_MASTER_PORT)
             what = "--master-addr and --master-port"
+    if not endpoint and args.nnodes.startswith("1:"):
+        endpoint = "localhost"  # as for torchrun
     if not endpoint:
         raise ConfigError(
             f"--nnodes {args.nnodes} with --rdzv-backend c10d needs --rdzv-endpoint HOST[:PORT]. "

@@ -16,6 +16,13 @@ from resilient_run.durations import EXAMPLES, seconds_in
 _KINDS = {kind.lower(): kind for kind in KINDS}
 
 
+def one_of(choices: list[str], text: str) -> str:
+    """Return the choice that a text names, in any letter case."""
+    if (choice := text.strip().lower()) not in choices:
+        raise ArgumentTypeError(f"invalid choice: {text!r} (choose from {', '.join(choices)})")
+    return choice
+
+
 def filled(text: str) -> str:
     """Return a text that is not empty. An unset variable must not turn an option off silently."""
     if not text.strip():

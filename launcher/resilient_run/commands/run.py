@@ -198,7 +198,7 @@ def parse(arguments: Sequence[str]) -> Options:
     from resilient_run.options import read_values
 
     parser = make_parser(shows_all="--help-all" in arguments)
-    parser.set_defaults(nnodes=os.environ.get("PET_NNODES", ""))  # "" means that it is missing
+    parser.set_defaults(nnodes=os.environ.get("PET_NNODES"))  # None means that it is missing
     args, unknown = parser.parse_known_args(list(arguments))
     if unknown:
         _refuse_unknown(unknown[0].partition("=")[0], parser._option_string_actions)

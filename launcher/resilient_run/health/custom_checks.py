@@ -156,18 +156,25 @@ def _run(what: str, timeout_s: float, stopped: socket.socket | None = None) -> l
         return _read(name, out)
     lines = [line for line in out.splitlines() if line.strip()]
     reading = (lines[0] if lines else f"exit code {code}")[:MAX_TEXT]
-    errors = err.strip().splitlines()
-    # An interpreter that cannot run a script exits with 1 or 2, like a check with a verdict.
-    if is_script(what) and code and errors and _has_windows_line_endings(what):
-        why = "the script has Windows line endings: save it with Unix line endings"
-        return [FailedRun(name, reading, HealthVerdict.UNKNOWN, why)]
-    if is_script(what) and code in _BY_CODE and not (code and _OF_INTERPRETER.search(err)):
-        why = (lines[1:] or errors or [f"exit code {code}"])[-1][:MAX_TEXT] if code else ""
+    errors, last_resort = err.strip().splitlines(), [f"exit code {code}"]
+    hint = _why_not_run(what, code, err) if is_script(what) else ""
+    if hint is None:
+        why = (lines[1:] or errors or last_resort)[-1][:MAX_TEXT] if code else ""
         return [Check(name, reading, _BY_CODE[code], why)]
-    why = (errors or lines[1:] or [f"exit code {code}"])[-1][:MAX_TEXT]
-    if is_script(what) and code in _NOT_EXECUTED:
-        why += f" ({_HOW_TO_EXECUTE})"
-    return [FailedRun(name, reading, HealthVerdict.UNKNOWN, why)]
+    why = (errors or lines[1:] or last_resort)[-1][:MAX_TEXT]
+    return [FailedRun(name, reading, HealthVerdict.UNKNOWN, why + hint)]
+
+
+def _why_not_run(path: str, code: int, err: str) -> str | None:
+    """Return None if the exit code of a script is its verdict, or else what to add to its error.
+
+    An interpreter that cannot run a script exits with 1 or 2, like a check with a verdict.
+    """
+    if code and err and _has_windows_line_endings(path):
+        return " (the script has Windows line endings: save it with Unix line endings)"
+    if code in _BY_CODE and not (code and _OF_INTERPRETER.search(err)):
+        return None
+    return f" ({_HOW_TO_EXECUTE})" if code in _NOT_EXECUTED else ""
 
 
 def _has_windows_line_endings(path: str) -> bool:

@@ -84,8 +84,11 @@ def read(path: str, warn: Callable[[str], None] = say) -> dict[str, Machine]:
 
 
 def record_of(name: str, found: dict[str, Machine]) -> Machine:
-    """Return the record of a machine among those that `read` has found, or an empty one."""
-    return replace(found.get(_speller(found)(name), Machine(name)), name=name)
+    """Return the record of a machine among those that `read` has found, or an empty one. A list
+    may have the name without its domain."""
+    records = (found.get(_speller(found)(its)) for its in (name, name.partition(".")[0]))
+    known = sorted(filter(None, records), key=lambda its: not its.evidence)
+    return replace(known[0] if known else Machine(name), name=name)
 
 
 def listed(path: str) -> list[str]:

@@ -55,8 +55,9 @@ def read(conf: Mapping[str, str], of_variable: str | None, *, uses_home: bool) -
 
 
 def _of_text(text: str, source: str) -> bytes:
-    """Return the first line, without the marks and the white space that editors and tools add."""
-    line = text.removeprefix("\ufeff").strip().partition("\n")[0].strip()
+    """Return the text without the marks and the white space that editors and tools add. All lines
+    count, because the first one may be a comment or the heading of a key."""
+    line = "\n".join(map(str.strip, text.removeprefix("\ufeff").strip().split("\n")))
     if len(line) < MIN_LENGTH:
         raise ConfigError(
             f"{source}: the secret has fewer than {MIN_LENGTH} characters. Make one with "

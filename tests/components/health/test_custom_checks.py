@@ -254,7 +254,11 @@ FANS = b"#!/bin/sh\necho fan 3 is dead\nexit 2\n"
         ("--health-check=./fans.sh", FANS.replace(b"\n", b"\r\n"), "Unix line endings"),
         ("--health-check=./fans.sh", b"#!/usr/bin/env sh\r\nexit 2\r\n", "Unix line endings"),
         ("--health-check=./fans.sh", b"#!/bin/bash -e\r\nexit 0\r\n", "Unix line endings"),
-        ("--health-check=./fans.sh", b"#!/bin/sh\nexit 0\r\n", "Unix line endings"),
+        (
+            "--health-check=./fans.sh",
+            b"#!/bin/sh\nif true; then\r\n:\r\nfi\r\n",
+            "Unix line endings",
+        ),
         ("--health-check=./fans.sh", b"#!/bin/sh\nif true; then\n", "yntax error"),
         ("--health-check=./fans.sh", b"#!/usr/bin/env python3\nimport no_fans\n", "no_fans"),
         ("--health-check=./fans.sh", b"\xef\xbb\xbf" + FANS, "no byte order mark"),

@@ -180,3 +180,10 @@ def test_each_line_that_cannot_be_read_is_named_and_the_others_count(path, capsy
     for warnings in (printed.err.splitlines(), of_agent):
         for number, warning in zip((2, 4), warnings, strict=True):
             assert f"line {number} of {path}" in warning and cause in warning
+
+
+def test_a_listed_name_needs_no_domain(tmp_path) -> None:
+    (tmp_path / "machines").write_text("GPU-17\n")
+    found = machine_file.read(str(tmp_path / "machines"))
+    assert machine_file.record_of("gpu-17.cluster.local", found).evidence
+    assert not machine_file.record_of("gpu-170.cluster.local", found).evidence

@@ -38,6 +38,9 @@ ETCD = "--nnodes 2:4 --rdzv-backend etcd3 --rdzv-id a --rdzv-endpoint 127.0.0.1"
         ("--nnodes 0:2", "--nnodes 0:2: must be MIN:MAX"),
         ("--nnodes 2 --rdzv-backend c10d", "needs --rdzv-endpoint HOST"),
         ("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint a:b", "--rdzv-endpoint a:b: must be"),
+        ("--nnodes 2 --master-addr a:1", "give the port with --master-port"),
+        ("--nnodes= --standalone", "the value is empty"),
+        ("--nproc-per-node=", "the value is empty"),
         ("--nnodes 2 --standalone", "--standalone is for one node"),
         ("--node-rank 1", "--node-rank 1: with one node it can only be 0"),
         ("--nnodes 2 --rdzv-backend etcd3 --rdzv-id a", "needs --rdzv-endpoint"),
@@ -168,7 +171,7 @@ def secret_file(text: str, mode: int = 0o600, name: str = "secret") -> str:
 
 
 @pytest.mark.security
-@pytest.mark.parametrize("form", ["{}", "{}\n", "{}\r", "{} \r\n", "\ufeff{}\r\n", "\n{}\nmore"])
+@pytest.mark.parametrize("form", ["{}", "{}\n", "{}\r", "{} \r\n", "\ufeff{}\r\n", "\n{}\n\n"])
 def test_a_secret_is_the_same_from_a_file_and_from_the_variable(
     parse: Any, monkeypatch: pytest.MonkeyPatch, form: str
 ) -> None:
@@ -390,3 +393,21 @@ def test_a_requeued_job_avoids_only_as_many_machines_as_it_can_spare() -> None:
     assert slurm.avoidable(["B", "d", "gone"], nodes, ["a", "b"], []) == ["b", "d"]
     assert slurm.avoidable(["a", "b", "c"], nodes, ["b", "c"], []) == ["b"]
     assert slurm.avoidable(["b"], nodes, ["a", "b"], ["c"]) == []
+
+
+def test_an_elastic_job_that_may_have_one_node_needs_no_endpoint(parse: Any) -> None:
+    assert not parse("--standalone --nnodes 1:4").rendezvous.has_peers
+    assert parse("--nnodes 1:2 --rdzv-backend c10d").rendezvous.endpoints == ("localhost:29400",)
+
+
+def test_all_lines_of_a_secret_count(parse: Any) -> None:
+    keys = (f"-----BEGIN OPENSSH PRIVATE KEY-----\r\n{its}\r\n" for its in "ab")
+    assert len({parse(C10D, secret_file(key)).rendezvous.secret for key in keys}) == 2
+
+
+def test_a_variable_is_checked_like_its_option(parse: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PET_NEW_PROCESSES", "true")
+    assert parse("").new_processes
+    monkeypatch.setenv("PET_ON_NAN", "bad")
+    with pytest.raises(ConfigError, match="invalid choice: 'bad'"):
+        parse("")
