@@ -182,6 +182,7 @@ def adapt_checkpoints() -> None:
 
 def run_managed(job) -> None:
     objects = build(job.device) | {"loader": job.loader(SAMPLES, batch_size=1)}
+    job.mark_handled("step", "readings", "facts")
     job.protect(**objects)
     for _ in job.epochs(1):
         train(job.device, **objects)

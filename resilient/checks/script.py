@@ -1,7 +1,6 @@
 """Finds mistakes in a script in the first steps of a job, before a fault can do harm.
 
-The checks only read. A mistake that would certainly change the training ends the job. Variables
-that may or may not matter get one line each; see carried.py.
+The checks only read. A mistake with which a fault would change the result ends the job.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.optim.swa_utils import AveragedModel
 
 from resilient.checks.carried import CarriedVariables
+from resilient.checks.corrections import refusal_of
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.state.objects.marks import items_of
@@ -66,7 +66,9 @@ class ScriptChecks:
         self._has_checked_first_step = False
         self._is_first_rank = generation_context.rank == generation_context.generation == 0
         carried = CarriedVariables(objects.values(), is_restored, handled)
-        self._carried = carried if self._is_first_rank else None
+        # A fault may have come before the check was complete.
+        is_new = self._is_first_rank or generation_context.resume_point.step <= 2
+        self._carried = carried if is_new and generation_context.rank == 0 else None
         self._hook = None
         if all(isinstance(value, _WITHOUT_OPTIMIZERS) for value in objects.values()):
             self._hook = register_optimizer_step_pre_hook(self._check_optimizer)
@@ -86,11 +88,11 @@ class ScriptChecks:
         if self._steps.step == 2 and self._is_first_rank:
             self._check_read_ahead()
         if self._carried is not None:
-            lines = self._carried.look(sys._getframe(), self._steps.step)
-            if lines is not None:
+            found = self._carried.look(sys._getframe(), self._steps.step)
+            if found is not None:
                 self._carried = None
-            for line in lines or ():
-                say(line)
+            if found:
+                self._steps.leave_with(ConfigError(refusal_of(found)))
 
     def _name_hook_states(self) -> None:
         """Say so if a communication hook of DDP has a state that is not protected."""

@@ -37,7 +37,7 @@ from msgspec.structs import replace
 from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from resilient.checks.loop_source import has_return, loops_around
+from resilient.checks.liveness import has_return, loops_around
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted

@@ -404,14 +404,13 @@ class Job:
     # ------------------------------------------------------------ in the loop
 
     def mark_handled(self, *names: str) -> None:
-        """Say that the script itself restores or recomputes these variables after a fault.
+        """Accept that a fault resets these variables, which the loop carries without protection.
 
-        The job then says no line about them, such as "this loop carries x from step to step
-        without protection". It protects nothing more, so test the script with `resilient check`.
-        Call this before the first step.
+        The job refuses such a loop otherwise. Use this if the script itself restores or recomputes
+        the variables, or if their loss does no harm. Call this before the first step.
 
         Args:
-            names: of the variables, as these lines show them.
+            names: of the variables, as the refusal shows them.
 
         Raises:
             ConfigError: an argument is no name.

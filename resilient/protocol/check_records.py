@@ -23,9 +23,6 @@ CUT = "cut"
 PATHS = "paths.json"
 """The file in which rank 0 lists each path of the protected objects, its fate and the reason."""
 
-LOST_TENSORS = "A fault loses the tensors in "
-"""Begins the sentence in which a rank names an unprotected object that no record contains."""
-
 TRIAL_SEED = 1
 
 

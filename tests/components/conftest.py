@@ -32,3 +32,10 @@ def nothing_left_of_data_workers() -> Iterator[None]:
     process.current_process()._config.pop("tempdir", None)  # type: ignore[attr-defined]
     scratch.remove(directory)
     assert not os.path.exists(directory)
+
+
+@pytest.fixture(autouse=True)
+def loops_may_carry_observations(monkeypatch) -> None:
+    """The loops of these tests collect what they see in lists, which a job would refuse. A module
+    that tests this refusal overrides the fixture."""
+    monkeypatch.setattr("resilient.checks.carried.CarriedVariables.look", lambda *_: [])

@@ -423,20 +423,6 @@ def module_parts(module: nn.Module) -> list[Any]:
     return [*params.values(), *children, *below]
 
 
-def has_tensors(value: Any, is_open: Callable[[Any], bool], depth: int = 3) -> bool:
-    """Return whether a value is or contains a parameter, or an array of several numbers.
-
-    Args:
-        is_open: returns whether an array counts, or whether to look into another object.
-    """
-    if issubclass(type(value), nn.Module):
-        return any(is_open(its) for its in module_parts(value) if isinstance(its, nn.Parameter))
-    if issubclass(type(value), (Tensor, numpy.ndarray)):
-        return is_open(value) and math.prod(value.shape) > 1
-    parts = items_of(value)[:MAX_COMPARED] if depth and is_open(value) else ()
-    return any(has_tensors(part, is_open, depth - 1) for part in parts)
-
-
 def has_pinned(value: Any, depth: int = 3) -> bool:
     """Return whether a value or one of its nearer parts is in pinned memory."""
     if issubclass(type(value), (Tensor, numpy.ndarray)):

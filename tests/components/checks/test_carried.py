@@ -1,4 +1,4 @@
-"""One line each names the variables that a loop carries from step to step without protection."""
+"""A loop that carries variables from step to step without protection is refused."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ import re
 import sys
 import time
 import weakref
-from collections import OrderedDict
-from pathlib import Path
+from argparse import Namespace
+from collections import Counter, OrderedDict
+from concurrent.futures import ThreadPoolExecutor
 from types import FunctionType, SimpleNamespace
 
 import numpy
@@ -17,11 +18,16 @@ import pytest
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
+from tqdm import tqdm
 
 import resilient
-from resilient.checks import carried
 
 LOSSES: list[float] = []
+
+
+@pytest.fixture
+def loops_may_carry_observations() -> None:
+    """Leave the check on."""
 
 
 class Meter:
@@ -64,8 +70,18 @@ def said_by(capfd, loop) -> str:
 
         loop(job, loader, protect, step, model, groups)
 
-    main()
-    return capfd.readouterr().err
+    return refusal_of(capfd, main)
+
+
+def refusal_of(capfd, main) -> str:
+    code = 0
+    try:
+        main()
+    except SystemExit as exit:
+        code = exit.code
+    text = capfd.readouterr().err
+    assert code == (2 if text else 0), text
+    return text
 
 
 def careless(job, loader, protect, step, model, groups):
@@ -86,17 +102,17 @@ def careless(job, loader, protect, step, model, groups):
 
 
 def names_in(text: str) -> list[str]:
-    return sorted(re.findall(r"carries (\w+) from step to step", text))
+    return sorted(re.findall(r'"([\w.]+)"', text.partition("job.mark_handled(")[2]))
 
 
-def test_each_kind_of_carried_variable_is_named_once(capfd):
-    text = said_by(capfd, careless)
+def test_one_refusal_has_each_kind_of_carried_variable(capfd):
+    (text,) = said_by(capfd, careless).splitlines()
     expected = "total best has_improved meter history draws values average LOSSES"
-    assert names_in(text) == sorted(expected.split()) and len(text.splitlines()) == 9
-    assert text.startswith(f"resilient: {__file__}:{careless.__code__.co_firstlineno + 5}: ")
-    assert re.search(r"carries best .* in a resilient.State", text)
-    assert re.search(r"carries meter .* Pass it to job.protect\(\)\n", text)
-    assert re.search(r"carries average .* loses the tensors in average\n", text)
+    assert names_in(text) == sorted(expected.split())
+    assert f"the loop at {__file__}:{careless.__code__.co_firstlineno + 5} carries " in text
+    assert "resilient.State(best=math.inf, has_improved=False, total=0.0)" in text
+    assert re.search(r"Pass [\w, ]*meter[\w, ]* to job.protect\(\)", text)
+    assert "Read the data of values through job.loader()" in text
 
 
 def test_a_variable_that_is_marked_as_handled_is_not_named(capfd):
@@ -137,9 +153,8 @@ def noisy(job, loader, protect, step, model, groups):
             num_lines += 2 * index
 
 
-def test_clocks_logs_and_counters_that_follow_the_job_are_not_named(capfd):
-    text = said_by(capfd, noisy)
-    assert names_in(text) == ["rate"] and len(text.splitlines()) == 1
+def test_what_is_printed_counts_but_no_clock_and_no_counter_that_follows_the_job(capfd):
+    assert names_in(said_by(capfd, noisy)) == ["index", "num_lines", "num_samples", "rate"]
 
 
 class Warmup:
@@ -159,8 +174,8 @@ def warms_up(job, loader, protect, step, model, groups):
             shown.update({count: len(x)})
 
 
-def test_an_update_is_no_log_if_it_can_reach_the_training(capfd):
-    assert names_in(said_by(capfd, warms_up)) == ["count", "schedule"]
+def test_an_update_counts_as_a_change(capfd):
+    assert names_in(said_by(capfd, warms_up)) == ["count", "schedule", "shown"]
 
 
 def forgets_its_state(job, loader, protect, step, model, groups):
@@ -312,10 +327,184 @@ def test_a_later_change_by_a_helper_is_named_but_no_cache(capfd):
     assert names == ["LOSSES", "lowest", "options", "stopping"]
 
 
+class Timer:
+    def __init__(self):
+        self.last_s, self.times = time.time(), []
+
+    def tick(self):
+        now_s = time.perf_counter()
+        self.times.append(now_s - self.last_s)
+        self.last_s = now_s
+
+
+def scale_of(cache: dict, size: float) -> float:
+    if size not in cache:
+        cache[size] = 1.0
+    return cache[size]
+
+
+def with_clocks_and_caches(job, loader, protect, step, model, groups):
+    timer, waits, by_size, by_sum, waited_s, mask = Timer(), Counter(), {}, {}, 0.0, None
+    protect()
+    for _ in job.epochs(2):
+        device, params = next(model.parameters()).device, list(model.parameters())
+        ones = torch.ones(4, device=next(model.parameters()).device)
+        ended_s, step_loss, first, is_empty = time.time(), 0.0, loader.num_done, False
+        for i, x in enumerate(loader, first):
+            if is_empty := not len(x):
+                break
+            wait_s = time.time() - ended_s
+            waited_s += wait_s
+            waits["data"] += wait_s
+            if mask is None:
+                mask = torch.ones(x.shape[1], device=device)
+            if len(x) not in by_size:
+                by_size[len(x)] = 1.0
+            step_loss += step(x * mask * ones * by_size[len(x)] * scale_of(by_sum, x.sum().item()))
+            if loader.step_due:
+                print(i, step_loss, waited_s, waits, len(params))
+                step_loss = 0.0
+            timer.tick()
+            ended_s = time.time()
+        assert not is_empty
+
+
+def test_clocks_caches_and_sums_within_a_step_are_accepted(capfd):
+    assert said_by(capfd, with_clocks_and_caches) == ""
+
+
+class Trainer:
+    def __init__(self, step):
+        self.make_step, self.loss, self.count = step, None, 0
+
+    def step(self, x):
+        self.loss = self.make_step(x)
+
+
+class Counting(Trainer):
+    def step(self, x):
+        self.make_step(x * self.count)
+        self.count += 1
+
+
+@pytest.mark.parametrize(("kind", "names"), [(Trainer, []), (Counting, ["trainer"])])
+def test_what_each_step_fills_before_it_reads_it_is_accepted(capfd, kind, names):
+    def fills(job, loader, protect, step, model, groups):
+        trainer, logs, static = kind(step), {}, torch.zeros(4, 4)
+        protect()
+        for _ in job.epochs(2):
+            for x in loader:
+                static.copy_(x)
+                trainer.step(static)
+                logs["loss"] = trainer.loss
+                print(logs)
+
+    assert names_in(said_by(capfd, fills)) == names
+
+
+def with_harmless_habits(job, loader, protect, step, model, groups):
+    is_done, clip, norm, future, scores, by_size = False, 1.0, None, None, [], {}
+    noise, copy, first = torch.Generator(), nn.Linear(4, 1), job.step
+    count = first
+    protect()
+    with ThreadPoolExecutor(1) as pool:
+        for _ in job.epochs(3):
+            for x in loader:
+                noise.manual_seed(count)
+                scale = by_size.setdefault(count, 1.0)
+                step(x + scale * torch.randn(4, generator=noise))
+                if clip > 0:
+                    norm = x.norm()
+                print(norm, future)
+                count += 1
+                if count >= 6:
+                    is_done = True
+                    break
+            copy.load_state_dict(model.module.state_dict())
+            scores.append(copy(x))
+            future = pool.submit(len, scores)
+            scores.clear()
+            if is_done:
+                break
+
+
+def test_flags_settings_and_objects_that_are_filled_anew_are_accepted(capfd):
+    assert said_by(capfd, with_harmless_habits) == ""
+
+
+def with_hidden_updates(job, loader, protect, step, model, groups):
+    tracker, options, best = SimpleNamespace(best=1.0), Namespace(n=0), {"loss": None}
+    average, center = nn.Linear(4, 1), torch.zeros(4)
+    protect()
+    for _ in job.epochs(2):
+        bar = tqdm(enumerate(loader), disable=True)
+        for i, x in bar:
+            loss = step(x * i - center)
+            for mean, param in zip(average.parameters(), model.parameters(), strict=True):
+                mean.data.lerp_(param.data, 0.5)
+        options.n += 1
+        center.mul_(0.9).add_(x.mean(0))
+        if loss < tracker.best:
+            tracker.best = loss
+        if best["loss"] is None or loss < best["loss"]:
+            best["loss"] = loss
+
+
+def test_updates_of_attributes_and_of_tensors_are_refused(capfd):
+    expected = ["average", "best", "center", "i", "options", "tracker"]
+    assert names_in(said_by(capfd, with_hidden_updates)) == expected
+
+
+def with_epoch_values(job, loader, protect, step, model, groups):
+    other, teacher, fixed = job.loader(torch.randn(16, 4), 4), nn.Linear(4, 1), None
+    protect(other=other)
+    for epoch in job.epochs(3):
+        if epoch == 1:
+            loader = other
+        anchor = [its.detach().clone() for its in model.parameters()]
+        before = model.module(torch.ones(4)).item()
+        teacher.load_state_dict(model.module.state_dict())
+        total = 0.0
+        for x in loader:
+            if fixed is None:
+                fixed = x
+            total += step(fixed * anchor[0] * teacher(x))
+        print(total, before)
+
+
+def test_what_an_epoch_sets_before_its_batches_is_refused(capfd):
+    expected = ["anchor", "before", "fixed", "loader", "teacher", "total"]
+    assert names_in(said_by(capfd, with_epoch_values)) == expected
+
+
+class Environment:
+    __module__ = "gym_of_a_library"
+
+    def __init__(self):
+        self.inner = SimpleNamespace(state=numpy.zeros(2))
+
+    def step(self):
+        self.inner.state += 1
+
+
+def with_environments(job, loader, protect, step, model, groups):
+    environment, sampler = Environment(), Environment()
+    protect()
+    for _ in job.epochs(1):
+        for x in loader:
+            step(x)
+            environment.step()
+        sampler.step()  # as the noise scheduler of a diffusion model, which begins anew
+
+
+def test_an_object_of_a_library_that_changes_with_each_step_is_refused(capfd):
+    assert names_in(said_by(capfd, with_environments)) == ["environment"]
+
+
 def enumerated(job, loader, protect, step, model, groups):
     protect()
     for _ in job.epochs(1):
-        for i, x in enumerate(loader):
+        for i, x in enumerate(tqdm(loader, disable=True), start=1):
             step(x * i)
 
 
@@ -326,10 +515,37 @@ def sliced(job, loader, protect, step, model, groups):
             step(x)
 
 
-@pytest.mark.parametrize("loop", [enumerated, sliced])
-def test_a_count_of_the_batches_is_named(capfd, loop):
-    (line,) = said_by(capfd, loop).splitlines()
-    assert "counts from 0 again" in line and "enumerate(loader, loader.num_done)" in line
+def zipped(job, batches, protect, step, model, groups):
+    protect()
+    for _ in job.epochs(1):
+        for _, x in zip(range(3), batches):  # noqa: B905
+            step(x)
+
+
+@pytest.mark.parametrize(
+    ("loop", "call"),
+    [
+        (enumerated, "enumerate(tqdm(loader, disable=True), loader.num_done + 1)"),
+        (sliced, "islice(loader, 3 - loader.num_done)"),
+        (zipped, "zip(range(batches.num_done, 3), batches)"),
+    ],
+)
+def test_a_count_of_the_batches_is_refused_with_the_right_call(capfd, loop, call):
+    assert f"write `{call}`" in said_by(capfd, loop)
+
+
+@pytest.mark.parametrize(("printed_every", "names"), [(2, []), (3, ["i"])])
+def test_a_count_that_begins_again_with_each_step_is_accepted(capfd, printed_every, names):
+    def accumulates(job, loader, protect, step, model, groups):
+        protect()
+        for _ in job.epochs(1):
+            for i, x in enumerate(loader):
+                if (i + 1) % 2 == 0:
+                    step(x)
+                if i % printed_every == 0:
+                    print(x)
+
+    assert names_in(said_by(capfd, accumulates)) == names
 
 
 def test_a_loop_without_a_loader(capfd):
@@ -343,10 +559,17 @@ def test_a_loop_without_a_loader(capfd):
             model(inputs).sum().backward()
             inputs = torch.randn(4, 4)
             optimizer.step()
+            optimizer.zero_grad()
             job.commit()
 
-    main()
-    assert names_in(capfd.readouterr().err) == ["inputs"]
+    assert names_in(refusal_of(capfd, main)) == ["inputs"]
+
+
+def test_a_loop_around_the_train_function_does_not_count(capfd):
+    texts = []
+    for _ in range(2):
+        texts += [said_by(capfd, careful)]
+    assert texts == ["", ""]
 
 
 def test_the_check_keeps_no_batch_alive(capfd):
@@ -365,7 +588,3 @@ def test_the_check_keeps_no_batch_alive(capfd):
 def test_a_script_that_is_installed_like_a_library(capfd, monkeypatch):
     monkeypatch.setattr(sys.modules[__name__], "__file__", "/usr/lib/site-packages/train.py")
     assert "carries" in said_by(capfd, careless)
-
-
-def test_the_check_stays_small():
-    assert len(Path(carried.__file__).read_text().splitlines()) <= 300

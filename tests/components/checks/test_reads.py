@@ -72,7 +72,11 @@ def test_a_read_of_the_original(capfd, make, num_lines, reads):
 
 @pytest.mark.parametrize("rebuild", [False, True])
 @pytest.mark.parametrize("is_protected", [False, True])
-def test_a_write_into_a_large_array_that_only_a_killed_rank_may_make(capfd, rebuild, is_protected):
+def test_a_write_into_a_large_array_that_only_a_killed_rank_may_make(
+    capfd, monkeypatch, rebuild, is_protected
+):
+    monkeypatch.undo()  # see `loops_may_carry_observations`
+
     @resilient.train
     def main(job):
         data = Subset(range(1000), numpy.arange(1000))
@@ -84,7 +88,8 @@ def test_a_write_into_a_large_array_that_only_a_killed_rank_may_make(capfd, rebu
                 if job.rank == 7:
                     loader.dataset.indices[3] = 0
 
-    main()
+    with contextlib.nullcontext() if is_protected else pytest.raises(SystemExit):
+        main()
     assert ("carries loader.dataset.indices" in capfd.readouterr().err) != is_protected
 
 

@@ -16,7 +16,6 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, WeightedRandomSampler
 
-from resilient.checks.carried import CarriedVariables
 from resilient.data import contents
 from resilient.data.samples import checksum_of_samples
 from resilient.errors import Interrupted
@@ -27,12 +26,6 @@ from tests.components.loop.test_steps import BEGINNING, Process
 FAULTS = 2, 4, 6, 9  # each of the three epochs has four steps
 LOST = "but the data continues without these changes"
 PERSISTENT = {"num_workers": 1, "persistent_workers": True}
-
-
-@pytest.fixture(autouse=True)
-def no_lines_about_the_test(monkeypatch):
-    """Keep the job from taking the variables of `Training` for those of a script."""
-    monkeypatch.setattr(CarriedVariables, "look", lambda *_: [])
 
 
 class Data(Dataset):

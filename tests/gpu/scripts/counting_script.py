@@ -49,6 +49,7 @@ def main(job: resilient.Job) -> None:
     scaler, stats = torch.GradScaler(), resilient.State(total=torch.zeros((), device=job.device))
     loader = job.loader(torch.randn(1000, 8), batch_size=4, shuffle=True)
     others = {"scheduler": scheduler, "scaler": scaler, "stats": stats, "loader": loader}
+    job.mark_handled("found", "row", "before")
     job.protect(model=model, optimizer=optimizer, **others)
     clock, found, row, before = gpu_emulator.Clock(), defaultdict(list), "start", Counter()
     clock.start(60)

@@ -49,6 +49,7 @@ def train(job: resilient.Job | None) -> None:
     data = torch.ones(2 * NUM_STEPS, WIDTH)
     loader = job.loader(data) if job else data[:NUM_STEPS].split(1)
     if job:
+        job.mark_handled("counts")
         job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(NUM_EPOCHS) if job else range(NUM_EPOCHS):
         for x in loader:

@@ -114,6 +114,7 @@ def main(job: resilient.Job) -> None:
         num_replicas=ARGS.microbatches,
         num_workers=ARGS.num_workers,
     )
+    job.mark_handled("told_to_raise")
     job.protect(
         model=model, optimizer=optimizer, scheduler=scheduler, loader=loader, average=average
     )

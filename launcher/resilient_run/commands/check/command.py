@@ -24,7 +24,6 @@ import msgspec
 
 from resilient.errors import ConfigError
 from resilient.protocol.check_records import (
-    LOST_TENSORS,
     VARIABLE,
     Recording,
     Role,
@@ -186,9 +185,6 @@ class Checkup:
         self._compare("stopped, and started again", "stop", reference, self._demand, stopped)
         if not self._why_fixed(reference):
             self._on_fewer_ranks(reference, steps[len(steps) // 2])
-        if lost := set(re.findall(rf"{LOST_TENSORS}(\w+)", "\n".join(self._notes))):
-            names = ", ".join(sorted(lost))
-            self._refute("objects without protection", f"DIFFER after a fault: {names}")
         self._print_notes()
         verdict = "All runs match." if self._is_safe else "The script is not safe yet."
         print(f"\n{verdict} The check has not run:")

@@ -7,10 +7,12 @@ them up. A data worker that comes from a fork server would then not get its data
 from __future__ import annotations
 
 import functools
+import linecache
+import marshal
 import pickle
 from collections.abc import Callable
 from multiprocessing.reduction import ForkingPickler
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any
 
 import cloudpickle
@@ -30,6 +32,15 @@ def begin() -> None:
         return create
 
     patch(ForkingPickler, "__init__", wrap)
+
+
+def load_code(data: bytes, lines: list[str]) -> CodeType:
+    """Return the code of a function. `lines` are those of its cell, if it has no file."""
+    code: CodeType = marshal.loads(data)
+    if lines:
+        path = code.co_filename  # an entry without a time is never checked against a file
+        linecache.cache.setdefault(path, (sum(map(len, lines)), None, lines, path))
+    return code
 
 
 def _reduce(value: Any) -> Any:

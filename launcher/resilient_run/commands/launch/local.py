@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import linecache
 import marshal
 import os
 import pickle
@@ -19,6 +20,7 @@ from typing import Any
 import cloudpickle
 
 from resilient.errors import ConfigError, JobFailed
+from resilient_run.commands.launch import by_value
 
 
 def launch(function: Callable[..., Any], *args: Any, nproc: int | str = 1, **options: Any) -> Any:
@@ -101,11 +103,14 @@ def run_agent(
 
 
 class _PicklerWithPlaces(cloudpickle.Pickler):
-    """Keeps the file name of each function, which cloudpickle drops. Tracebacks need it."""
+    """Keeps the file name of each function, which cloudpickle drops, and the text of each cell of a
+    notebook. Tracebacks and the checks of a script need them."""
 
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, CodeType):
-            return marshal.loads, (marshal.dumps(value),)
+            path = value.co_filename
+            lines = [] if os.path.exists(path) else linecache.getlines(path)
+            return by_value.load_code, (marshal.dumps(value), lines)
         return super().reducer_override(value)
 
 

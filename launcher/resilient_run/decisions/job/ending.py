@@ -21,6 +21,7 @@ from resilient.protocol.model import (
     Group,
     Outcome,
     Phase,
+    ResumeKind,
     StateCopy,
     Status,
     Wait,
@@ -40,6 +41,9 @@ from resilient_run.decisions.state import Drain, Ending, JobState
 
 MAX_BACK_OFF_S = 30
 """The back-off after a failed write grows by one second with each failure, up to this time."""
+
+NUM_CHECKED_STEPS = 2
+"""The ranks check the script in this many steps; see resilient/checks/script.py."""
 
 _CLAIM_THE_DISK = (Outcome.DONE, Outcome.DRAINED)
 """The outcomes whose exit codes say that the newest step is on disk."""
@@ -233,9 +237,21 @@ def _is_due(state: JobState, last: _LastStep | None) -> bool:
         return False
     if state.roll_back is not None and state.roll_back.has_disk:
         return False  # newer checkpoints may be in the way, and the next start has an older one
+    if _is_refused_at_once(state, last.whole.step):
+        return False
     is_written = state.ending is not None and state.ending.is_written
     has_section = last.whole.version.num_sections > 0 and not last.whole.distance
     return last.whole.step > _on_disk(state) or (has_section and not is_written)
+
+
+def _is_refused_at_once(state: JobState, step: int) -> bool:
+    """Return whether the checks of the first steps have ended the job. Its state lacks what the
+    corrected script will protect, so that script must make these steps again."""
+    is_refused = state.ending is not None and state.ending.outcome is Outcome.MISCONFIGURED
+    if not is_refused or state.plan is None:
+        return False
+    point = state.plan.resume_point
+    return point.kind is not ResumeKind.MEMORY and step <= point.step + NUM_CHECKED_STEPS
 
 
 def _write_or_close(draft: DecisionDraft) -> None:

@@ -106,6 +106,37 @@ def test_the_classes_of_the_caller_reach_the_data_workers_of_a_fork_server(start
     assert "Batch(values=[0, 1, 4])" in start(WITH_FORK_SERVER).wait_output()
 
 
+CELL = """
+import torch, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    job.protect(model=model, optimizer=optimizer)
+    count = 0
+    while job.step < 4:
+        count += 1
+        optimizer.step()
+        job.commit()
+
+try:
+    resilient.launch(main)
+except resilient.ConfigError as error:
+    print("refused:", error)
+"""
+
+
+@pytest.mark.slow
+def test_a_forgotten_variable_in_a_cell_is_refused(start: Start):
+    as_in_ipython = (
+        f"import linecache; text = {CELL!r}\n"
+        "linecache.cache['<cell>'] = len(text), None, text.splitlines(True), '<cell>'\n"
+        "exec(compile(text, '<cell>', 'exec'))"
+    )
+    assert "the loop at <cell>:10 carries count" in start(as_in_ipython).wait_output()
+
+
 FAILING = """
 import os, threading, torch, resilient
 

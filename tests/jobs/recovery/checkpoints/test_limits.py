@@ -91,6 +91,7 @@ def main(job):
     model = torch.nn.Linear(2, 1)
     model.frozen = torch.nn.Parameter(torch.ones(12 * MIB), requires_grad=False)
     optimizer = torch.optim.SGD([model.weight], lr=0.1)
+    job.mark_handled("leak")
     job.protect(model=model, optimizer=optimizer)
     leak = []
     while not Path("end").exists():

@@ -33,6 +33,7 @@ def main(job, out):
     best = {"weights": torch.zeros(1)}  # it becomes large in the third step
     own |= {"best": best} if "best" in HABITS and not job.rank else {}
     own |= {"module": module} if "last" in HABITS and job.rank == job.world_size - 1 else {}
+    job.mark_handled("steps", "module", "large", "best")
     job.protect(model=model, optimizer=optimizer, large=large if "large" in HABITS else None, **own)
     for step in range(job.step, NUM_STEPS):
         while "hold" in HABITS and job.generation == 0 and step == 7:

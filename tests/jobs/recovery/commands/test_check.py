@@ -81,7 +81,6 @@ def test_honest_differences_are_accepted(check, habits, results, has_all_runs):
         ("unprotected-counter entropy", "rank 2", "at step 9: optimizer.param", "State"),
         ("forgets", "rank 0", "at step 4: saver._count is 0 instead of 4", "load_state_dict()"),
         ("no-buffer", "rank 0", "at step 4: model.3.large", "register_buffer()"),
-        ("average", "objects without", "DIFFER after a fault: average", "carries average"),
         ("average protected", "one rank", "stats.average", "job.first_world_size"),
         ("resumes", STOP, "at step 7: optimizer.param_groups.0.lr", "own code for resuming"),
         ("launcher", "plain torch", "at step 3: the gradient of model.", "bug in resilient"),
@@ -102,9 +101,15 @@ def test_wrong_scripts_are_found(check, habits, run, result, advice, has_all_run
 
 
 @pytest.mark.slow
+def test_a_script_that_the_job_refuses_fails_the_check(check):
+    code, _, text = check(TWO, "--steps=4", SCRIPT, "average", "refused")
+    assert code != 0 and "carries average" in text, text
+
+
+@pytest.mark.slow
 def test_the_table_of_paths(check):
-    code, _, text = check(TWO, "--steps=4", "--paths", SCRIPT, "no-buffer", "average")
-    assert "after 4 steps" in text and "carries average" in text, text
+    code, _, text = check(TWO, "--steps=4", "--paths", SCRIPT, "no-buffer")
+    assert "after 4 steps" in text, text
     assert code == 0 and "model.*.seen copied it has changed" in text, text
     assert "model.*.large left out the changed attributes of a module may have" in text, text
     assert "model.parameters() by reference" in text and "saver copied its state_dict()" in text

@@ -253,6 +253,7 @@ def zero(job, stage):
     }
     model, loader = Net(), job.loader(Noisy(), 2, shuffle=True)
     engine, *_ = deepspeed.initialize(model=model, optimizer=sgd(model.parameters()), config=config)
+    job.mark_handled("losses")
     job.protect(engine=engine, loader=loader)
     losses = []
     for _ in job.epochs(max_steps=NUM_STEPS):

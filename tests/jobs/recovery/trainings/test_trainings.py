@@ -158,6 +158,7 @@ def main(job, config):
     model = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.zeros_(model.weight)
     optimizer = torch.optim.SGD(model.parameters(), lr=config.get("lr", 1))
+    job.mark_handled("num_steps")
     job.protect(model=model, optimizer=optimizer)
     num_steps = 0
     for step in range(job.step, 4):
@@ -250,6 +251,35 @@ def test_all_nodes_run_the_code_after_the_training_again(request, launcher, tmp_
     ]  # fmt: skip
     assert [its.wait() for its in agents] == [0, 0], [its.stderr for its in agents]
     assert (tmp_path / "log").read_text() == "4.0\n" * 2
+
+
+SUMS = """
+import sys, torch, resilient
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader, stats = job.loader(torch.ones(12, 1), 1), resilient.State(total=0)
+    more = dict.fromkeys(sys.argv[1:], stats)
+    job.protect(model=model, optimizer=optimizer, loader=loader, **more)
+    for _ in job.epochs(1):
+        for x in loader:
+            model(x).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            stats.total += 1
+    print(f"{stats.total}\\n", end="")
+main()
+"""
+
+
+@pytest.mark.cpu_only
+def test_a_script_that_is_refused_for_a_sum_has_all_of_it_after_its_correction(launch, launcher):
+    keywords = {"script": launcher.script(SUMS), "num_ranks": 2}
+    run = launch("--checkpoint-dir=state", **keywords).wait()
+    assert run.code == 2 and run.stderr.count("carries stats") == 1, run.text()
+    run = launch("--checkpoint-dir=state", arguments=["stats"], **keywords).wait()
+    assert (run.code, run.stdout) == (0, "6\n6\n"), run.text()
 
 
 RATES = """
