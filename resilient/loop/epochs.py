@@ -548,12 +548,13 @@ class Epochs(Replicated):
 
 
 def _loop_has_return(frame: FrameType) -> bool:
-    """Return whether the loop that this frame leaves has a `return`. Neither the instruction nor
-    its line shows which statement leaves it, as the end of a `with` block comes in between."""
+    """Return whether the loop that this frame leaves may have a `return`. Neither the instruction
+    nor its line shows which statement leaves it, as the end of a `with` block comes in between."""
     with suppress(SyntaxError, ValueError):  # the file has changed
         tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename)))
-        return any(map(has_return, loops_around(tree, frame.f_lineno)[1]))
-    return False
+        if loops := loops_around(tree, frame.f_lineno)[1]:
+            return any(map(has_return, loops))
+    return True  # without the source, only the stored value is certainly right
 
 
 def _frame_of_loop(frame: FrameType | None) -> FrameType | None:
