@@ -155,9 +155,9 @@ class Gradients:
 
     def _replace(self, ddp: DistributedDataParallel) -> bool:
         """Let a DDP module take the place of one with the same parameters, if there is one."""
-        own = set(ddp.parameters())
+        own = set(ddp.module.parameters())
         for index, old in enumerate(self.wrappers):
-            if own and own == set(old.parameters()):
+            if own and own == set(old.module.parameters()):
                 place = [its.module for its in self._reducers].index(old.module)
                 self._reducers[place].detach()
                 self._reducers[place] = DdpWatch(ddp, self._clock)

@@ -431,6 +431,7 @@ def main(job):
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     job.protect(model=model, optimizer=optimizer)
     count = torch.zeros((), device=job.device)
+    job.mark_handled("count")
     for step in range(job.step, 12):
         (loss := model(torch.ones(2, 8, device=job.device)).sum()).backward()
         optimizer.step()
