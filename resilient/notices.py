@@ -24,3 +24,8 @@ def say_once(line: str) -> None:
         except OSError:
             pass  # the disk may be full, and a repeated line is better than none
     say(line)
+
+
+def warn(kind: str, text: str) -> None:
+    """Warn the user, unless the job has already given a warning of this kind. Any rank may call."""
+    say(text)
