@@ -50,8 +50,6 @@ from resilient.state.fingerprint import with_checksums
 from resilient.state.gather import gather, gather_merged
 from resilient.state.objects.aliases import NO_ALIASES, Aliases
 from resilient.state.objects.attributes import (
-    LATE,
-    OTHER_FORM,
     Attributes,
     ModuleAttributes,
     Surroundings,
@@ -64,8 +62,6 @@ from resilient.state.objects.values import Converter, dump, is_generator, load, 
 from resilient.state.objects.walk import Classifier, Fate, Ruling
 from resilient.state.owners import object_of
 from resilient.state.small_state.buffers import PREFIX, ModuleBuffers, old_values_in
-from resilient.state.small_state.gradients import CARRIED
-from resilient.state.small_state.left_out import HOOKS, PARTLY_LOADED, LeftOutValues, Unsaved
 from resilient.state.small_state.open_record import OpenRecord
 from resilient.state.small_state.record import (
     GENERATOR_KEYS,
@@ -86,6 +82,7 @@ from resilient.state.small_state.record import (
 )
 from resilient.state.small_state.record_writer import RecordWriter
 from resilient.state.small_state.rng import Generators, RandomState, seed_all
+from resilient.state.small_state.unrestored import UnrestoredValues
 from resilient.state.snapshot import StateSnapshot, Tensors, on_device
 from resilient.state.verdict import Verdict
 
@@ -94,22 +91,6 @@ MAX_NAMED = 10
 
 COMPARE_EVERY = 1024
 """The ranks compare their values after 1, 2, 4, ... steps, and later at this interval."""
-
-_ADVICE = (
-    "If the training needs this value, pass it to job.protect() under a name of its own, or keep "
-    "it in a buffer or in an object with state_dict()"
-)
-_NOT_RESTORED = "a fault does not restore it"
-_EFFECTS = {
-    LATE: (
-        "the steps before now lack this change",
-        "It is copied from now on. To be safe, keep it in a buffer or in a resilient.State",
-    ),
-    OTHER_FORM: ("a fault would now end the job", "Convert it before job.protect()"),
-    HOOKS: (_NOT_RESTORED, "Register each hook before job.protect(), and let it test job.step"),
-    CARRIED: (_NOT_RESTORED, "If the training needs them, add them up in a protected tensor"),
-}
-"""The effect and the advice for the reasons that need other ones than usual."""
 
 
 class RankSnapshot(NamedTuple):
@@ -133,7 +114,6 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
         late: for each value, the ranks on which it may have changed after their records.
         buffers: the checksum of each field of buffers. Other pipeline stages have other fields.
         large: the values and buffers that are too large for a record.
-        unrestored: the reason for each path that may lack its changes after a restore.
         gone: the ranks whose records are gone.
     """
 
@@ -142,7 +122,6 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
     late: dict[str, Spans] = {}
     buffers: dict[str, int] = {}
     large: frozenset[str] = frozenset()
-    unrestored: dict[str, str] = {}
     gone: Spans = ()
 
 
@@ -213,9 +192,7 @@ class RankState:
         self._classifier = Classifier()
         self._modules: list[nn.Module] = []
         self._watchers: list[Attributes] = []
-        self._left_out: LeftOutValues | None = None
-        self._has_unseen = False  # a step was committed without a `look`
-        self._named_left_out: set[str] = set()
+        self._unrestored: UnrestoredValues | None = None
         self._unlimited: set[str] = set()  # fields that were restored beyond the limit of size
         self._first: Values = {}  # before the objects were restored
         self._new: Values = {}  # see `find_new_fields`
@@ -265,7 +242,7 @@ class RankState:
         surroundings = Surroundings(
             classifier.variant(objects.values()), self._converter, aliases, watch_hooks(modules)
         )
-        self._watchers, self._has_unseen = [], False
+        self._watchers = []
         for name, fields in self._objects.items():
             if isinstance(fields, Attributes):
                 fields.begin(name, surroundings)
@@ -274,7 +251,7 @@ class RankState:
         self._first, self._new = self._read()[0], {}
         self._converter.learns = False
         parts = dict(self._converter.anchored())
-        self._left_out = LeftOutValues(
+        self._unrestored = UnrestoredValues(
             protected or objects, self._watchers, parts, classifier, optimizers
         )
 
@@ -291,8 +268,8 @@ class RankState:
         for fields in self._objects.values():
             if isinstance(fields, ModuleAttributes):
                 fields.follow_module()
-        if self._left_out is not None:
-            self._left_out.follow_modules()
+        if self._unrestored is not None:
+            self._unrestored.follow_modules()
 
     def generators(self) -> dict[str, Any]:
         """Return the random number generators in the protected objects, by their paths."""
@@ -327,8 +304,8 @@ class RankState:
         """
         with suppress(ConfigError, RuntimeError):  # the fault may be one of the device
             self.look()
-        if self._left_out is not None:
-            self._left_out.close()
+        if self._unrestored is not None:
+            self._unrestored.close()
         if resets:
             self._objects = {
                 name: its
@@ -338,7 +315,7 @@ class RankState:
             with suppress(ConfigError):  # a value that cannot be kept has ended the function
                 self._write(self._first)
         self._objects, self._converter = {}, Converter()
-        self._aliases, self._left_out, self._watchers, self._modules = NO_ALIASES, None, [], []
+        self._aliases, self._unrestored, self._watchers, self._modules = NO_ALIASES, None, [], []
 
     def _read(self) -> tuple[Values, dict[str, Any]]:
         """Return the same as `_read_open`, without holes. This waits for the device."""
@@ -430,14 +407,12 @@ class RankState:
         """
         if is_comparison_due(step):
             self.look()
-        self._has_unseen = not is_comparison_due(step)
         values, large = self._read_open()
-        if self._left_out is not None:
-            self._name_unrestored(self._left_out.commit())
+        if self._unrestored is not None:
+            self._unrestored.commit(has_looked=is_comparison_due(step))
         record = OpenRecord(self._draft(values, True), self.verdict())
         self._previous = self._newest
         self._accept(step, record, writes=is_final or not record.needs_device)
-        self._name_left_out(is_commit=True)
         return self._for_snapshot(record, large)
 
     def amend(self, step: int, record: OpenRecord) -> None:
@@ -472,44 +447,9 @@ class RankState:
         return self._newest.record()
 
     def look(self) -> None:
-        """Compare exactly what a step only glances at, and name changes; see attributes.py."""
-        late = [path for watcher in self._watchers for path in watcher.look()]
-        if self._left_out is not None:
-            self._left_out.look()
-        self._name_left_out(late if self._has_unseen else (), is_commit=False)
-
-    def _name_left_out(self, late: Iterable[str] = (), *, is_commit: bool) -> None:
-        """Name each path once that has changed, and that a restore does not reach."""
-        found = dict.fromkeys(late, LATE) | (self._left_out.changed() if self._left_out else {})
-        for watcher in self._watchers:
-            found |= watcher.take_news(is_commit=is_commit)
-        for reason, paths in self._not_named(found).items():
-            effect, advice = _EFFECTS.get(reason, (_NOT_RESTORED, _ADVICE))
-            self._note(
-                f"rank {self._rank}: {paths} has changed, but {effect}, because {reason}. {advice}"
-            )
-
-    def _find_unrestored(self, step: int, record: RankRecord) -> dict[str, str]:
-        """Return the reason for each path whose changes the restore has lost, or may have lost."""
-        if not step or self._left_out is None:
-            return {}
-        found = self._left_out.restored(record.unsaved, record.part_sums)
-        has_looked = is_comparison_due(step) or step <= max(self._steps(), default=0)
-        for watcher in self._watchers:
-            found |= watcher.blind_spots(has_looked=has_looked)
-        return found
-
-    def _name_unrestored(self, found: Mapping[str, str]) -> None:
-        """Name each of these paths once, with its reason."""
-        for reason, paths in self._not_named(found).items():
-            how = "as the load has left" if reason == PARTLY_LOADED else "as the set-up has made"
-            self._note(f"{paths} is {how} it, because {reason}. {_ADVICE}")
-
-    def _not_named(self, reasons: Mapping[str, str]) -> dict[str, str]:
-        """Return a list of the paths for each reason. Each path is returned only once."""
-        new = {path: text for path, text in reasons.items() if path not in self._named_left_out}
-        self._named_left_out.update(new)
-        return {text: _listed(k for k in new if new[k] == text) for text in new.values()}
+        """Compare exactly what a step does not compare; see unrestored.py."""
+        if self._unrestored is not None:
+            self._unrestored.look()
 
     def fates(self) -> Iterator[tuple[str, Ruling]]:
         """Yield what a fault does to each path of the objects of this class."""
@@ -521,14 +461,13 @@ class RankState:
                 yield name, Ruling(Fate.COPIED, reason or "it is state as a whole")
             for key in getattr(fields, "metrics", ()):
                 yield f"{name}.{key}", Ruling(Fate.COPIED, "it is state as a whole")
-        yield from self._left_out.fates() if self._left_out else ()
+        yield from self._unrestored.fates() if self._unrestored else ()
 
     def read(self) -> RankSnapshot:
         """Return the same as `commit`, as if a section had ended now. Nothing is written."""
         values, large = self._read_open()
-        if self._left_out is not None:
-            self._left_out.end_section()
-        self._name_left_out(is_commit=False)
+        if self._unrestored is not None:
+            self._unrestored.end_section()
         draft = self._draft(values, True, self.num_sections + 1)
         return self._for_snapshot(OpenRecord(draft), large)
 
@@ -605,18 +544,18 @@ class RankState:
     ) -> Draft:
         for update in self.before_record:
             update()
-        last, left_out = self._newest.draft, self._left_out
+        last = self._newest.draft
         record = RankRecord(
             self._read_generators(), {}, self._layout, self._differing, is_complete,
             {} if is_complete else last.record.earlier, num_sections,
             self.epoch_start, self._rank, self._generation, self.of_loaders,
-            last.record.digests, left_out.for_record() if left_out else Unsaved(),
-            left_out.part_sums() if left_out and is_complete else {},
+            last.record.digests,
         )  # fmt: skip
         draft = replace(draft_of(record, values), digests=last.digests)
+        if self._unrestored is not None:
+            draft = self._unrestored.add_to(draft)
         if not is_complete:
             return replace(draft, compared=changed_keys_of(last))
-        draft = replace(draft, witnesses=left_out.open_witnesses if left_out else [])
         return draft if self._before_vote is None else with_changes(draft, self._before_vote)
 
     def _read_generators(self) -> Generators:
@@ -869,8 +808,10 @@ class RankState:
         else:  # a value that changed late in the step before may have done so on this rank alone
             late = dict.fromkeys([*reference.earlier, *own.earlier], this_rank)
             summary = _Summary(None, known, late)
-        summary = replace(summary, unrestored=self._find_unrestored(step, self._committed))
-        has_news = self._committed.values or known or own is None or summary.unrestored
+        if step and self._unrestored is not None:
+            has_looked = is_comparison_due(step) or step <= max(self._steps(), default=0)
+            self._unrestored.restored(self._committed, has_looked=has_looked)
+        has_news = self._committed.values or known or own is None
         of_all = self._exchange(summary if has_news else None, group)
         if self._differing != known and summary.checksums is None:
             record = self._choose()
@@ -880,7 +821,6 @@ class RankState:
         self._accept(step, self._newest)
         self.borrowed.clear()
         if self._rank == 0 and step:
-            self._name_unrestored(of_all.unrestored)
             self._name_the_others(step, of_all, reference.layout != self._layout)
         return self._newest.data()
 
@@ -1067,7 +1007,6 @@ def _merged(encoded: Collection[bytes]) -> _Summary:
         {key: joined(summary.late.get(key, ()) for summary in summaries) for key in late},
         {key: number for summary in summaries for key, number in summary.buffers.items()},
         frozenset[str]().union(*(summary.large for summary in summaries)),
-        {path: why for summary in summaries for path, why in summary.unrestored.items()},
         joined(summary.gone for summary in summaries),
     )
 
