@@ -93,13 +93,13 @@ _MODULES = {
 
 def _check_torch() -> None:
     """End the script with one line, because the imports would fail with a traceback."""
-    from resilient.stderr import say
+    from resilient.stderr import say_directly
     from resilient.torch_private.names import check_torch
 
     try:
         check_torch()
     except ConfigError as error:
-        say(str(error))
+        say_directly(str(error))
         raise SystemExit(2) from None
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from resilient.process import program
-from resilient.stderr import say
+from resilient.stderr import say_directly
 
 
 def main() -> None:
@@ -27,7 +27,7 @@ def main() -> None:
 
 
 def _refuse(advice: str) -> NoReturn:
-    say(advice)
+    say_directly(advice)
     raise SystemExit(2)
 
 

@@ -22,7 +22,7 @@ from types import CodeType
 from typing import Any
 
 from resilient.errors import ConfigError
-from resilient.stderr import say
+from resilient.notices import warn
 
 Names = Mapping[str, str]
 """Names with spaces between them, by their place.
@@ -87,7 +87,7 @@ class Feature:
     def _fail(self, reason: str) -> None:
         if not self._has_failed:
             self._has_failed = True
-            say(f"{self._loss}, because {reason}. The job continues")
+            warn(self._loss, f"{self._loss}, because {reason}. The job continues")
 
 
 @functools.cache  # forked workers inherit the results, and a recovery repeats no search

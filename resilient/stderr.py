@@ -3,10 +3,14 @@
 A full disk, a closed stream or a text that cannot be encoded must not end a process, because the
 process may hold the only copy of the training state. Such a message is lost. Every module of a
 worker or an agent writes its messages with these functions; tests/unit/test_imports.py checks this.
+
+Information and warnings go through the logger `resilient`. Like the loggers of torch, it has a
+handler of its own and does not propagate, so that `logging.basicConfig` prints nothing twice.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from contextlib import suppress
@@ -14,11 +18,43 @@ from contextlib import suppress
 MAX_TRACEBACK_CHARS = 100_000
 """The longest traceback on the console or in a file. An error may have all its data in its text."""
 
+logger = logging.getLogger("resilient")
+
+
+class _DefaultHandler(logging.Handler):
+    """Writes to stderr and to the files of the root logger, unless the script lets it propagate."""
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        # It takes no lock, because a signal may raise `Interrupted` at any line.
+        if logger.propagate and logging.root.handlers:
+            return False
+        say_directly("warning: " * (record.levelno == logging.WARNING) + record.getMessage())
+        for handler in logging.root.handlers:
+            if isinstance(handler, logging.FileHandler) and record.levelno >= handler.level:
+                handler.handle(record)
+        return True
+
+
+logger.addHandler(_DefaultHandler())
+logger.propagate = False
+logger.setLevel(logger.level or logging.INFO)
+
 
 def say(line: str) -> None:
+    """Log one line of information. For a warning, call `resilient.notices.warn`."""
+    log(logging.INFO, line)
+
+
+def log(level: int, line: str) -> None:
+    """Log one line. A part of it may come from a file, so it cannot control the terminal."""
+    with suppress(Exception):  # the script may have added a handler that raises anything
+        logger.log(level, one_line(line))
+
+
+def say_directly(line: str) -> None:
     """Write one line that begins with the name of the package.
 
-    A part of it may come from a file. It can neither control the terminal nor begin a line.
+    This is for the error that ends a process, which no configuration of logging may hide.
     """
     start = ""
     with suppress(Exception):  # as in `write`

@@ -9,7 +9,7 @@ from typing import Any
 import resilient
 from resilient.frameworks.names import require_release
 from resilient.protocol.startup import read_settings
-from resilient.stderr import say
+from resilient.stderr import say_directly
 
 
 def train(job: resilient.Job) -> None:
@@ -45,7 +45,7 @@ def main() -> None:
         require_release("torchtitan")
     except (ModuleNotFoundError, resilient.ConfigError) as error:
         is_missing = isinstance(error, ModuleNotFoundError)
-        say(f"{error}: install the extra [torchtitan]" if is_missing else str(error))
+        say_directly(f"{error}: install the extra [torchtitan]" if is_missing else str(error))
         raise SystemExit(2) from None
     importlib.import_module("torchtitan.train")
     resilient.train(**_meshes() if read_settings().resizing_option else {})(train)()

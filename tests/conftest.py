@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from resilient import notices
 from tests.components.storage.s3_server import S3Bucket, S3Server
 from tests.gpu import IS_EMULATED, emulator
 from tests.gpu.report import Report
@@ -60,6 +61,12 @@ def _runs_on(device: str, item: pytest.Item) -> bool:
 def device(request: pytest.FixtureRequest) -> str:
     """Return the type of `job.device` in the jobs of this run: "cpu" or "cuda"."""
     return request.config.getoption("device")
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_warnings() -> None:
+    """Let each test give its warnings, although a process gives each kind only once."""
+    notices.given.clear()
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from resilient.adapter.loop import Loop
 from resilient.data.interfaces import Hooks
 from resilient.data.loader import JobLoader
 from resilient.errors import ConfigError
-from resilient.notices import say_once
+from resilient.notices import warn
 from resilient.patches import patch
 
 
@@ -166,9 +166,10 @@ def note_untested(what: str) -> None:
     Args:
         what: such as "DeepSpeed with offload_param".
     """
-    say_once(
+    warn(
+        f"untested {what}",
         f"a recovery of {what} is not tested. The job continues. Run `resilient check` to see "
-        "whether a fault changes the training"
+        "whether a fault changes the training",
     )
 
 

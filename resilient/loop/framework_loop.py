@@ -18,7 +18,7 @@ from resilient.data.loader import FrameworkLoader
 from resilient.devices import nccl
 from resilient.errors import ConfigError
 from resilient.loop.sections import Section
-from resilient.notices import say_once
+from resilient.notices import warn
 from resilient.protocol.model import ResumeKind
 from resilient.state.settings import differences
 from resilient.stderr import say
@@ -145,9 +145,10 @@ class FrameworkLoop:
 
     def end_at_abort(self, back_end: str) -> None:
         self._call.context.client.ends_at_abort = True
-        say_once(
+        warn(
+            "kernels without abort",
             f"no abort ends the kernels of {back_end}. So after a fault, all ranks get new "
-            "processes at once, and the job may return to its newest memory checkpoint"
+            "processes at once, and the job may return to its newest memory checkpoint",
         )
 
     def changing_service(self, port: int) -> AbstractContextManager[None]:

@@ -35,7 +35,7 @@ from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.model import DEVICE_LOST_EXIT_CODE
 from resilient.protocol.page import Page
-from resilient.stderr import say
+from resilient.stderr import say_directly
 from resilient.torch_private import flight_recorder, gloo, lazy_gloo, waits
 from resilient.torch_private.names import FLIGHT_RECORDER
 from resilient.torch_private.process_groups import is_making_group
@@ -461,13 +461,13 @@ class AgentClient:
             data, fds = b"", []
         if not data:
             # Without the agent, nobody could handle a fault, or use the result.
-            say("the agent is gone, this worker ends")
+            say_directly("the agent is gone, this worker ends")
             os._exit(_AGENT_LOST_EXIT_CODE)
         try:
             message = wire.decode_from_agent(data)
         except wire.WireError as error:
             # A worker that cannot understand its agent would miss an abort.
-            say(f"{error}; this worker ends")
+            say_directly(f"{error}; this worker ends")
             os._exit(_AGENT_LOST_EXIT_CODE)
         if isinstance(message, wire.Abort):
             self._end_if_stuck(message.generation)

@@ -30,7 +30,7 @@ from resilient.code.loading import ChildStart
 from resilient.errors import ConfigError
 from resilient.patches import around, patch
 from resilient.protocol.startup import PID_MARK
-from resilient.stderr import say
+from resilient.stderr import say_directly
 
 _DIRECTORY = "RESILIENT_WORKER_DIRECTORY"
 """The variable with the temporary directory of the worker."""
@@ -79,7 +79,7 @@ def check_guard() -> None:
     """
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         _note(_UNGUARDED)
-        say(_NEEDS_GUARD)  # a child of a fork server would not print the text of an exit
+        say_directly(_NEEDS_GUARD)  # a child of a fork server would not print the text of an exit
         sys.exit(2)
 
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from resilient.notices import say_once
+from resilient.notices import warn
 from resilient.protocol import startup
 
 _LAUNCHED_BY_ACCELERATE = "ACCELERATE_DYNAMO_USE_FULLGRAPH"
@@ -28,10 +28,11 @@ def look() -> None:
     if os.environ.get("RANK") != "0":
         return
     if startup.HANDOVER in os.environ:  # the train function removes it
-        say_once(
+        warn(
+            "no train function",
             "an optimizer steps outside of a train function, so this job only restarts (see "
             "--max-restarts), and --checkpoint-dir and --inject have no effect on these steps. For "
-            "the Trainer of Hugging Face or Lightning, add --adapt. Otherwise use @resilient.train"
+            "the Trainer of Hugging Face or Lightning, add --adapt. Otherwise use @resilient.train",
         )
     state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)
     if (
@@ -49,10 +50,11 @@ def _name_unread_settings(used: dict[str, object]) -> None:
     }
     for path, text in _configurations():
         if unread := [f"{key}: {value}" for key, value in _SETTING.findall(text) if lacks[key]]:
-            say_once(
+            warn(
+                "unread configuration",
                 f"this job trains without `{'` and `'.join(unread)}` of {path}, because only "
                 "`accelerate launch` reads this file. To use it, run `resilient adapt -- "
-                f"accelerate launch --config_file {path} SCRIPT`"
+                f"accelerate launch --config_file {path} SCRIPT`",
             )
             return
 

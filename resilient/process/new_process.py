@@ -33,6 +33,7 @@ import msgspec
 from resilient.code.loading import CODE
 from resilient.errors import Interrupted
 from resilient.loop.context import ProcessContext
+from resilient.notices import warn
 from resilient.process import preamble
 from resilient.process.agent_client import AgentClient
 from resilient.protocol import wire
@@ -43,7 +44,6 @@ from resilient.protocol.startup import CODE_VERSION
 from resilient.state.copies.held_image import HeldImage
 from resilient.state.encoding import decode, encode
 from resilient.state.small_state.rng import Generators
-from resilient.stderr import say
 from resilient.system_calls import memfd_create
 
 
@@ -107,7 +107,7 @@ def start_again(
         except Exception as error:
             with contextlib.suppress(OSError):  # the buffer cannot be written either
                 files.close()
-            say(f"the state cannot be written for a new process: {error}")
+            warn("no new process", f"the state cannot be written for a new process: {error}")
             return False
         # The agent sends an abort before it reads the page. So either this process finds the abort,
         # or the agent finds that the worker is starting, and reports in its name.

@@ -16,7 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from resilient.adapter import Program
 from resilient.adapter import registry as adapters
 from resilient.loop.job import call_of
-from resilient.notices import say_once
+from resilient.notices import warn
 from resilient.process import failure
 from resilient.process.train import job_of_trainer, train
 from resilient.process.trainings.calls import Call
@@ -60,8 +60,9 @@ class _Trainers:
 
     def note_step(self, *_: Any) -> None:
         if not self._has_begun:
-            say_once(
+            warn(
+                "no trainer",
                 "an optimizer steps outside of the Trainer of Hugging Face or Lightning, so this "
                 "job only restarts: a fault loses all steps, and --checkpoint-dir and --inject "
-                "have no effect. Convert the loop with @resilient.train and job.protect()"
+                "have no effect. Convert the loop with @resilient.train and job.protect()",
             )

@@ -57,6 +57,7 @@ from resilient.loop.framework_loop import FrameworkLoop
 from resilient.loop.injector import Injector
 from resilient.loop.job import Job
 from resilient.loop.metrics import MetricsLog
+from resilient.notices import warn
 from resilient.outages import outage_of
 from resilient.process import (
     children,
@@ -112,7 +113,7 @@ from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoint
 from resilient.state.objects import fills
 from resilient.state.protect import Protected
 from resilient.state.small_state.record import by_sections, record_of
-from resilient.stderr import MAX_TRACEBACK_CHARS, say, shortened, write
+from resilient.stderr import MAX_TRACEBACK_CHARS, say, say_directly, shortened, write
 from resilient.torch_private import compiler, gloo, lazy_gloo
 from resilient.torch_private.names import ARENA, FILLS, RECOMPILE_LIMITS, REHEARSAL
 from resilient.torch_private.tensors import deterministic_kernels, is_profiling
@@ -251,7 +252,7 @@ def train(
         except ConfigError as error:
             # The user has to correct the script, so one line is more useful than a traceback.
             frame = failure.describe(error).frame
-            say(f"{frame + ': ' if frame else ''}{error}")
+            say_directly(f"{frame + ': ' if frame else ''}{error}")
             raise SystemExit(failure.exit_code_of(error.__context__) or 2) from None
         except BaseException as error:
             failure.strip_own_frames(error)
@@ -312,7 +313,7 @@ def _warn_if_not_called(fn: Callable[..., Any], calls: list[None]) -> None:
     with open(path, errors="replace") as file:
         num_uses = len(re.findall(rf"\b{fn.__name__}\b", file.read()))
     if num_uses < 2:
-        say(
+        say_directly(
             f"{path}:{fn.__code__.co_firstlineno}: the train function {fn.__name__}() "
             f"is never called: add `{fn.__name__}()` at the end of the script"
         )
@@ -600,9 +601,10 @@ def _run_alone(
             "`srun --ntasks-per-node=1 resilient-run --nproc-per-node N` in place of `srun python`"
         )
     if "RANK" in os.environ and rank == 0:
-        say(
+        warn(
+            "no agent",
             "launched without resilient-run: this trains as usual, but a fault ends the "
-            "job instead of being recovered"
+            "job instead of being recovered",
         )
     client = NoAgent()
     axes = _axes_without_agent(parallel, world_size)
@@ -670,7 +672,10 @@ def _state(
             )
         except OSError as error:  # a security policy may hide the files of the agent
             if parallel is not None and parallel.copy_every != 0:
-                say(f"shards are not copied, because the node's memory cannot be opened: {error}")
+                warn(
+                    "no node memory",
+                    f"shards are not copied, because the node's memory cannot be opened: {error}",
+                )
     arena = None
     if client is not None and settings.arenas_path and ARENA.is_usable():
         with suppress(OSError):  # as above
@@ -836,7 +841,7 @@ class _Worker:
         try:
             groups.leave()
         except DeviceFault as error:
-            say(str(error))  # the job is over, so this process need not be replaced
+            say_directly(str(error))  # the job is over, so this process need not be replaced
         self._context.streams.close()
         if isinstance(order, wire.EndScript):
             self._stop(order)
@@ -907,7 +912,7 @@ class _Worker:
         """Rehearse, unless this process has had a rank, or has something else to do."""
         client, context = self._client, self._context
         if not self._init_process_group:
-            say("--rehearse has no effect with init_process_group=False")
+            warn("no rehearsal", "--rehearse has no effect with init_process_group=False")
         elif self._rank < 0 and not client.has_order() and REHEARSAL.is_usable():
             self._has_entered = self._has_called = True
             client.page.act(Activity.REHEARSING)
@@ -1475,7 +1480,7 @@ class _Worker:
 
         The exit handlers of Python do not run, because they would use the device.
         """
-        say(f"{why}: this process ends, and another one takes its rank")
+        say_directly(f"{why}: this process ends, and another one takes its rank")
         _end_at_once(DEVICE_LOST_EXIT_CODE)
 
     def _finish(self, call: TrainCall) -> None:

@@ -471,6 +471,17 @@ class HealthRestored(Message, frozen=True):
     slot: Slot
 
 
+class Warned(Message, frozen=True):
+    """A process of the job has given a warning. It is only written to the journal.
+
+    is_logged: the process has logged it, so the leader need not print it.
+    """
+
+    kind: str
+    text: str
+    is_logged: bool = False
+
+
 class HealthNoted(Message, frozen=True):
     """A health check has found something that people should know. It is only written to the
     journal.
@@ -629,6 +640,7 @@ Event = (
     | HealthCheckFailed
     | HealthRestored
     | HealthNoted
+    | Warned
     | NodeTested
     | Persisted
     | DrainRequested

@@ -24,10 +24,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from resilient.devices import timeouts
 from resilient.errors import ConfigError, Interrupted
+from resilient.notices import warn
 from resilient.outages import wrapped_errors
 from resilient.patches import around, patch
 from resilient.protocol.activity import QUANTUM_S
-from resilient.stderr import say
 
 if TYPE_CHECKING:
     from resilient.loop.context import ProcessContext
@@ -148,19 +148,21 @@ class ServiceWaits:
             vars(self.cause_of_abort)[_SERVICE] = name
             self._context.page.count_for_service(row, num_errors=1)
         if self._steps.is_made and self._steps.optimizers:
-            say(
+            warn(
+                f"interrupted wait for {name}",
                 f"the wait for the service {name} was interrupted between optimizer.step() and the "
                 "commit, so this rank has no complete step. To repeat no steps, wait at the "
-                "beginning of the next step, or in job.every()"
+                "beginning of the next step, or in job.every()",
             )
 
     def finish(self) -> None:
         """Name the requests that may keep this process from ending."""
         names = {name for future, name in self._context.abandoned.items() if future.running()}
         for name in sorted(names):
-            say(
+            warn(
+                f"old request to {name}",
                 f"an old request to the service {name} still runs, and Python waits for its thread "
-                "at the end of the script. Give the request a timeout"
+                "at the end of the script. Give the request a timeout",
             )
 
     def close(self) -> None:

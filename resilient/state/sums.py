@@ -19,8 +19,8 @@ import torch
 from torch import Tensor
 
 from resilient import cuda_driver
+from resilient.notices import warn
 from resilient.state.fingerprint import WIDTH, sums_of
-from resilient.stderr import say
 
 _SOURCE = Path(__file__).with_suffix(".cu").read_bytes()
 _ROWS = _LANES = 32  # as in sums.cu
@@ -82,7 +82,10 @@ def kernel_of(device: torch.device) -> c_void_p | None:
         if not torch.equal(found, expected):
             raise OSError("its sums are wrong")
     except OSError as error:
-        say(f"each commit on {device} takes longer, because a kernel cannot be used: {error}")
+        warn(
+            "no checksum kernel",
+            f"each commit on {device} takes longer, because a kernel cannot be used: {error}",
+        )
         return None
     return kernel
 

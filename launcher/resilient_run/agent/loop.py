@@ -70,6 +70,7 @@ from resilient_run.output import web
 from resilient_run.output.console import Console
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.status import StatusServer
+from resilient_run.output.warnings import JobWarnings, NodeWarnings
 from resilient_run.rendezvous.tcp.client import ServedRendezvous
 from resilient_run.rendezvous.tcp.handshake import job_key
 from resilient_run.report.copies import NodeCopies
@@ -90,6 +91,7 @@ WHILE_TRAINING = (WaitKind.SCALE_UP, WaitKind.NEXT_TEST, WaitKind.NEXT_START)  #
 SUCCESSFUL = (Outcome.DONE, Outcome.DRAINED, Outcome.SIGNALLED)
 ZYGOTE = "the zygote (the process that workers are forked from)"
 LOST_ZYGOTE = f"{ZYGOTE} has ended, or is stopped"
+_LAST_EVENTS = (ev.WorkerFinished, ev.WorkerFailed, ev.WorkerInterrupted, ev.WorkerExited)
 
 
 class Agent:
@@ -120,6 +122,8 @@ class Agent:
             zygote, self.console.say, max_ranks, options.host, options.master_port, options.ports
         )
         self.journal = JournalWriter(self.logs.run_directory, self.console.say)
+        self.node_warnings = NodeWarnings(options.launch.scratch)
+        self.job_warnings = JobWarnings(self.console.say)
         self.status = StatusServer(self.logs.run_directory, self.describe)
         others = code_versions.OtherAgents(
             lambda: self._contacts().nodes,
@@ -512,6 +516,7 @@ class Agent:
 
     def _tell_end(self, end: nm.End, leads: bool) -> None:
         """Write the report if this node leads, or else one line if the job has not succeeded."""
+        self.job_warnings.print_due()
         following = end.next_training
         if following is not None and not following.nodes and self.has_seen_end:
             journal = f". The journal is {self.journal.path}" * leads
@@ -634,8 +639,14 @@ class Agent:
 
     def feed(self, event: nm.NodeEvent) -> None:
         """Take in an event, and carry out its effects, unless the worker pool holds them back."""
+        if isinstance(event, nm.Seen) and isinstance(event.event, _LAST_EVENTS):
+            self._report_warnings()  # this event may end the job
         self._events.append(event)
         self._advance()
+
+    def _report_warnings(self) -> None:
+        for warned in self.node_warnings.read_new():
+            self.feed(nm.Seen(warned))
 
     def _advance(self) -> None:
         if self._advancing:
@@ -849,7 +860,10 @@ class Agent:
         # The last step tells for how long the ranks have waited for a node that is lost.
         if decision.faults and before.phase is Phase.RUNNING and (seen := self._step_seen(before)):
             self.journal.add_step(now_s, seen)
-        self.journal.add(now_s, event, decision)
+        is_repeated = isinstance(event, ev.Warned) and not self.job_warnings.note(event, now_s)
+        has_news = decision.effects or decision.faults or decision.cause or decision.wait
+        if not is_repeated or has_news or decision.state.phase is not before.phase:
+            self.journal.add(now_s, event, decision)
         self.records.write(decision.effects)
         self._is_disk_empty = decision.state.persisted_step is None
         if now_s != self._step_read[0]:  # thousands of decisions may come at once
@@ -968,6 +982,9 @@ class Agent:
         if self._done.done():
             return
         self.loop.call_later(SHOW_S, self._show)
+        if self.state.lease.incarnation is not None:
+            self._report_warnings()
+        self.job_warnings.print_due(time.monotonic())
         if self.pool.managed:
             self.console.show(self.describe())
         job = self.leading.job if self.leading is not None else None

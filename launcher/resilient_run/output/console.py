@@ -457,7 +457,10 @@ class Console:
                 summary = replace(summary, health=())
             if written_step > (summary.persisted_step or 0):
                 summary = replace(summary, persisted_step=written_step)
+            num_warnings, summary = len(summary.warnings), replace(summary, warnings={})
             text = summary_text(summary, checkpoint_dir, with_traceback=with_traceback)
+            if num_warnings:  # each one has had its line
+                text += f"\n{PROGRAM}: {counted(num_warnings, 'warning')}: see `resilient report`"
         except ConfigError as error:
             text = str(error)
         self._write(f"{text}\n{PROGRAM}: journal: {journal.path}")

@@ -252,6 +252,7 @@ class Summary:
         failure: the recovery that the end of such a job has cut off, if it has trained before.
         meshes: of the generations that have a mesh, in their order.
         health: the findings of the health checks and the excluded nodes, without repetitions.
+        warnings: the text of each kind of warning that a process has given, in their order.
         services: the calls of `job.wait` on all ranks, by name.
         skips: the steps whose batches this start of the job leaves out, with the reasons.
         updates: the newest revision of each update.
@@ -290,6 +291,7 @@ class Summary:
     persisted_step: int | None = None
     bucket_step: int | None = None
     health: tuple[str, ...] = ()
+    warnings: dict[str, str] = field(default_factory=dict)
     services: dict[str, ServiceUse] = field(default_factory=dict)
     skips: tuple[ev.SkipSteps, ...] = ()
     updates: tuple[Update, ...] = ()
@@ -425,6 +427,7 @@ class Summarizer:
         self.doubted_step = 0  # see `Durable`
         self.bucket_step: int | None = None
         self.health: dict[str, None] = {}  # in order, each once
+        self.warnings: dict[str, str] = {}  # by kind
         self.services: dict[str, dict[str, ServiceUse]] = {}  # by name and source
         self.skips: list[ev.SkipSteps] = []
         self.updates: dict[int, Update] = {}  # by token
@@ -501,6 +504,8 @@ class Summarizer:
         if isinstance(event, StepSeen):
             self._see_step(event, now_s)
             return
+        if isinstance(event, ev.Warned):
+            self.warnings.setdefault(event.kind, event.text)
         was_running = self.phase == Phase.RUNNING.value
         if record.phase is not None:
             self.last_s, self.phase = now_s, record.phase.value
@@ -993,6 +998,7 @@ class Summarizer:
             persisted_step=reader.persisted_step,
             bucket_step=reader.bucket_step,
             health=tuple(reader.health),
+            warnings=dict(reader.warnings),
             services={
                 name: ServiceUse.of_all(uses.values())
                 for name, uses in sorted(self.services.items())

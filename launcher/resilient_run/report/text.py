@@ -106,7 +106,7 @@ def summary_text(summary: Summary, checkpoint_dir: str = "", *, with_traceback: 
 
 def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[str]:
     if summary.outcome in (Outcome.MISCONFIGURED, Outcome.UNREADABLE):
-        return [_head(summary)]  # it says what to change
+        return [_head(summary), *_warning_lines(summary)]  # the head says what to change
     has_failed = summary.outcome in _FAILED
     lines = []
     if not has_failed or summary.training_s is not None:
@@ -132,12 +132,17 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     if older := summary.health[:-MAX_HEALTH_LINES]:
         lines.append(f"health: {counted(len(older), 'older line')}, which --json shows")
     lines += [f"health: {line}" for line in summary.health[-MAX_HEALTH_LINES:]]
+    lines += _warning_lines(summary)
     lines += _tail(summary, checkpoint_dir)
     if has_failed:
         lines += _failure_lines(summary, with_traceback)
     elif summary.outcome is Outcome.DRAINED and not summary.journal.header.config.persists:
         lines.append("no step was saved, because the job has no --checkpoint-dir")
     return lines
+
+
+def _warning_lines(summary: Summary) -> list[str]:
+    return [f"warning: {text}" for text in summary.warnings.values()]
 
 
 def _verification_lines(summary: Summary) -> list[str]:

@@ -19,10 +19,10 @@ import time
 from resilient.devices.generation import GenerationContext
 from resilient.loop.context import ProcessContext
 from resilient.loop.steps import Steps
+from resilient.notices import warn
 from resilient.protocol.node_memory.images import DiskTurn
 from resilient.protocol.setbacks import disk_interval_s, is_time_for_disk
 from resilient.state.committed_step.disk import WRITE_TIMEOUT_S, DiskSurvey
-from resilient.stderr import say
 
 _POLL_S = 0.1
 
@@ -123,7 +123,10 @@ class DiskTrigger:
             self._steps.check()
             survey = self._protected.disk.survey(step, lists=False)
         if is_regular and survey.is_busy and self._generation_context.rank == 0:
-            say(f"checkpoint of step {step} is skipped: the one before is still being written")
+            warn(
+                "slow checkpoint",
+                f"checkpoint of step {step} is skipped: the one before is still being written",
+            )
         return survey
 
     def write_and_wait(self) -> None:

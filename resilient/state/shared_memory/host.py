@@ -34,10 +34,11 @@ import torch
 from torch import UntypedStorage
 
 from resilient.host_memory import free_memory_bytes
+from resilient.notices import warn
 from resilient.protocol.node_memory.arenas import TICKETS, NodeArenas
 from resilient.state.shared_memory import pinning
 from resilient.state.shared_memory.storages import Block, Span, after_last_use, exchange, rounded_up
-from resilient.stderr import say
+from resilient.stderr import say_directly
 from resilient.system_calls import memfd_create
 
 HOST = torch.device("cpu")
@@ -320,9 +321,10 @@ class _Forks:
                 self._make_copy()
         except BaseException as error:  # Python would ignore it, and the copy may be an old one
             self.drop_copy()
-            say(
+            warn(
+                "fork without parameters",
                 "a forked child ends with SIGSEGV if it uses the parameters or the optimizer "
-                f"state, because they cannot be copied for it: {error}. Use --arena no"
+                f"state, because they cannot be copied for it: {error}. Use --arena no",
             )
         # The child must inherit the addresses. Otherwise Python could use them before `in_child`.
         for block in self._passing:
@@ -343,7 +345,9 @@ class _Forks:
                     _map_at(pages, _ACCESS, mmap.MAP_PRIVATE, self._copy, position)
         except BaseException as error:  # Python would ignore it, and the child would go on
             try:
-                say(f"a forked child ends, because it cannot get its own parameters: {error}")
+                say_directly(
+                    f"a forked child ends, because it cannot get its own parameters: {error}"
+                )
             finally:
                 os._exit(os.EX_OSERR)
         self._passing, self.blocks, self.lock = [], WeakSet(), threading.RLock()

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from resilient import notices
 from resilient.adapter import ConfigError, registry
 from resilient.frameworks.names import require_release
-from resilient.notices import say_once
 from resilient.protocol.startup import WorkerSettings, as_variable
 
 
@@ -33,9 +33,8 @@ def test_a_newer_release_runs_with_one_line_in_the_whole_job(monkeypatch, capsys
     monkeypatch.setitem(sys.modules, "lightning", SimpleNamespace(__version__="99.1.0"))
     for name, value in as_variable(WorkerSettings(job_directory=str(tmp_path))).items():
         monkeypatch.setenv(name, value)
-    for rank, num_lines in ("1", 0), ("0", 1), ("0", 0):
-        say_once.cache_clear()  # as in a new process
-        monkeypatch.setenv("RANK", rank)
+    for num_lines in 1, 0:
+        notices.given.clear()  # as in a new process
         require_release("lightning")
         said = capsys.readouterr().err
         assert said.count("lightning 99.1.0 is not tested") == num_lines

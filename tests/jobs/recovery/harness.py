@@ -91,6 +91,10 @@ class Run:
         """The faults of `--inject` that have not happened in a successful job on one node."""
         return re.findall(r"--inject (\S+) did not happen", self.stderr)
 
+    @property
+    def warnings(self) -> list[str]:
+        return [event["text"] for event in self.events("Warned")]
+
     def text(self) -> str:
         return f"exit code {self.code}\n--- stdout\n{self.stdout}\n--- stderr\n{self.stderr}"
 

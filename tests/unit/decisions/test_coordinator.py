@@ -74,6 +74,7 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.HealthCheckFailed(Slot("n0", 0), "bad"),
         ev.HealthRestored(Slot("n0", 0)),
         ev.NodeTested("n0", 1, NodeResult()),
+        ev.Warned("slow kernel", "each commit takes longer"),
         ev.HealthNoted("n0", "host.shm", "warn", "host.shm: 64.0 MiB of 64.0 MiB free"),
         ev.Persisted(W0, 5),
         ev.DrainRequested(15),

@@ -168,7 +168,7 @@ ENDS_WITHIN_S = 1.0  # the time that such a process has to write its last messag
 
 FACTS = (
     *(ev.WorkerReady, ev.CheckpointsInMemory, ev.StacksRead, ev.NodeTested, ev.CodeObtained),
-    *(ev.PaceMeasured, ev.ServicesUsed, ev.HealthNoted),
+    *(ev.PaceMeasured, ev.ServicesUsed, ev.HealthNoted, ev.Warned),
 )
 """The events that all nodes may report at the same moment, and that are notes in every phase."""
 _OUT = (ev.WorkerFailed, ev.WorkerExited)
@@ -1217,6 +1217,7 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
         _health,      _health,      _health,      _health,      _health,      _no),
     ev.HealthRestored: _always(_healthy),
     ev.HealthNoted: _always(_no),
+    ev.Warned: _always(_no),
     ev.NodeTested: _always(_AtOnce(inspection.note_results)),
     ev.Persisted: _row(
         _persisted,   _no,          _no,          _persisted,   _no,          _no),

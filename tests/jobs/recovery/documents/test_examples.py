@@ -110,7 +110,7 @@ def test_digits_alone(warm: WarmServer, tmp_path: Path) -> None:
 def test_digits_on_two_ranks(launch: Callable[..., Launch]) -> None:
     pytest.importorskip("sklearn", reason="the example's data set comes with scikit-learn")
     run = launch(script=DIGITS, arguments=ARGUMENTS, num_ranks=2).wait()
-    assert run.code == 0, run.text()
+    assert run.code == 0 and not run.warnings, run.text()
     assert_learnt(run.stdout)
 
 
@@ -130,10 +130,11 @@ def test_a_short_example_loses_a_rank(launch: Callable[..., Launch], name: str) 
     assert len(script.read_text().splitlines()) < 100
     (fault,) = re.findall(r"--inject (\S+) ", script.read_text())
     run = launch(f"--inject={fault}", script=script, num_ranks=4).wait()
-    assert run.code == 0 and run.generations == 2, run.text()
+    assert run.code == 0 and run.generations == 2 and not run.warnings, run.text()
     if name == "exact":
         other = launch(script=script, num_ranks=2).wait()
         assert other.stdout == run.stdout and "sha256" in run.stdout, other.text()
+        assert not other.warnings
 
 
 GPT = ROOT / "examples" / "char_gpt.py"
@@ -156,7 +157,7 @@ def test_the_quick_start(launch: Callable[..., Launch], tmp_path: Path) -> None:
     script.write_text(first_program("docs/start/quick-start.md"))
     faults = ("--inject=kill:rank=1,step=100", "--inject=kill:rank=1,step=99999")
     run = launch(*faults, script=script, num_ranks=2).wait()
-    assert run.code == 0 and run.generations == 2, run.text()
+    assert run.code == 0 and run.generations == 2 and not run.warnings, run.text()
     assert "--inject kill:rank=1,step=99999 did not happen" in run.stderr
     assert re.findall(r"^epoch (\d): mean loss 0\.\d{4}$", run.stdout, re.M) == list("01234")
 
@@ -171,7 +172,7 @@ def test_the_program_of_a_page_loses_a_rank(
     script.write_text(first_program(f"docs/guide/{page}.md"))
     _, _, _, num_ranks, *options, _ = blocks_of(f"docs/guide/{page}.md")[0].split()
     run = launch(*options, script=script, num_ranks=int(num_ranks)).wait()
-    assert run.code == 0 and run.generations == 2, run.text()
+    assert run.code == 0 and run.generations == 2 and not run.warnings, run.text()
     if sizes := {"parallel": ("(1, 2, 2)", "(1, 2, 1)"), "meshes": ("(2, 2)", "(1, 2)")}.get(page):
         meshes = re.findall(r"^step (\d+): mesh (.*)$", run.stdout, re.M)
         assert meshes == list(zip(("0", "50"), sizes, strict=True))
@@ -280,7 +281,7 @@ MESHES = {
 
 
 def losses_of(run: Run) -> dict[int, float]:
-    assert run.code == 0, run.text()
+    assert run.code == 0 and not run.warnings, run.text()
     return dict(curve_of(str(run.out / "logs"), "loss").points())
 
 

@@ -36,10 +36,10 @@ def program_of(page: str, example: str) -> Path:
 def test_the_program_of_the_page_loses_a_rank(launch, page):
     script = program_of(page, PAGES[page])
     unbroken = launch(script=script, num_ranks=2).wait()
-    assert unbroken.code == 0, unbroken.text()
+    assert unbroken.code == 0 and not unbroken.warnings, unbroken.text()
     assert re.search(r"^(loss after|accuracy|epoch 2:) ", unbroken.stdout, re.M), unbroken.text()
     run = launch("--inject=kill:rank=1,step=100", script=script, num_ranks=2).wait()
-    assert run.code == 0 and run.generations == 2, run.text()
+    assert run.code == 0 and run.generations == 2 and not run.warnings, run.text()
     assert results(run.stdout) == results(unbroken.stdout)
 
 
@@ -112,7 +112,7 @@ def test_the_reward_of_the_pretrained_model_rises(launch, emulated_gpus):
         pytest.skip("the models do not fit into an emulated GPU, and a step takes minutes there")
     fault, env = "--inject=kill:rank=1,step=11", {"USE_HUB_KERNELS": "NO"}
     run = launch(fault, script=script, num_ranks=2, env=env).wait(800)
-    assert run.code == 0 and run.generations == 2, run.text()
+    assert run.code == 0 and run.generations == 2 and not run.warnings, run.text()
     first, *_, last = map(int, re.findall(r"(\d+)%", run.stdout.partition("friendly reviews:")[2]))
     assert last > first + 10, run.stdout
 
