@@ -22,6 +22,7 @@ from resilient.checks.carried import CarriedVariables
 from resilient.checks.corrections import refusal_of
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
+from resilient.evidence.suspicions import suspect
 from resilient.state.objects.marks import items_of
 from resilient.state.objects.optimizers import keeper_of
 from resilient.state.objects.plain import Fields, State
@@ -43,6 +44,9 @@ _WITHOUT_OPTIMIZERS = (
 _TRAINED_ALONG = (LRScheduler, torch.amp.GradScaler, AveragedModel)
 """Objects that change together with an optimizer, so they must be protected together with it."""
 
+_WITHOUT_STATE = ProcessGroup, nn.Module, type(None), int, float, str
+"""The types of the arguments of a communication hook that a fault cannot reset."""
+
 
 class ScriptChecks:
     """The checks of one call of the train function, from `job.protect` on.
@@ -63,7 +67,7 @@ class ScriptChecks:
         self._objects, self._steps = objects, steps
         # These optimizers may step.
         self._known_optimizers = [*steps.optimizers, *map(keeper_of, steps.optimizers)]
-        self._has_checked_first_step = False
+        self._has_checked_first_step = self._has_seen_hooks = False
         self._is_first_rank = generation_context.rank == generation_context.generation == 0
         carried = CarriedVariables(objects.values(), is_restored, handled)
         # A fault may have come before the check was complete.
@@ -84,7 +88,9 @@ class ScriptChecks:
         if self._steps.step == 1 and not self._has_checked_first_step:
             self._has_checked_first_step = True
             self._check_forgotten()
-            self._name_hook_states()
+        if not self._has_seen_hooks:
+            self._has_seen_hooks = True
+            self._suspect_hook_states()
         if self._steps.step == 2 and self._is_first_rank:
             self._check_read_ahead()
         if self._carried is not None:
@@ -94,16 +100,13 @@ class ScriptChecks:
             if found:
                 self._steps.leave_with(ConfigError(refusal_of(found)))
 
-    def _name_hook_states(self) -> None:
-        """Say so if a communication hook of DDP has a state that is not protected."""
+    def _suspect_hook_states(self) -> None:
+        """Suspect each state of a communication hook of DDP that is not protected."""
         protected = set(map(id, self._objects.values()))
-        states = comm_hook_states() if self._is_first_rank else []
-        for state in states:
-            if id(state) not in protected and not isinstance(state, ProcessGroup | None):
-                say(
-                    f"a fault would reset the {type(state).__name__} of a communication hook. If "
-                    "it changes in the training, pass it to job.protect(), too"
-                )
+        for state in comm_hook_states():
+            if id(state) not in protected and not isinstance(state, _WITHOUT_STATE):
+                why = "it is the state of a communication hook of DDP"
+                suspect(type(state).__name__, why, "Pass it to job.protect(), too")
 
     def _check_read_ahead(self) -> None:
         """Say so if only the first step has taken a batch without training on it.

@@ -37,6 +37,7 @@ from resilient.errors import ConfigError
 from resilient.gradients.allreduce import AllreduceReducer
 from resilient.gradients.backward import BackwardHooks, DdpWatch
 from resilient.gradients.batches import GlobalBatch, mix
+from resilient.gradients.bucket_order import BucketOrder
 from resilient.gradients.exact import DeterministicReducer
 from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
 from resilient.gradients.weights import LossWeights
@@ -54,6 +55,7 @@ class Gradients:
         weights: applies the weight of the current microbatch.
         wrappers: the newest DDP module of each model that the script may wrap again.
         forms: the result of `describe_wrapper` for each of them. The tuple is replaced.
+        bucket_orders: one for each DDP module whose reducer exchanges the gradients.
 
     Args:
         exact: the argument of `@resilient.train`.
@@ -75,6 +77,7 @@ class Gradients:
         self.group: Any = None
         self.wrappers: list[DistributedDataParallel] = []
         self.forms: tuple[str, ...] = ()
+        self.bucket_orders: list[BucketOrder] = []
         self._reducers: list[BackwardHooks] = []
         self._timers: list[DdpWatch] = []  # on a mesh, DDP is watched only for the clock
         self._wrapped: set[int] = set()  # the identities of the parameters in DDP modules
@@ -145,6 +148,7 @@ class Gradients:
                 self._self_checks.append(SelfCheck(exact, self._device))
             return
         self.weights.add(module, is_stage=context.mesh is not None)
+        self.bucket_orders.append(BucketOrder(ddp))
         if context.mesh is None:
             self._reducers.append(DdpWatch(ddp, self._clock))
             if self.group is None:
@@ -161,7 +165,8 @@ class Gradients:
                 place = [its.module for its in self._reducers].index(old.module)
                 self._reducers[place].detach()
                 self._reducers[place] = DdpWatch(ddp, self._clock)
-                self.wrappers[index] = ddp
+                self.bucket_orders[index].close()
+                self.wrappers[index], self.bucket_orders[index] = ddp, BucketOrder(ddp)
                 self.forms = *self.forms[:index], describe_wrapper(ddp), *self.forms[index + 1 :]
                 self._wrapped.update(id(param) for param in own if param.requires_grad)
                 self.weights.add(ddp.module)
@@ -336,6 +341,8 @@ class Gradients:
         """
         for reducer in self._reducers:
             reducer.flush(optimizer)
+        for order in self.bucket_orders:
+            order.read()
         self._end_microbatches()
         return {its.has_exchanged for its in self._reducers if its.has_any_of(optimizer)} == {True}
 
@@ -354,6 +361,8 @@ class Gradients:
                 )
         for reducer in self._reducers:
             reducer.settle()
+        for order in self.bucket_orders:  # the script may have left out the optimizer
+            order.read()
         self._name_wrong_weight()
         self.weights.settle()
         self._share = None
@@ -377,9 +386,11 @@ class Gradients:
             check.close()
         for reducer in (*self._reducers, *self._timers):
             reducer.detach()
+        for order in self.bucket_orders:
+            order.close()
         self.weights.detach()
         self._self_checks, self._reducers, self._untrained, self._optimizers = [], [], [], []
-        self.group, self._timers, self.wrappers = None, [], []
+        self.group, self._timers, self.wrappers, self.bucket_orders = None, [], [], []
 
 
 def _ids_in(optimizers: list[torch.optim.Optimizer]) -> set[int]:

@@ -39,7 +39,7 @@ from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
 from resilient.gradients.pipeline import Pipeline
-from resilient.gradients.wrappers import GradientState
+from resilient.gradients.wrappers import GradientState, with_hook_states
 from resilient.loop import choices, epochs, sections
 from resilient.loop.anomalies import Anomalies
 from resilient.loop.batch_hooks import BatchHooks
@@ -594,6 +594,7 @@ class TrainCall:
             return ddp.unwrap(adapters.unwrap(ddp.unwrap(value), num_ranks))
 
         objects = with_nested({name: unwrap(value) for name, value in objects.items()}, unwrap)
+        objects = with_hook_states(objects)
         objects = self._with_versions(objects, unwrap)
         objects = with_driven(objects) | _generators_of_loaders(objects)
         objects[first_call.NAME] = self.context.first_call

@@ -4,8 +4,7 @@ DDP exchanges the gradients with its own reducer. While a train function runs, t
 
 * The constructor broadcasts only those tensors of rank 0 that the caller chooses. After a fault,
   the broadcast is usually wasted, and it could overwrite the state that a surviving rank has.
-* The reducer gets its final buckets at once. Otherwise it would change them after its first step.
-  This changes the order of the sums, so a run with a recovery would have other bits.
+* After a fault, the reducer gets the buckets of its predecessor; see gradients/bucket_order.py.
 * The reducer ends with the generation, because the parameters may live longer than their group.
 
 The class itself stays the same, so `isinstance`, subclasses, and frameworks that create the module
@@ -15,10 +14,11 @@ themselves keep working.
 from __future__ import annotations
 
 import json
+import warnings
 import weakref
-from collections.abc import Callable
-from contextlib import AbstractContextManager, ExitStack, suppress
-from typing import Any, NoReturn
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor
@@ -39,10 +39,21 @@ _FIRST_ARGUMENTS = (
     *("process_group", "bucket_cap_mb", "find_unused_parameters"),
 )
 _OF_PROCESS = ("device_ids", "output_device", "init_sync")
+_ORDER = "rebuilt_per_bucket_param_indices"
+
+
+class _ReducerInputs(NamedTuple):
+    """The parameters of a reducer, with the facts about each index."""
+
+    params: list[Tensor]
+    is_sparse: list[bool]
+    names: dict[int, str]
+
 
 _generation = ExitStack()
 _in_constructor: set[int] = set()  # the ids of modules
-_with_reducer: weakref.WeakSet[Any] = weakref.WeakSet()  # also copies, which run no constructor
+_with_reducer: weakref.WeakKeyDictionary[Any, _ReducerInputs] = weakref.WeakKeyDictionary()
+"""The modules that exchange gradients. These include copies, which run no constructor."""
 _options: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
 
 
@@ -85,8 +96,6 @@ def begin_generation(
             construct(self, *args, **kwargs)
         if self._use_python_reducer:
             _refuse('torch._dynamo.config.optimize_ddp = "python_reducer"')
-        self.reducer._push_all_rebuilt_params()
-        self._has_rebuilt_buckets = self.reducer._rebuild_buckets()
         _options[self] = {
             name: value
             for name, value in (dict(zip(_FIRST_ARGUMENTS, args, strict=False)) | kwargs).items()
@@ -102,7 +111,7 @@ def begin_generation(
     _generation.close()
     kind = DistributedDataParallel
     patch(kind, "__init__", around(init), until=_generation)
-    patch(kind, "_ddp_init_helper", around(_make_reversed_reducer), until=_generation)
+    patch(kind, "_ddp_init_helper", around(_make_reducer), until=_generation)
     patch(kind, "_sync_buffers", around(sync_buffers), until=_generation)
     waits.never_compile(kind._sync_buffers, with_callees=False)  # all stand-ins have this code
 
@@ -145,7 +154,7 @@ def wrap_again(module: Any, are_trained: str, options: dict[str, Any], *, num_ho
 
 def comm_hooks_of(module: DistributedDataParallel) -> list[tuple[Any, Any]]:
     """Return the functions and the states that the script has given to `register_comm_hook`."""
-    return list(getattr(module, "_comm_hooks", ()))
+    return list(module._comm_hooks)
 
 
 def refuse_uneven_joins() -> None:
@@ -162,7 +171,7 @@ def refuse_uneven_joins() -> None:
     patch(kind, "_match_all_reduce_for_bwd_pass", around(refuse), until=_generation)
 
 
-def _make_reversed_reducer(
+def _make_reducer(
     make: Any,
     self: Any,
     params: list[Any],
@@ -170,22 +179,79 @@ def _make_reversed_reducer(
     names: dict[int, str],
     static_graph: bool,
 ) -> None:
-    """Create the reducer with the last parameter first, because its gradient usually comes first.
-
-    The rebuilt buckets then have this order, and leave while the backward pass continues. With
-    `find_unused_parameters`, the reducer reverses the order itself, and never rebuilds its buckets.
-    """
     is_copy = "_has_rebuilt_buckets" in vars(self)
     if id(self) not in _in_constructor and not is_copy:
         raise ConfigError(
             "a library has replaced the constructor of DistributedDataParallel, and bypasses the "
             "one of resilient: let it make its patch before the train function is called"
         )
-    if static_graph or not self.find_unused_parameters:
-        params, is_sparse = params[::-1], is_sparse[::-1]
-        names = {len(params) - 1 - index: name for index, name in names.items()}
     make(self, params, is_sparse, names, static_graph)
-    _with_reducer.add(self)
+    _with_reducer[self] = _ReducerInputs(params, is_sparse, names)
+
+
+def reduced_parameters(module: DistributedDataParallel) -> list[Tensor]:
+    """Return the parameters whose gradients the module averages. An *order* has their indices."""
+    return _with_reducer[module].params if module in _with_reducer else []
+
+
+def has_traced_static_graph(module: Any) -> bool:
+    """Return whether a module with `static_graph=True` has made its first backward pass."""
+    return bool(module.static_graph and module._static_graph_delay_allreduce_enqueued)
+
+
+def rebuild_buckets(module: Any) -> list[int]:
+    """Fill the buckets in the order of the arrivals, as the next forward pass would. Collective,
+    if this is due.
+
+    Returns:
+        The order in the buckets, or [] while these are provisional.
+    """
+    if module not in _with_reducer:
+        return []
+    module._has_rebuilt_buckets |= module.reducer._rebuild_buckets()
+    if not module._has_rebuilt_buckets:
+        return []
+    # Only the statistics show the order without a copy of all buckets, and only in some passes.
+    module.logger.set_runtime_stats_and_log()
+    if _ORDER not in module._get_ddp_logging_data():
+        module._set_ddp_runtime_logging_sample_rate(1)
+        module.logger.set_runtime_stats_and_log()
+    return list(map(int, module._get_ddp_logging_data().get(_ORDER, "").replace(",", "").split()))
+
+
+def fill_buckets(module: Any, order: list[int]) -> None:
+    """Give a module a new reducer, whose final buckets have this order. Collective.
+
+    A reducer can fill its buckets without a backward pass only in the order of its parameters.
+    """
+    inputs, old = _with_reducer[module], module.reducer  # it keeps autograd's nodes and streams
+    old._remove_autograd_hooks()
+    params, is_sparse = ([values[index] for index in order] for values in inputs[:2])
+    names = {place: inputs.names[index] for place, index in enumerate(order) if inputs.names}
+    with _requiring_gradients(params):
+        module._ddp_init_helper(params, is_sparse, names, module.static_graph)
+    _with_reducer[module] = inputs
+    del old
+    if module.static_graph:
+        module.static_graph = False
+        with warnings.catch_warnings():  # the constructor has given them
+            warnings.simplefilter("ignore")
+            module._set_static_graph()
+    for hook, state in comm_hooks_of(module):
+        torch.distributed._register_comm_hook(module.reducer, state, hook)
+    module.reducer._push_all_rebuilt_params()
+    module._has_rebuilt_buckets = module.reducer._rebuild_buckets()
+
+
+@contextmanager
+def _requiring_gradients(params: list[Tensor]) -> Iterator[None]:
+    """Unfreeze the parameters during the block. A reducer crashes if it gets a frozen one."""
+    frozen = [param.requires_grad_(True) for param in params if not param.requires_grad]
+    try:
+        yield
+    finally:
+        for param in frozen:
+            param.requires_grad_(False)
 
 
 def end_generation() -> None:
@@ -232,7 +298,7 @@ def bypass_reducer(module: DistributedDataParallel) -> None:
 
 def _remove_reducer(module: Any, message: str) -> None:
     """Free the buckets, and remove the hooks from the parameters."""
-    _with_reducer.discard(module)
+    _with_reducer.pop(module, None)
     module.reducer._remove_autograd_hooks()
     module.reducer = module.logger = _MissingReducer(message)
     module.forward_sync_buffers = module.find_unused_parameters = module.static_graph = False

@@ -33,9 +33,11 @@ NEEDED: Names = {
     "multiprocessing/queues": "_reader",
     # ddp.py
     "torch.nn.parallel:DistributedDataParallel": "_check_reducer_finalized _ddp_init_helper "
-    "_match_all_reduce_for_bwd_pass _sync_buffers",
+    "_get_ddp_logging_data _match_all_reduce_for_bwd_pass _set_ddp_runtime_logging_sample_rate "
+    "_set_static_graph _sync_buffers",
+    "torch.distributed:": "_register_comm_hook",
     "torch/nn/parallel/distributed": "_has_rebuilt_buckets _use_python_reducer "
-    "forward_sync_buffers",
+    "_comm_hooks _static_graph_delay_allreduce_enqueued forward_sync_buffers",
     "torch.distributed:Reducer": "_push_all_rebuilt_params _rebuild_buckets _remove_autograd_hooks",
     "torch.distributed.utils:": "_sync_params_and_buffers",
     # elastic.py
@@ -128,10 +130,6 @@ FLIGHT_RECORDER = Feature(
     "the flight recorder cannot show in which collective a rank waits",
     {"torch:_C._distributed_c10d": "_WorkerServer"},
 )
-HOOK_STATES = Feature(
-    "no line names the state of a communication hook that is not protected",
-    {"torch/nn/parallel/distributed": "_comm_hooks"},
-)
 KEPT_BACK_ENDS = Feature(
     "an unmodified script may hang in gloo at its end, as with torchrun",
     {"torch.distributed:ProcessGroup": "_register_backend"},
@@ -150,7 +148,6 @@ RECOMPILE_LIMITS = Feature(
 REHEARSAL = Feature(
     "--rehearse has no effect",
     {
-        "torch.distributed:": "_register_comm_hook",
         "torch/_dynamo/variables/builder": "VariableBuilder",
         "torch/_functorch/config": "enable_autograd_cache",
         "torch/testing/_internal/distributed/fake_pg": "FakeStore",
@@ -185,7 +182,6 @@ def check_torch() -> None:
         ARENA,
         FILLS,
         FLIGHT_RECORDER,
-        HOOK_STATES,
         KEPT_BACK_ENDS,
         QUIET_SCHEDULERS,
         RECOMPILE_LIMITS,

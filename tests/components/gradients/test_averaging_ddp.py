@@ -19,6 +19,7 @@ from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.gradients.averaging import Gradients
 from resilient.gradients.batches import GlobalBatch, Microbatch
+from resilient.gradients.wrappers import GradientState
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.torch_private import ddp
 from tests.components.gradients.stepping import CPU
@@ -63,14 +64,19 @@ def train(rank: int, ends: tuple[int, ...], is_plain: bool) -> list[Any]:
     """Train with each set of options, and wrap the module again after each of these steps."""
     results = []
     for options in OPTIONS:
-        module = mlp()
+        module, state = mlp(), {"are_kept": b""}
         optimizer = torch.optim.AdamW(module.parameters(), lr=0.01)
         for start, end in zip((0, *ends), ends, strict=False):
-            with nullcontext() if is_plain else generation(is_first=not start):
+            with nullcontext() if is_plain else generation(is_first=not start) as gradients:
                 model = DDP(module, **options)
+                if gradients:
+                    GradientState([], gradients).load_state_dict(state)
                 for step in range(start, end):
                     x, y = samples(16, step)
                     loss_of(model, x[rank::4], y[rank::4]).backward()
+                    if gradients:
+                        gradients.flush(optimizer)
+                        state = GradientState([], gradients).state_dict()
                     optimizer.step()
                     optimizer.zero_grad()
                 del model
@@ -79,14 +85,13 @@ def train(rank: int, ends: tuple[int, ...], is_plain: bool) -> list[Any]:
 
 
 def three_runs(rank: int) -> list[Any]:
-    return [train(rank, (4,), False), train(rank, (2, 4), False), train(rank, (4,), True)]
+    return [train(rank, (5,), False), train(rank, (1, 3, 5), False), train(rank, (5,), True)]
 
 
 @pytest.mark.slow
-def test_a_new_generation_changes_no_bit_on_four_ranks(tmp_path):
-    for unbroken, broken, plain in run_ranks(tmp_path, 4, three_runs):
-        assert_all_equal([unbroken, broken])
-        assert_close(unbroken, plain)
+def test_each_generation_has_the_buckets_of_plain_torch_on_four_ranks(tmp_path):
+    for results in run_ranks(tmp_path, 4, three_runs):
+        assert_all_equal(results)
 
 
 def events_of_a_step(rank: int) -> list[str]:
@@ -112,10 +117,9 @@ def events_of_a_step(rank: int) -> list[str]:
     return events
 
 
-def test_the_first_step_sends_buckets_during_the_backward_pass(tmp_path):
+def test_the_clock_sees_the_wait_for_the_buckets(tmp_path):
     for events in run_ranks(tmp_path, 2, events_of_a_step):
-        assert events[:2] == ["first layer", "bucket"]
-        assert events[-4:] == ["first layer", "bucket", "wait", "end"]
+        assert [*dict.fromkeys(events)] == ["first layer", "bucket", "wait", "end"]
 
 
 def uneven(rank: int) -> list[Any]:

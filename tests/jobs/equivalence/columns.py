@@ -71,10 +71,9 @@ class Cell(NamedTuple):
     def reference(self) -> Cell | None:
         """The cell whose bits a recovery must have. None: it must have those of the original.
 
-        A sum of two terms has only one result. On more ranks, the order of a sum may differ from
-        that under torchrun. With `exact=True`, the random numbers differ, too.
+        With `exact=True`, the order of the sums and the random numbers differ from torchrun's.
         """
-        has_own_bits = self.layout in ("more", "exact")
+        has_own_bits = self.layout == "exact"
         return Cell(self.row, "none", self.layout, "usual") if has_own_bits else None
 
     @property

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.func import functional_call
 from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel as DDP
@@ -204,7 +204,7 @@ def gradient_as_bucket_view(job):
     return fit(job, DDP(net(), gradient_as_bucket_view=True))
 
 
-@row("rank=1,step=7", also_on=4)
+@row("rank=1,step=1 rank=0,step=7", also_on=4)
 def small_buckets(job):
     layers = [nn.Linear(8, 8) for _ in range(3)]
     return fit(job, DDP(net(*layers), bucket_cap_mb=0.0005))
@@ -249,6 +249,14 @@ def sparse_gradients(job):
 def hook_that_compresses(job):
     model = DDP(net())
     model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    return fit(job, model)
+
+
+@row("rank=0,step=1 rank=1,step=7", is_stopped=True, without=("fewer", "resize"), warns=())
+def hook_with_a_state(job):
+    model = DDP(net())
+    state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2, min_compression_rate=0.5)
+    model.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return fit(job, model)
 
 
