@@ -279,7 +279,7 @@ DATA = {  # the value of `data`, and a change of one element
 def test_one_changed_element_is_found(start: Start, monkeypatch: pytest.MonkeyPatch, name: str):
     monkeypatch.setattr(holders, "MAX_COPIED_ITEMS", 6000)
     monkeypatch.setattr(holders, "MAX_OPENED_PARTS", 2000)
-    monkeypatch.setattr("resilient.setup.scans._PIECE_BYTES", 1 << 19)
+    monkeypatch.setattr("resilient.state.unsaved.scans._PIECE_BYTES", 1 << 19)
     value, change = DATA[name]
     process = start(f"data = {value}", change)
     with process.first.calling():

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from resilient.setup.scans import ValueScan
+from resilient.state.unsaved.scans import ValueScan
 
 
 @pytest.mark.parametrize("is_shared", [False, True])

@@ -1,0 +1,1 @@
+"""Finds the changes of values that no commit saves. Begin to read at scans.py."""
