@@ -1,16 +1,66 @@
-"""Collects the values that a recovery may have lost. This is the only place that hears of them."""
+"""Collects the values that a recovery may lose. This is the only place that hears of them.
+
+A suspicion is a fact about the script, and not about one fault. So it lasts as long as the
+training, and also counts for a later fault in which no rank survives to look at its objects.
+"""
 
 from __future__ import annotations
 
-from resilient.notices import warn
+from collections.abc import Callable, Collection, Iterable
+
+from resilient.protocol.anomalies import Suspicion
+
+found: dict[str, Suspicion] = {}
+"""The suspicions of this process, by name."""
+
+handled: set[str] = set()
+"""The arguments of `job.mark_handled` in this process."""
+
+listeners: dict[str, Callable[[Suspicion], None]] = {}
+"""The functions that get each new suspicion, by their purpose."""
 
 
 def suspect(name: str, why: str, advice: str) -> None:
     """Note that a recovery may not restore a value. Any rank may call this, at any time.
+
+    A call before the first optimizer step of a generation also counts for the recovery that has
+    begun this generation. A call in a data worker has no effect.
 
     Args:
         name: the path of the value, as `job.mark_handled` takes it, such as "model.cache".
         why: a clause such as "it is an iterator, which cannot be copied".
         advice: a sentence that says how to protect the value.
     """
-    warn(f"unrestored {name}", f"{name} is not restored, because {why}. {advice}")
+    if name in found or is_covered(name, handled):
+        return
+    suspicion = found[name] = Suspicion(name, why, advice)
+    for listener in list(listeners.values()):
+        listener(suspicion)
+
+
+def is_covered(name: str, names: Collection[str]) -> bool:
+    """Return whether one of these names is that of the value, or of an object that contains it."""
+    return any(name == its or name.startswith((f"{its}.", f"{its}[")) for its in names)
+
+
+def without(suspicions: Iterable[Suspicion], names: Collection[str]) -> tuple[Suspicion, ...]:
+    """Return one suspicion for each value that these names do not cover, sorted by name."""
+    by_name = {its.name: its for its in sorted(suspicions) if not is_covered(its.name, names)}
+    return tuple(by_name.values())
+
+
+def describe(suspicions: Iterable[Suspicion]) -> str:
+    """Return sentences about these values. Those with the same reason share them."""
+    names: dict[tuple[str, str], list[str]] = {}
+    for name, why, advice in suspicions:
+        names.setdefault((why, advice.rstrip(".")), []).append(name)
+    return " ".join(
+        f"{', '.join(its)}: {why}." + (advice and f" {advice}.")
+        for (why, advice), its in names.items()
+    )
+
+
+def clear() -> None:
+    """Forget everything, because the training has finished."""
+    for known in found, handled, listeners:
+        known.clear()

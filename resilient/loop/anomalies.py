@@ -169,7 +169,9 @@ class Anomalies:
 
     def _is_due(self, step: int) -> bool:
         """Return whether the ranks must verify this step."""
-        first = self._precautions.first_result
+        first, running = self._precautions.first_result, self._precautions.running_recomputation
+        if running is not None and step < running.step:
+            return False  # a check would end the generation, whose steps are compared anyway
         if first is not None and step <= first.step:
             return step == first.step
         is_first = step == self._generation_context.resume_point.step

@@ -38,6 +38,7 @@ from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
+from resilient.evidence.recomputation import Evidence
 from resilient.gradients.pipeline import Pipeline
 from resilient.gradients.wrappers import GradientState, with_hook_states
 from resilient.loop import choices, epochs, sections
@@ -107,6 +108,7 @@ class TrainCall:
         self.epochs = epochs.Epochs(context, generation_context, self.steps, self.result)
         self.monitors = Monitors(context, generation_context, self.steps)
         self.anomalies = Anomalies(context, generation_context, self.steps, device)
+        self.evidence = Evidence(context, generation_context, self.steps, device)
         self.services = ServiceWaits(context, self.steps)
         point = generation_context.resume_point
         # A checkpoint of an earlier start may lack a module, which then needs its first values.
@@ -193,7 +195,9 @@ class TrainCall:
     def saved_objects(self) -> dict[str, Any]:
         """The metadata of the newest checkpoint up to the resume point, or {}. Scripts need some of
         its values before `protect` restores them."""
-        checkpoints, step = self.context.checkpoints, self.generation_context.resume_point.step
+        checkpoints, point = self.context.checkpoints, self.generation_context.resume_point
+        running = point.precautions.running_recomputation  # it needs the seed of the training
+        step = point.step or (running.step if running and running.is_saved else 0)
         return newest_objects(checkpoints.directory, step) if checkpoints and step else {}
 
     @property
@@ -478,6 +482,7 @@ class TrainCall:
         steps.sections.name_ranks_behind()
         if not self.is_rehearsal:
             self.anomalies.attach(objects)
+            self.evidence.attach()
         self._attach_services(objects)
         self.result.watch_loads()
         self.monitors.record(objects, self._stop_now)
@@ -598,6 +603,7 @@ class TrainCall:
         objects = self._with_versions(objects, unwrap)
         objects = with_driven(objects) | _generators_of_loaders(objects)
         objects[first_call.NAME] = self.context.first_call
+        objects[self.evidence.history.NAME] = self.evidence.history
         for adapter in adapters.active():
             objects |= adapter.own_objects(FrameworkLoop(self, {}))
         optimizers = [its for its in objects.values() if isinstance(its, Optimizer)]
@@ -746,6 +752,7 @@ class TrainCall:
             confirm=self.steps.votes.confirm,
             needs_first_weights=self._needs_first_weights,
             own_axes=generation_context.axes if self.context.has_own_mesh else None,
+            keeps_older=self.evidence.decide,
         )
 
     # ------------------------------------------------------------ in the loop
@@ -801,7 +808,9 @@ class TrainCall:
         return is_requested
 
     def stop(self) -> None:
-        self.must_stop, self._stop_place = True, self._place_in_loop
+        # A repeated step may ask for the stop with which the last start has ended.
+        self.must_stop |= not self.evidence.repeats_last_start
+        self._stop_place = self._place_in_loop
         if not self.steps.is_protected:  # no step will be committed
             self._stop_if_due()
 
@@ -849,9 +858,11 @@ class TrainCall:
         """
         is_stopped = self._may_return_for_stop()
         self.steps.settle()
+        self.evidence.begin_return(is_stopped=is_stopped)
         self.result.begin_return()
         self.epochs.finish(is_stopped=is_stopped)
         self.steps.end_step()
+        self.evidence.finish(is_stopped=is_stopped)
         self.result.undo_sections()
         self._name_changes()
         point, is_first = self.generation_context.resume_point, self.generation_context.rank == 0
@@ -883,6 +894,7 @@ class TrainCall:
         Args:
             is_interrupted: the train function will be called again.
         """
+        self.evidence.close()
         self.fills.close()
         ddp.end_generation()
         for adapter in adapters.active():

@@ -32,6 +32,7 @@ from resilient.data.kept import (
 from resilient.data.loader import JobLoader
 from resilient.data.reader import is_builtin_iterator
 from resilient.errors import ConfigError
+from resilient.evidence import suspicions
 from resilient.gradients.pipeline import Pipeline
 from resilient.loop.call import TrainCall
 from resilient.loop.framework_loop import adapt
@@ -418,6 +419,7 @@ class Job:
         if not all(isinstance(name, str) for name in names):
             raise ConfigError('job.mark_handled() takes names, as in job.mark_handled("loss")')
         self._call.handled_names.update(names)
+        suspicions.handled.update(names)
 
     def commit(self) -> None:
         """Commit the step that a protected optimizer has made.

@@ -92,7 +92,7 @@ from resilient.patches import around, patch
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
-from resilient.protocol.anomalies import Anomaly, FirstResult, Rereading
+from resilient.protocol.anomalies import Anomaly, FirstResult, Recomputation, Rereading
 from resilient.protocol.model import Mismatch, ResumeKind
 from resilient.stderr import say
 from resilient.torch_private.closures import before_update, closure_in
@@ -110,7 +110,7 @@ MAX_BATCHES_IN_STEP = 300
 _VERDICT_WAIT_S, _POLL_S = 10.0, 0.001
 """How long an error of the script waits for the verdict of the step before."""
 
-OwnFinding = Anomaly | FirstResult | Rereading | Mismatch | ConfigError
+OwnFinding = Anomaly | FirstResult | Rereading | Recomputation | Mismatch | ConfigError
 """A reason to leave the generation that a rank has found in its numbers."""
 
 

@@ -46,6 +46,7 @@ from resilient.errors import (
     ResilientError,
     UnsupportedFormat,
 )
+from resilient.evidence import recomputation
 from resilient.host_memory import private_bytes
 from resilient.loop import sections
 from resilient.loop.batch_hooks import bad_batch_of
@@ -79,7 +80,7 @@ from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.activity import Activity
-from resilient.protocol.anomalies import FirstResult, Rereading
+from resilient.protocol.anomalies import FirstResult, Recomputation, Rereading
 from resilient.protocol.check_records import read_trial
 from resilient.protocol.mesh.axes import Axes, MeshFunction, list_meshes
 from resilient.protocol.mesh.layout import MeshLayout, choose
@@ -844,7 +845,10 @@ class _Worker:
             say_directly(str(error))  # the job is over, so this process need not be replaced
         self._context.streams.close()
         if isinstance(order, wire.EndScript):
-            self._stop(order)
+            try:
+                self._stop(order)
+            finally:
+                recomputation.keep_for_next_start(self._context)
         self._end_training()
 
     def _serve(self) -> wire.ReturnFromMain | wire.EndScript:
@@ -865,6 +869,7 @@ class _Worker:
         context = self._context
         with suppress(RuntimeError):  # a lost device does not undo the success
             context.protected.free()
+        recomputation.end_training(context, self._rank)
         if context.checkpoints is not None and self._rank == 0:
             starts.finish(context.checkpoints, context.step)
             note_finish()
@@ -1411,6 +1416,8 @@ class _Worker:
                 return ErrorInfo("", "", first_result=finding)
             case Rereading():
                 return ErrorInfo("", "", rereading=finding)
+            case Recomputation():
+                return ErrorInfo("", "", recomputation=finding)
         return ErrorInfo("", "", anomaly=finding)
 
     def _find_state_copies(
@@ -1551,7 +1558,8 @@ class _Worker:
         if (self._persisted_step() or 0) > point.step:  # the job has given that checkpoint up
             self._client.page.set_persisted(-1)
         if point.kind is ResumeKind.INITIAL and start.rank == 0:
-            starts.check_beginning(checkpoints)
+            if not point.precautions.running_recomputation:
+                starts.check_beginning(checkpoints)
         elif point.kind is ResumeKind.MEMORY and checkpoints.is_regular:
             copies = self._context.protected.context.memory_checkpoints
             turn = None if copies is None else copies.memory.disk_turn

@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from bisect import bisect
 from collections.abc import Iterable
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -167,6 +167,69 @@ class Rereading(Struct, frozen=True, tag=True):
         return self.why
 
 
+class Suspicion(NamedTuple):
+    """A value that a recovery may not restore; see resilient/evidence/suspicions.py."""
+
+    name: str
+    why: str
+    advice: str
+
+
+Checksums: TypeAlias = tuple[tuple[str, int], ...]
+"""A number for each part of the state of all ranks, after its name."""
+
+
+class RecomputationStage(enum.Enum):
+    """The progress of a `Recomputation`. The stages come in this order, and some are left out."""
+
+    SUSPECTED = "suspected"  # a rank has got a suspicion after the restore
+    REQUESTED = "requested"  # the ranks have taken the checksums
+    SAVING = "saving"  # the step is written to disk
+    RUNNING = "running"  # the ranks repeat the steps from an older checkpoint
+    ENDED = "ended"  # the job continues from the newest state, and does not ask again
+
+
+class Recomputation(Struct, frozen=True, tag=True, omit_defaults=True):
+    """The repetition of steps that shows whether suspected values matter. This is no fault.
+
+    Attributes:
+        step, num_sections: the version of the state that is computed again.
+        checksums, mesh: those of this state.
+        first_step: the steps cannot be repeated from a checkpoint with fewer steps.
+        has_older_on_disk: the disk has a checkpoint from which they can be repeated.
+        may_begin_again: they may be repeated from step 0.
+        skipped: the steps that the state has skipped. An older checkpoint may lack them.
+        is_start: an earlier start of the job has made the state.
+        is_saved: the state is on disk.
+        first_difference: the checksums that have differed after the first repetition.
+        problem: why it has ended without evidence, for people; "" if no warning is due.
+        is_lasting: each later recomputation would have this problem, too.
+    """
+
+    stage: RecomputationStage
+    step: int
+    suspicions: tuple[Suspicion, ...]
+    num_sections: int = 0
+    checksums: Checksums = ()
+    mesh: tuple[int, int, int] = (1, 1, 1)
+    first_step: int = 0
+    has_older_on_disk: bool = False
+    may_begin_again: bool = False
+    skipped: StepSpans = ()
+    is_start: bool = False
+    is_saved: bool = False
+    first_difference: Checksums = ()
+    problem: str = ""
+    is_lasting: bool = False
+
+    def __str__(self) -> str:
+        if self.stage is RecomputationStage.ENDED:
+            return f"returning to the checkpoint of step {self.step} after the repeated steps"
+        if self.first_difference:
+            return "the repeated steps have differed, so the job repeats them once more"
+        return f"repeating steps to verify the recovery to step {self.step}"
+
+
 class EmptyPass(Struct, frozen=True):
     """A loop over the batches that had no step left after a restore, and so has set no variable.
 
@@ -238,6 +301,7 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
         keeps_size: all further plans have the size and the mesh of this one; see `SizeFixed`.
         verifies_at_once: a device was outvoted. If it is always wrong, the first step after the
             checkpoint shows this, so the ranks verify that step.
+        recomputation: the newest one, until the job has got beyond its step.
     """
 
     watch_until: int = 0
@@ -251,6 +315,13 @@ class Precautions(Struct, frozen=True, omit_defaults=True):
     keeps_size: bool = False
     verifies_at_once: bool = False
     partners: Partners = Partners.UNTRIED
+    recomputation: Recomputation | None = None
+
+    @property
+    def running_recomputation(self) -> Recomputation | None:
+        """The recomputation, if the job has gone back for it."""
+        current = self.recomputation
+        return current if current and current.stage is RecomputationStage.RUNNING else None
 
     @property
     def all_skipped(self) -> StepSpans:

@@ -25,6 +25,7 @@ from resilient.protocol.anomalies import (
     EmptyPass,
     FirstResult,
     Precautions,
+    Recomputation,
     Rereading,
     StepSpans,
 )
@@ -209,6 +210,7 @@ class ErrorInfo(Struct, frozen=True):
         anomaly: the rank has left the train function because it has found wrong numbers.
         first_result: it has left in order to compute its step again.
         rereading: it has left because a kept loader has not repeated its batches.
+        recomputation: it has left in order to find out whether a recovery has lost a value.
         empty_pass: the error is a NameError that has followed such a pass.
         batch: the error came with this batch.
         outage: the error of a storage or of a connection that has caused this error, as one line
@@ -233,6 +235,7 @@ class ErrorInfo(Struct, frozen=True):
     batch: BadBatch | None = None
     outage: str = ""
     service: str = ""
+    recomputation: Recomputation | None = None
 
     @property
     def is_outage(self) -> bool:
@@ -240,9 +243,10 @@ class ErrorInfo(Struct, frozen=True):
         return bool(self.outage or (self.service and self.type_name not in BUGS))
 
     @property
-    def finding(self) -> Mismatch | Anomaly | FirstResult | Rereading | None:
+    def finding(self) -> Mismatch | Anomaly | FirstResult | Rereading | Recomputation | None:
         """The numbers because of which the rank has left, without an exception of the script."""
-        return self.mismatch or self.anomaly or self.first_result or self.rereading
+        request = self.first_result or self.rereading or self.recomputation
+        return self.mismatch or self.anomaly or request
 
     @property
     def ends_process(self) -> bool:
@@ -588,6 +592,13 @@ class ResumePoint(Struct, frozen=True):
     @property
     def version(self) -> Version:
         return Version(self.step, self.num_sections)
+
+    @property
+    def probation_end(self) -> int:
+        """The first step that may leave a process, or 0; see `RankContext.withholds`."""
+        if (running := self.precautions.running_recomputation) is not None:
+            return running.step + 1
+        return self.probation.end_step if self.probation else 0
 
     @property
     def may_lack_objects(self) -> bool:

@@ -129,6 +129,7 @@ class Protected:
         confirm: Callable[[], None] = lambda: None,
         needs_first_weights: bool = False,
         own_axes: Axes | None = None,
+        keeps_older: Callable[[], bool] = bool,
     ) -> int:
         """Restore the objects to the resume point of a new generation. All ranks of the group call
         this.
@@ -145,6 +146,8 @@ class Protected:
             confirm: see `Link`.
             needs_first_weights: see `RankOptions`.
             own_axes: see `RankContext`.
+            keeps_older: is called on all ranks when they have the state. If it returns True, no
+                copy of this state replaces an older memory checkpoint.
 
         Returns:
             The number of committed steps.
@@ -202,7 +205,8 @@ class Protected:
         self.replicas.check_restored(restoration)
         self.poison.begin()
         self._sealing.seal()
-        self.memory.begin(resumption.needed, may_be_older=restoration.reads_arena)
+        if not keeps_older():
+            self.memory.begin(resumption.needed, may_be_older=restoration.reads_arena)
         self.replicas.compare_owners()
         return resume_point.step
 

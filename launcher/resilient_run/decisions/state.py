@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from resilient.protocol.anomalies import Precautions, Spike
+from resilient.protocol.anomalies import Precautions, Recomputation, Spike
 from resilient.protocol.events import AnswerRelease, Effect, TrainingAsked
 from resilient.protocol.footprint import Footprint
 from resilient.protocol.mesh.parallel import Parallel
@@ -772,9 +772,21 @@ class JobState(Durable, frozen=True):
         mesh_has_minimum = self.parallel is not None and self.parallel.min_world_size > 1
         return 1 if mesh_has_minimum or not self.config.replace else self.num_asked_ranks
 
+    @property
+    def recomputation(self) -> Recomputation | None:
+        """The recomputation for which the job has gone back; see job/evidence.py."""
+        return self.precautions.running_recomputation
+
+    @property
+    def return_step(self) -> int | None:
+        """The newest step from which the job may continue; None unless it is going back."""
+        steps = [self.roll_back.spike.target] if self.roll_back else []
+        steps += [self.recomputation.step - 1] if self.recomputation else []
+        return min(steps, default=None)
+
     def is_rolled_back(self, step: int) -> bool:
-        """Return whether a checkpoint of this step is too new for the roll-back in progress."""
-        return self.roll_back is not None and step > self.roll_back.spike.target
+        """Return whether a checkpoint of this step is too new for the return in progress."""
+        return (last_step := self.return_step) is not None and step > last_step
 
     def is_continued(self, state_copy: StateCopy) -> bool:
         """Return whether the job has continued from the state in this copy.

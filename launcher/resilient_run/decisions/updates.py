@@ -154,7 +154,7 @@ def _obstacle(state: JobState, plan: Plan) -> str:
         )
     if steps := [trial.finding.step for trial in state.trials]:
         return f"step {max(steps)} has shown whether a machine or a process is to blame for a fault"
-    if state.roll_back or state.mismatch:
+    if state.roll_back or state.mismatch or state.precautions.recomputation:
         return "the job has returned to an earlier step, and trains again"
     if state.records.asked & plan.nodes or any(map(plan.has_slot, state.excluded)):
         return "a node has handed over its ranks"

@@ -342,7 +342,11 @@ class Console:
         first = point.precautions.first_result
         purpose = ", to verify it" if first is not None and first.step == point.step else ""
         purpose += ", to keep it for the update" * point.only_keeps
+        if (running := point.precautions.running_recomputation) is not None:
+            purpose = f", to verify the recovery to step {running.step}"
         self.say(f"{ranks} from step {point.step} (from {source}{note}){purpose}")
+        if running is not None:
+            return
         if before.generation.pause_reason and (num_lost := before.generation.step - point.step) > 0:
             self.say(
                 f"the pause has not kept the state: the job repeats {counted(num_lost, 'step')}"

@@ -78,6 +78,11 @@ class ScriptChanges:
         """Note in words how the script differs from the checkpoint of an earlier start."""
         self._changes += changes
 
+    @property
+    def are_found(self) -> bool:
+        """Whether `take` would return a change."""
+        return bool(self._changes or self.new_settings)
+
     def take(self) -> list[str]:
         """Return all these changes, and forget them, because a committed step includes them."""
         changes = self._changes + settings.describe(

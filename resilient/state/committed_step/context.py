@@ -49,7 +49,7 @@ class RankContext:
         own_axes: the axes of `mesh=`, on which the script keeps its replicas equal by itself.
             None: the job keeps them equal, if it has a mesh.
         is_mostly_frozen: the job has no mesh, and trains less than a quarter of its parameters.
-        probation_end: see `Probation.end_step`. It is 0 without a probation.
+        probation_end: see `ResumePoint`.
         verdict: the newest verdict on which the values of this rank depend, or None if all is
             confirmed. The loop sets it, and `Protected.settle` clears a good one.
         settle: is `Steps.settle` while the loop runs. The parts call it before a step leaves them.
@@ -87,12 +87,13 @@ class RankContext:
         """Take a place in a new generation."""
         self.resume_point, self.rank, self.world_size = resume_point, rank, world_size
         self.group = _nothing if group is None else weakref.ref(group)
-        self.probation_end = resume_point.probation.end_step if resume_point.probation else 0
+        self.probation_end = resume_point.probation_end
         self.verdict = None
 
     def withholds(self, step: int) -> bool:
         """Return whether nothing of this step may leave the process, because its code is on
-        probation. The job could otherwise not return to the state of the update."""
+        probation, or because it is only repeated for a comparison. The job could otherwise not
+        return to its last good state."""
         return step < self.probation_end
 
     def release(self) -> None:

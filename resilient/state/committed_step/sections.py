@@ -6,6 +6,7 @@ votes. So if any rank has ended a section, all ranks have prepared it, and can f
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -35,7 +36,11 @@ class _Section(NamedTuple):
 
 
 class SectionCommit:
-    """The two phases of the commit of a section. loop/sections.py holds the vote between them."""
+    """The two phases of the commit of a section. loop/sections.py holds the vote between them.
+
+    Attributes:
+        after_end: functions that are called when a section has changed the committed step.
+    """
 
     def __init__(
         self,
@@ -52,6 +57,7 @@ class SectionCommit:
         self._result = result
         self._memory = memory
         self._sealing = sealing
+        self.after_end: list[Callable[[], None]] = []
         self._section: _Section | None = None  # it is kept between two generations
 
     def begin(self) -> None:
@@ -100,6 +106,8 @@ class SectionCommit:
             self._sealing.seal()
             is_lost = partial(_differ, before, section.state)
             self._memory.copy_section(section.step, lambda: not is_repeated and is_lost())
+            for call in self.after_end:
+                call()
 
     def prepared(self) -> CommittedState | None:
         """Return the state after the section in whose vote this rank was interrupted. None: there

@@ -89,6 +89,7 @@ def _has_ended_on_request(state: JobState) -> bool:
         (cause is not None and isinstance(cause.anomaly, Spike))  # up to `--max-skips`
         or state.has_anomaly  # a step is wrong only twice before the job draws a conclusion
         or now.first_result not in (None, planned.first_result)  # the second run is the attempt
+        or now.recomputation not in (None, planned.recomputation)  # it has only a few stages
         or now.way > planned.way  # a loader has only a few ways
         or bool(state.records.leaving & state.plan.nodes)
     )

@@ -83,17 +83,18 @@ def note_first_result(draft: DecisionDraft, result: FirstResult) -> None:
         return  # the result comes from a wrong state
     precautions = replace(state.precautions, first_result=result, verifies_at_once=False)
     draft.set(precautions=replace(precautions, partners=result.partners or precautions.partners))
-    _end_without_fault(draft, str(result))
+    end_without_fault(draft, str(result))
 
 
 def note_rereading(draft: DecisionDraft, rereading: Rereading) -> None:
     """Let all ranks take the longer way, because a loader may use collectives."""
     before = draft.state.precautions
     draft.set(precautions=replace(before, way=max(before.way, rereading.way)))
-    _end_without_fault(draft, str(rereading))
+    end_without_fault(draft, str(rereading))
 
 
-def _end_without_fault(draft: DecisionDraft, reason: str) -> None:
+def end_without_fault(draft: DecisionDraft, reason: str) -> None:
+    """End the generation as a pause does, because its ranks have asked for this."""
     state = draft.state
     draft.set_generation(pause_reason=state.generation.pause_reason or reason)
     # A rank on another node may have seen the closed connections before this report has come.

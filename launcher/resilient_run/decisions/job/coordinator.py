@@ -82,6 +82,8 @@ The decisions keep the following promises, and the simulator checks their conseq
 14. After an anomaly, the job continues or ends only with a checkpoint, or with its first state. It
     skips a step only if the user allows it, and if no machine is to blame (anomalies.py).
 15. The job keeps no step of new code that has not passed its probation (decisions/updates.py).
+16. Steps that are repeated for a comparison leave no copy. A job with a checkpoint directory tries
+    to write the step with which they are compared before it goes back (evidence.py).
 """
 
 from __future__ import annotations
@@ -130,7 +132,7 @@ from resilient_run.decisions.hardware import (
     slow_remedies,
     standing,
 )
-from resilient_run.decisions.job import anomalies, invariants, late_workers, spikes
+from resilient_run.decisions.job import anomalies, evidence, invariants, late_workers, spikes
 from resilient_run.decisions.job.ending import (
     is_of_shard,
     note_shards,
@@ -853,6 +855,8 @@ def _note_finding(draft: DecisionDraft, event: ev.WorkerFailed) -> bool:
         anomalies.note_first_result(draft, error.first_result)
     elif error.rereading is not None:
         anomalies.note_rereading(draft, error.rereading)
+    elif error.recomputation is not None:
+        evidence.note_finding(draft, error.recomputation)
     elif error.empty_pass and spikes.note_empty_pass(draft, event, error.empty_pass):
         pass
     elif error.anomaly is not None:

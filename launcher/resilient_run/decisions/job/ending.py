@@ -62,6 +62,8 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str) -> None:
     has_time |= draft.state.next_training is not None and draft.state.drain is None
     # A write that is under way continues, even if the outcome changes.
     ending = draft.state.ending or Ending(outcome)
+    if (running := draft.state.recomputation) and running.is_saved and not ending.is_precaution:
+        draft.see_on_disk(running.step)
     timeout_s = config.last_write_timeout_s if has_time or ending.is_precaution else config.grace_s
     draft.set(ending=replace(ending, outcome=outcome, reason=reason, by_s=draft.now_s + timeout_s))
     draft.enter(Phase.COLLECTING)
@@ -71,14 +73,14 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str) -> None:
         _wait_for_disk(draft, "the last step to be on disk")
 
 
-def save_first(draft: DecisionDraft) -> None:
+def save_first(draft: DecisionDraft, reason: str) -> None:
     """Try once to write the newest step as at the end of the job, and then continue the recovery.
 
-    The state of a rank is lost if its new process crashes or hangs in the preamble. So the attempt
-    with new processes could lose steps that an end without this attempt would have saved.
+    For example, the state of a rank is lost if its new process crashes or hangs in the preamble. So
+    an attempt with new processes could lose steps that an end without it would have saved.
     """
     draft.set(ending=Ending(Outcome.TRAIN_FUNCTION_FAILED, is_precaution=True))
-    end(draft, Outcome.TRAIN_FUNCTION_FAILED, "the new processes might fail to start")
+    end(draft, Outcome.TRAIN_FUNCTION_FAILED, reason)
 
 
 def cut_short(draft: DecisionDraft, reason: str) -> None:

@@ -60,7 +60,7 @@ from resilient_run.decisions.faults.policy import (
     why_no_start,
 )
 from resilient_run.decisions.hardware import inspection, machine_records, machines, standing, trials
-from resilient_run.decisions.job import spikes
+from resilient_run.decisions.job import evidence, spikes
 from resilient_run.decisions.job.ending import end, end_drain, start_reader
 from resilient_run.decisions.job.late_workers import extend_wait, worker_timeout_s
 from resilient_run.decisions.job.orders import SIGTERM, TOO_LATE, kill_late, staff
@@ -155,9 +155,9 @@ class RetestNodes(NamedTuple):
 
 
 class GiveUp(NamedTuple):
-    """Give up this roll-back, because no checkpoint is old enough for it."""
+    """Give up this roll-back, or else the recomputation, because no checkpoint is old enough."""
 
-    roll_back: RollBack
+    roll_back: RollBack | None
 
 
 class ScanLater(NamedTuple):
@@ -228,8 +228,7 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
             draft.set(wait=None)
             advance(draft)
         case GiveUp(roll_back):
-            spikes.give_up(draft, roll_back)
-            advance(draft)
+            _give_up_return(draft, roll_back)
         case ScanLater(node, text):
             draft.set_recovery(scan_problems=(), scan_outage=None)
             back_off.note_failed_node(draft, node, text)
@@ -258,6 +257,14 @@ def _start_workers(draft: DecisionDraft, slots: tuple[Slot, ...], *, standby: bo
         draft.why(f"starting workers for {len(slots)} slots")
     if standby:
         staff(draft, needed=True)
+
+
+def _give_up_return(draft: DecisionDraft, roll_back: RollBack | None) -> None:
+    if roll_back is None:
+        evidence.give_up(draft)
+    else:
+        spikes.give_up(draft, roll_back)
+    advance(draft)
 
 
 def _give_up_readers(draft: DecisionDraft, nodes: list[str]) -> None:
@@ -554,8 +561,7 @@ def _scan(
             return None
         by_s = now_s + worker_timeout_s(state)
     if is_new:
-        last_step = state.roll_back.spike.target if state.roll_back else None
-        yield ev.ScanCheckpoints(scanner, state.damaged_steps, last_step)
+        yield ev.ScanCheckpoints(scanner, state.damaged_steps, state.return_step)
     return Wait(WaitKind.SCAN, "a worker to find the newest checkpoint on disk", by_s)
 
 
@@ -582,6 +588,8 @@ def _for_lost_nodes(state: JobState, now_s: float, found: Found, by_s: float) ->
     may still be unreachable.
     """
     point, config = found.resume_point, state.config
+    if (running := state.recomputation) is not None and (point or running.may_begin_again):
+        return None  # repeated steps leave no copy
     step, kind = (0, None) if point is None else (point.step, point.kind)
     is_live = kind is ResumeKind.MEMORY and not found.is_checkpoint
     is_sure = is_live or (kind is not None and not state.generation.commit_status_unknown)
@@ -621,6 +629,8 @@ def _without_resume_point(
     # on its way, or lost with its leader.
     if holders := frozenset(filter(state.may_hold, state.records.leaving)):
         return KeepNodes(holders)
+    if state.recomputation is not None:
+        return None if state.recomputation.may_begin_again else GiveUp(None)
     may_begin_again = _has_had_no_copy(state)
     if state.roll_back is not None:
         # A request that is repeated before the first step discards nothing.

@@ -44,6 +44,7 @@ from resilient_run.decisions.hardware import (
 from resilient_run.decisions.job import (
     anomalies,
     ending,
+    evidence,
     late_workers,
     recovery,
     script,
@@ -70,6 +71,7 @@ from resilient_run.decisions.state import GenerationState, JobState, Roster
 def advance(draft: DecisionDraft) -> None:
     """Take every transition whose condition holds now."""
     back_off.end_if_passed(draft)
+    evidence.end_if_passed(draft)
     trials.judge(draft)
     while True:
         updates.advance(draft)
@@ -335,7 +337,7 @@ def _decide(draft: DecisionDraft) -> None:
     verdict = anomalies.review(draft, machines.review(draft, verdict))
     verdict = spikes.review(draft, verdict)
     if verdict.outcome is None and _renews_last_copy(draft):
-        ending.save_first(draft)
+        ending.save_first(draft, "the new processes might fail to start")
     elif verdict.outcome is None:
         draft.why(verdict.reason)
         slow_remedies.replace_node(draft)
@@ -363,6 +365,8 @@ def _advance_collecting(draft: DecisionDraft) -> None:
         return
     if draft.state.ending is not None:
         ending.advance_last_write(draft, draft.state.ending)
+    if draft.state.ending is None:
+        evidence.prepare_return(draft)
     if draft.state.ending is not None:  # otherwise the write was only a precaution
         return
     if draft.state.drain is not None:
@@ -406,7 +410,8 @@ def _advance_running(draft: DecisionDraft) -> None:
     if ending.has_finished(draft.state):
         ending.end(draft, Outcome.DONE, "every rank has finished")
         return
-    if draft.state.probation is not None and not draft.state.generation.pause_reason:
+    withholds = draft.state.probation is not None or draft.state.recomputation is not None
+    if withholds and not draft.state.generation.pause_reason:
         draft.set(wait=None)  # `resilient drain` and a scale-up wait, or its steps would be lost
         return
     if reason := stop_requests.begin_hand_over(draft) or draft.state.generation.pause_reason:

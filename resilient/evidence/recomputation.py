@@ -1,0 +1,407 @@
+"""Settles the suspicions of a recovery by repeating steps whose result the job knows.
+
+Theory of operation
+-------------------
+
+A recovery restores its step as usual. If any rank has a suspicion, the ranks then take the
+checksums of this state, and rank 0 asks for a *recomputation*. The leader has the state written to
+disk, and lets the next generation begin at an older checkpoint; see decisions/job/evidence.py. That
+generation has lost the same values, and makes the steps again. **Nothing of these steps leaves its
+process** (`RankContext.withholds`), so they cannot replace a good copy. Then it compares.
+
+* If the states are equal, the lost values do not matter, or the steps have rebuilt them. The
+  generation trains on.
+* If they differ, the job repeats the steps a second time. A value that differs in the same way
+  again ends the job. A small value that differs in another way is a clock or the like.
+* If the model differs in another way, the steps are not deterministic, and no comparison can show
+  anything. The job warns, and goes on. It does the same if it has no checkpoint from which it could
+  repeat the steps; see history.py.
+
+A job that starts from step 0 again has lost nothing. So a difference never ends it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from msgspec.structs import replace
+
+from resilient.code.loading import CODE
+from resilient.devices.generation import GenerationContext
+from resilient.errors import ConfigError
+from resilient.evidence import checksums, files, suspicions
+from resilient.evidence.files import StoredSuspicions
+from resilient.evidence.history import History
+from resilient.loop.context import ProcessContext
+from resilient.loop.steps import Steps
+from resilient.notices import warn
+from resilient.protocol import startup
+from resilient.protocol.anomalies import Checksums, Recomputation, RecomputationStage, Suspicion
+from resilient.protocol.check_records import SUSPICIONS
+from resilient.protocol.model import ResumeKind
+from resilient.state.copies.checkpoint_catalog import steps_in
+from resilient.state.encoding import decode, encode
+from resilient.state.gather import gather_merged
+
+MAX_IN_PLAN = 20
+"""A plan has only so many suspicions. Messages list all that the ranks know."""
+
+_LAST_STEP = "the last step of the training"
+_NO_CHECKPOINT = "no earlier checkpoint was made by the same script on the same number of ranks"
+_NOT_DETERMINISTIC = "the steps are not deterministic"
+
+
+class _Knowledge(NamedTuple):
+    """What one rank knows, or what all ranks know together.
+
+    Attributes:
+        first_step: see `History`.
+        has_changes: the script has other objects or hyperparameters than its checkpoint.
+    """
+
+    suspicions: tuple[Suspicion, ...]
+    handled: tuple[str, ...]
+    first_step: int
+    has_changes: bool
+
+
+def _joined(messages: Collection[bytes]) -> _Knowledge:
+    parts = [decode(data, _Knowledge) for data in messages]
+    handled = sorted({name for its in parts for name in its.handled})
+    return _Knowledge(
+        suspicions.without((one for its in parts for one in its.suspicions), handled),
+        tuple(handled),
+        max(its.first_step for its in parts),
+        any(its.has_changes for its in parts),
+    )
+
+
+class Evidence:
+    """The part of one call of the train function in a recomputation."""
+
+    def __init__(
+        self, context: ProcessContext, place: GenerationContext, steps: Steps, device: torch.device
+    ) -> None:
+        self._context, self._place, self._steps, self._device = context, place, steps, device
+        self._protected, self._point = context.protected, place.resume_point
+        self._order = self._point.precautions.recomputation
+        self._running = self._point.precautions.running_recomputation  # until its conclusion
+        self._is_on = context.client.has_agent and context.trial is None
+        self.history = History(place)
+        self._earlier: list[Suspicion] = []  # from the leader, other ranks and other code versions
+        self._has_changes = False
+        self._finding: Recomputation | ConfigError | None = None  # of the restore
+        self._problem = ""  # why the recovery stays unverified; see `_warn`
+        self._is_open = False  # a new suspicion would still count for this recovery
+        self._values: dict[str, bytes] | None = None  # of the repeated step
+        if path := _path_of(context, CODE.digest):
+            suspicions.listeners["file"] = partial(files.append, path)
+
+    @property
+    def repeats_last_start(self) -> bool:
+        """Whether the ranks repeat steps of an earlier start, which may have ended in a stop."""
+        return self._running is not None and (self._running.is_start or self._point.is_start)
+
+    # ------------------------------------------------------------ in the restore
+
+    def decide(self) -> bool:
+        """Return whether this generation ends after its restore, so that older copies must stay.
+        Collective. Call this when all ranks have the state."""
+        point, order, ranks = self._point, self._order, self._protected.context
+        if not self._is_on or point.only_keeps or not (point.step or self._running):
+            return False
+        if self._protected.changes.are_found:
+            self._note_changes()
+        stored = self._read_files()
+        if self._running is not None:
+            return False
+        (is_suspected,) = ranks.reduce([bool(self._own().suspicions)])
+        if not is_suspected or not (known := self._of_all()).suspicions:
+            self._is_open = order is None
+            return False
+        refusal = _refusal_in(stored, point.step, known)
+        if any(ranks.reduce([bool(refusal)])):
+            self._finding = ConfigError(refusal)
+        elif order is not None and order.stage is RecomputationStage.ENDED:
+            self._go_on(order)
+        elif not self.history.is_deterministic:
+            self._problem = _NOT_DETERMINISTIC
+        elif known.first_step >= point.step:
+            self._problem = self.history.change or _NO_CHECKPOINT
+        else:
+            self._finding = self._request(known)
+        return self._finding is not None
+
+    def _note_changes(self) -> None:
+        self._has_changes, committed = True, self._protected.live.committed
+        self.history.cut("the protected objects have changed")
+        assert committed is not None
+        committed.snapshot.metadata.objects[History.NAME] = self.history.state_dict()
+
+    def _read_files(self) -> list[StoredSuspicions]:
+        """Take in the suspicions of other processes. Return the files that this code has stored."""
+        context, point, earlier_code = self._context, self._point, self.history.earlier_code
+        self._earlier = list(self._order.suspicions if self._order else ())
+        _read_node(context)
+        if earlier_code and (path := _path_of(context, earlier_code)):
+            self._earlier += files.read_appended(path)
+        if self._place.rank or context.checkpoints is None or point.kind is not ResumeKind.DISK:
+            return []
+        stored = files.read_stored(context.checkpoints.directory)
+        of_earlier_code = (its for its in stored if its.code == earlier_code)
+        self._earlier += [one for its in of_earlier_code for one in its.suspicions]
+        stored = [its for its in stored if its.code == CODE.digest]
+        for suspicion in (one for its in stored for one in its.suspicions):
+            suspicions.suspect(*suspicion)
+        return stored
+
+    def _own(self) -> _Knowledge:
+        found = suspicions.without([*suspicions.found.values(), *self._earlier], suspicions.handled)
+        handled = tuple(sorted(suspicions.handled))
+        return _Knowledge(found, handled, self.history.first_step, self._has_changes)
+
+    def _of_all(self) -> _Knowledge:
+        """Return what the ranks know together. Collective."""
+        messages = [encode(self._own())]
+        if (group := self._protected.context.peers()) is not None:
+            messages = gather_merged(messages[0], group, lambda some: encode(_joined(some)))
+        self._earlier = list((known := _joined(messages)).suspicions)
+        return known
+
+    def _request(self, known: _Knowledge) -> Recomputation:
+        """Return the request to compute the restored step again. Collective."""
+        point, place, options = self._point, self._place, self._context.checkpoints
+        values, group = checksums.read(self._protected.live), self._protected.context.peers()
+        sums = checksums.of_all(values, checksums.names_of_all(values, group), place.rank, group)
+        on_disk = steps_in(options.directory) if options and not place.rank else []
+        return Recomputation(
+            RecomputationStage.REQUESTED,
+            point.step,
+            known.suspicions[:MAX_IN_PLAN],
+            num_sections=self._protected.rank_state.num_sections,
+            checksums=sums,
+            mesh=place.sizes,
+            first_step=known.first_step,
+            has_older_on_disk=any(known.first_step <= step < point.step for step in on_disk),
+            may_begin_again=self.history.is_young and not known.first_step,
+            skipped=self._protected.skipped.steps,
+            is_start=point.is_start,
+        )
+
+    def attach(self) -> None:
+        """Leave the generation if `decide` has said so, or else add the comparison to the steps."""
+        steps, running = self._steps, self._running
+        if self._finding is not None:
+            self._leave(self._finding)
+        steps.after_commit.insert(0, self._after_commit)
+        if running is None and self._is_open:
+            steps.before_optimizer.append(self._close_recovery)
+            suspicions.listeners["recovery"] = self._note_late
+            for suspicion in self._own().suspicions[:1]:
+                self._note_late(suspicion)
+        if running is None:
+            return
+        self._protected.sections.after_end.append(self._read_values)
+        steps.between_steps.insert(0, self._between_steps)
+        steps.before_optimizer.insert(0, self._before_optimizer)
+        if running.mesh != self._place.sizes:
+            self._end(replace(running, problem="the number of ranks or the mesh has changed"))
+        elif self._point.step < running.first_step:
+            self._end(replace(running, problem=_NO_CHECKPOINT))
+
+    def _leave(self, finding: Recomputation | ConfigError) -> None:
+        """Raise Interrupted or the error. All ranks have the same finding, so only one reports."""
+        if self._place.rank == 0:
+            self._steps.leave_with(finding)
+        self._context.client.wait_abort(self._place.generation, threading.TIMEOUT_MAX)
+        self._steps.check()
+
+    def _note_late(self, suspicion: Suspicion) -> None:
+        """Let this rank leave before its first vote, so that the next generation can decide."""
+        if not self._context.client.is_aborted(self._place.generation):
+            late = Recomputation(RecomputationStage.SUSPECTED, self._point.step, (suspicion,))
+            self._steps.finding = self._steps.finding or late
+
+    def _close_recovery(self, _: Any = None) -> None:
+        suspicions.listeners.pop("recovery", None)
+
+    # ------------------------------------------------------------ in the repeated steps
+
+    def _after_commit(self) -> None:
+        if self._problem:
+            self._warn()
+        if self._running is not None:
+            self._has_changes |= self._protected.changes.are_found
+            self._read_values()
+
+    def _warn(self) -> None:
+        """Warn of an unverified recovery. This waits for a step, because a job that has no step
+        left loses nothing, and because the script may still call `job.mark_handled`."""
+        problem, self._problem = self._problem, ""
+        if problem and self._place.rank == 0 and (found := self._own().suspicions):
+            step = self._order.step if self._order else self._point.step
+            warn(
+                "unverified recovery",
+                f"the job cannot verify that the training continues correctly from step {step}, "
+                f"because {problem}. {_list_of(found)}",
+            )
+
+    def _read_values(self) -> None:
+        """Read the committed state, if it is the one to be compared, or comes just before it."""
+        running, live = self._running, self._protected.live
+        is_due = running is not None and live.has_step(running.step)
+        if running is not None and is_due and live.rank_state.num_sections <= running.num_sections:
+            self._values = checksums.read(live)
+
+    def _between_steps(self) -> None:
+        running, num_sections = self._running, self._protected.rank_state.num_sections
+        if running and (self._context.step, num_sections) >= (running.step, running.num_sections):
+            self._compare(running)
+
+    def _before_optimizer(self, _: Any) -> None:
+        if self._running is not None and self._context.step >= self._running.step:
+            self._compare(self._running)
+
+    def begin_return(self, *, is_stopped: bool) -> None:
+        """Note that the train function has returned, before its last step is committed."""
+        if not is_stopped:  # the state has the changes of the code after the loop
+            self.history.first_step = self._steps.step + self._steps.is_made + 1
+
+    def finish(self, *, is_stopped: bool) -> None:
+        """Compare, if the train function has returned within the repeated steps. Collective."""
+        if (running := self._running) is not None:
+            may_be_old_stop = self.repeats_last_start
+            (has_stopped,) = self._protected.context.reduce([is_stopped])
+            if self._values is not None or not has_stopped:
+                self._compare(running)
+            else:
+                running = replace(running, problem="the script has stopped in the repeated steps")
+            if has_stopped and may_be_old_stop:  # or no start would get beyond this step
+                self._end(running)
+        if self._steps.has_committed:
+            self._warn()
+
+    def _compare(self, running: Recomputation) -> None:
+        """Compare the repeated step with the first one, and draw the conclusion. Collective."""
+        self._running, expected = None, dict(running.checksums)
+        differing: Checksums = ((_LAST_STEP, self._context.step),)
+        if self._values is not None:
+            group, rank = self._protected.context.peers(), self._place.rank
+            sums = checksums.of_all(self._values, expected, rank, group)
+            differing = tuple((name, its) for name, its in sums if its != expected[name])
+        if not differing:
+            return
+        known = self._of_all()
+        again = [name for name, its in differing if (name, its) in running.first_difference]
+        of_model = {name for name, _ in differing} & {*checksums.OF_MODEL, _LAST_STEP}
+        if (problem := self._why_inexact(running, known)) or not known.suspicions:
+            self._end(replace(running, problem=problem, is_lasting=problem == _NOT_DETERMINISTIC))
+        elif not running.first_difference:
+            self._leave(replace(running, first_difference=differing))
+        elif of_model.difference(again):
+            self._end(replace(running, problem=_NOT_DETERMINISTIC, is_lasting=True))
+        elif again:
+            self._refuse(running, known, again)
+
+    def _why_inexact(self, running: Recomputation, known: _Knowledge) -> str:
+        """Return why the repeated steps may differ although no value is lost, or ""."""
+        if not self._point.step:
+            return "the training has given another result when it began again at step 0"
+        if running.is_start and known.has_changes:
+            return "the settings of the script have changed"
+        if self._steps.rounds is not None:
+            return "a checkpoint lacks the optimizer state of some groups of DiLoCo"
+        # Each process then chooses its kernels by their speed, and keeps them for both repetitions.
+        is_timed = self._device.type == "cuda" and torch.backends.cudnn.benchmark
+        return _NOT_DETERMINISTIC if is_timed else ""
+
+    def _end(self, running: Recomputation) -> None:
+        """Go on without evidence: from the newest good state, if the disk has it. Collective."""
+        self._running, ended = None, replace(running, stage=RecomputationStage.ENDED)
+        if ended.is_saved:
+            self._leave(ended)
+        self._of_all()
+        self._go_on(ended)
+
+    def _go_on(self, ended: Recomputation) -> None:
+        self.history.is_deterministic &= not ended.is_lasting
+        self._problem = ended.problem
+
+    def _refuse(self, running: Recomputation, known: _Knowledge, differing: list[str]) -> None:
+        kept = "With --checkpoint-dir, the corrected script could have continued from this step"
+        if running.is_saved:
+            kept = f"The corrected script will continue from the checkpoint of step {running.step}"
+        text = (
+            f"the training depends on a value that a recovery does not restore. The job has "
+            f"repeated the steps from {self._point.step} to {running.step} twice, and both times "
+            f"got another result for {', '.join(differing[:MAX_IN_PLAN])}. "
+            f"{_list_of(known.suspicions)} {kept}"
+        )
+        if self._place.rank == 0 and running.is_saved:
+            _store(
+                self._context, StoredSuspicions(CODE.digest, known.suspicions, text, running.step)
+            )
+        self._leave(ConfigError(text))
+
+    def close(self) -> None:
+        """Let further suspicions count only for the next recovery."""
+        self._close_recovery()
+        self._protected.sections.after_end.clear()
+
+
+def _list_of(found: tuple[Suspicion, ...]) -> str:
+    return (
+        f"These values may be lost. {suspicions.describe(found)} To accept the loss of a value, "
+        f'call job.mark_handled("{found[0].name}") before job.protect().'
+    )
+
+
+def _refusal_in(stored: list[StoredSuspicions], step: int, known: _Knowledge) -> str:
+    """Return the error with which the last start has ended, unless the user has acted on it."""
+    for its in stored:
+        is_same = suspicions.without(its.suspicions, known.handled) == its.suspicions
+        if its.step == step and is_same and not known.has_changes:
+            return its.refusal
+    return ""
+
+
+# ---------------------------------------------------------------- between calls
+
+
+def _path_of(context: ProcessContext, code: str) -> str:
+    """Return the file of this node with the suspicions of a code version, or ""."""
+    if context.trial is not None:
+        return f"{context.trial.directory}/{SUSPICIONS}"
+    training = startup.read_settings().training
+    return context.node_directory and files.path_on_node(context.node_directory, training, code)
+
+
+def _read_node(context: ProcessContext) -> None:
+    for suspicion in files.read_appended(_path_of(context, CODE.digest)):
+        suspicions.found.setdefault(suspicion.name, suspicion)
+
+
+def _store(context: ProcessContext, content: StoredSuspicions) -> None:
+    if context.checkpoints is not None and context.client.may_persist and content.suspicions:
+        with suppress(OSError):  # the write of the checkpoint has failed, too, and has said so
+            files.store(context.checkpoints.directory, content)
+
+
+def keep_for_next_start(context: ProcessContext) -> None:
+    """Store the suspicions of this node, because the job ends before its training does."""
+    if context.step and context.trial is None:
+        _read_node(context)
+        found = suspicions.without(suspicions.found.values(), suspicions.handled)
+        _store(context, StoredSuspicions(CODE.digest, found))
+
+
+def end_training(context: ProcessContext, rank: int) -> None:
+    """Forget the suspicions, because the training has finished."""
+    suspicions.clear()
+    if context.checkpoints is not None and rank == 0:
+        files.remove_stored(context.checkpoints.directory)
