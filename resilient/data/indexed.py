@@ -64,6 +64,11 @@ SHARING = "sampler_replicas"
 """A key of the identity, which has a value if the sampler has other replicas than the job. In a
 saved state, "" means that this is not known."""
 
+UNEQUAL_BATCHES = (
+    "the batches differ in size, so a short one would weigh less if a rank joined it with another "
+    "one: pass whole_batches=True to job.loader()"
+)
+
 
 class _Random(NamedTuple):
     """The random state of a loader on one rank, after the newest batch that the loop has received.
@@ -135,6 +140,14 @@ class _Pass:
     @property
     def num_steps(self) -> int:
         return -(-self.num_batches // self.accumulate)
+
+    @property
+    def has_unequal_batches(self) -> bool:
+        """Whether fewer ranks would join batches of different sizes, even before the last one."""
+        dealer = self.dealer
+        if dealer.is_whole or self.is_even or dealer.world_size != dealer.num_shards:
+            return False
+        return len(set(map(len, self.shard(self.division.replica)[:-1]))) > 1
 
     def step(self, step: int) -> tuple[GlobalBatch, list[LoadRequest]]:
         """Return a global batch of the pass, and the request for each microbatch of this rank."""
@@ -553,6 +566,8 @@ class Indexed:
             self.end_pass()  # new data workers see what the script has changed in the data set
             self._pass, self._random = self._draw(position), self._random_at(position)
             self._left = Generators()
+            if self._hooks.may_resize and self._pass.has_unequal_batches:
+                self._hooks.keep_size(UNEQUAL_BATCHES)
             if self._must_verify:
                 self._verify(position.epoch)
         if position.num_before >= self._pass.num_steps:

@@ -14,7 +14,6 @@ ranks of a replica get the same local batches.
 from __future__ import annotations
 
 import inspect
-import math
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from enum import Enum
@@ -24,7 +23,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch.utils.data import BatchSampler, DataLoader
 
-from resilient.data.indexed import PASS, SAMPLES, SHARING, Indexed
+from resilient.data.indexed import PASS, SAMPLES, SHARING, UNEQUAL_BATCHES, Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
 from resilient.data.libraries import is_stateful, refuse_rebuilding
 from resilient.data.lookahead import NOT_PREPARED, check_lookahead, num_in_sight
@@ -36,6 +35,7 @@ from resilient.data.stream import Stream
 from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch
+from resilient.notices import warn
 from resilient.state.objects.protectable import Replicated
 from resilient.state.settings import differences
 from resilient.stderr import say
@@ -43,7 +43,6 @@ from resilient.torch_private.data_loader import pin_memory
 
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
 _OTHER_SAMPLES = "data has other samples or another order"
-_NAME_THE_LOSS = 'pass normalization="step" to job.loader(). normalization="batch" hides this line'
 _KEEP = ": pass your own DataLoader with rebuild=False, which keeps it"
 _EXACT_TOKENS = "multiply the loss by job.first_world_size, and count no tokens of padding"
 
@@ -254,7 +253,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._gives_lists = lookahead is not None
         self._first_num_later = 0  # see `_num_later`; this is for the first batch of the epoch
         self._is_step_due, self._must_ask = True, division.needs_step_due
-        self._has_read = False
+        self._has_read = self._has_given_step = False
         self.wrapper: Wrapper | None = None
         self.would_read_ahead, self._settings = False, self._read_settings()
         self._loop: object = None  # stands for the iterator on which the script trains
@@ -356,6 +355,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         try:
             for position, batch in self._global_batches():
                 weighted = self._weighted(batch, self._normalization)
+                if self._has_given_step:  # so the job can end before the update
+                    self._check_padding(batch)
                 for index, microbatch in enumerate(batch.microbatches):
                     data = self._load(position, microbatch, index)
                     hooks.begin_microbatch(weighted, index)
@@ -364,7 +365,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
                     data, self._batch_weight = hooks.deliver(data, batch.sizes[index])
                     yield data
                 self._check_asked()
-                self._name_padding(batch)
+                self._check_padding(batch)
+                self._has_given_step = True
         except GeneratorExit:
             if self._loop is loop:  # else the script has kept the iterator of a look
                 hooks.abandon_pass()
@@ -516,41 +518,47 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if normalization is Normalization.STEP:
             return batch.with_weight(1.0, division.num_replicas)
         weights = [microbatch.num_samples for microbatch in batch.microbatches]
-        if batch.is_ragged and not division.replica:
-            self._say_once(
-                "the ranks join batches of different sizes, so a short one weighs less than on the "
-                "first number of ranks. whole_batches=True of job.loader() avoids this"
-            )
+        if batch.is_ragged and self._hooks.protected:
+            self._check_joined(batch)
         if normalization is Normalization.RANK:
             weight = max(weights) if is_iterable else sum(weights) / len(weights)
             return batch.with_weight(weight, batch.num_samples)
-        if normalization is None and not division.replica and self._is_uneven(batch):
-            advice = _EXACT_TOKENS if division.exact else _NAME_THE_LOSS
-            self._say_once(
-                "the job now weights the batches, and assumes that the loss is the mean of one "
-                f"batch. If it is divided by the tokens of all ranks, {advice}"
-            )
-        return batch
+        is_resized = division.num_replicas != division.num_shards
+        if division.equal_batches or not (is_resized or self._hooks.may_resize):
+            return batch
+        return batch._replace(may_be_weighted=True, assumes_mean=normalization is None)
 
-    def _is_uneven(self, batch: GlobalBatch) -> bool:
-        """Return on replica 0, which has the largest share, whether real batches get a factor."""
-        division = self.source.division
-        if isinstance(self.source, Stream):  # the shards of any other replica may end
-            return division.num_replicas != division.num_shards
-        shares = (part.num_samples * division.num_replicas for part in batch.microbatches)
-        return not all(math.isclose(share, batch.num_samples) for share in shares)
+    def _check_joined(self, batch: GlobalBatch) -> None:
+        """Accept that the ranks join batches of different sizes only where the data runs out.
 
-    def _name_padding(self, batch: GlobalBatch) -> None:
-        """Say so if the script has counted the tokens of padding. Only it can leave them out."""
+        Raises:
+            ConfigError: a batch sampler gives such batches within the epoch.
+        """
+        if isinstance(self.source, Indexed) and not batch.is_last:
+            self._hooks.refuse(f"the job has another number of ranks, but {UNEQUAL_BATCHES}")
+        warn(
+            "joined batches",
+            "the ranks join a short batch at the end of the data with a longer one, so all their "
+            "samples have the same weight. whole_batches=True of job.loader() keeps them apart",
+        )
+
+    def _check_padding(self, batch: GlobalBatch) -> None:
+        """Check that the script leaves out the tokens of padding. Only it knows them.
+
+        Raises:
+            ConfigError: this step has padding, and the script has never asked for it.
+        """
         division = self.source.division
-        if not division.is_summed or self._knows_padding or all(batch.sizes):
+        if not division.is_summed or self._knows_padding or not self._hooks.protected:
             return
-        # With map-style data, the last replica has padding if any one has.
-        if isinstance(self.source, Stream) or division.replica == division.num_replicas - 1:
-            self._say_once(
-                'a batch was padding, and with normalization="step" its samples have counted '
-                "twice: mask all labels of a batch if loader.batch_weight is 0"
-            )
+        why = (
+            'with normalization="step", the samples of a batch that is only padding would count '
+            "twice: mask all labels of a batch if loader.batch_weight is 0"
+        )
+        if not all(batch.sizes):
+            self._hooks.refuse(why)
+        if division.needs_step_due:
+            self._hooks.keep_size(why)
 
     def _say_once(self, line: str) -> None:
         if self._hooks.protected and self._is_first_of_replica and line not in self._said:

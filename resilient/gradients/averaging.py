@@ -20,7 +20,6 @@ collectives of several modules would not have the same order on all ranks.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -40,9 +39,10 @@ from resilient.gradients.batches import GlobalBatch, mix
 from resilient.gradients.bucket_order import BucketOrder
 from resilient.gradients.exact import DeterministicReducer
 from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
+from resilient.gradients.weight_checks import WeightChecks
 from resilient.gradients.weights import LossWeights
+from resilient.notices import warn
 from resilient.state.small_state.rng import set_seed
-from resilient.stderr import say
 from resilient.torch_private.ddp import bypass_reducer, describe_wrapper
 from resilient.torch_private.tensors import count_nodes, fsdp_modules
 
@@ -83,9 +83,8 @@ class Gradients:
         self._wrapped: set[int] = set()  # the identities of the parameters in DDP modules
         self.weights = LossWeights(generation_context.replica[1])
         self.weights.weighs_losses = self._has_own_mesh = has_own_mesh
-        self._share: float | None = None  # the weight of the newest microbatch of this step
-        self._num_nodes = -1  # of autograd, when the loop got this microbatch
-        self._has_named_weight = False
+        self._weight_checks = WeightChecks(generation_context.replica[1], exact=exact)
+        self._num_nodes = -1  # of autograd, when the loop got the newest microbatch
         self._self_checks: list[SelfCheck] = []
         self._seed: int | None = None  # with `exact`: the seed of the step in progress
         self._untrained: list[tuple[str, nn.Parameter]] = []  # nobody averages their gradients
@@ -255,34 +254,16 @@ class Gradients:
         """Whether the script seems to have trained on the newest microbatch."""
         return count_nodes() != self._num_nodes and not self.weights.is_unused
 
-    def name_lost_weight(self, batch: GlobalBatch, index: int) -> None:
-        """Say once if this microbatch replaces a weight that no backward pass has used.
-
-        A backward pass does not show its batch, and the script may have left the last one out.
-        """
-        share = batch.microbatches[index].num_samples / batch.num_samples
-        last, self._share = self._share, share
-        if last is None or self._has_named_weight or self.has_run:
-            return
-        if self._exact and index:
-            effect = "the bits depend on the number of ranks. Train on each batch at once"
-        elif not math.isclose(last, share):
-            effect = (
-                "it gets the wrong weight. Train on each batch at once, or divide the loss by the "
-                'tokens of all ranks and pass normalization="step" to job.loader()'
-            )
-        else:
-            return
-        self._has_named_weight = True
-        say(
-            f"rank {self._generation_context.rank} has taken a batch before the backward pass of "
-            f"the last one. If the script trains on that one later, {effect}"
-        )
+    def check_weight(
+        self, batch: GlobalBatch, index: int, keep_size: Callable[[str], None]
+    ) -> None:
+        """Show a protected microbatch to weight_checks.py, before `begin_microbatch`."""
+        self._weight_checks.begin_microbatch(batch, index, self.has_run, keep_size)
 
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         """Prepare the backward pass of the microbatch with this index among those of this rank."""
         microbatch = batch.microbatches[index]
-        self._name_wrong_weight()
+        self._refuse_wrong_weight()
         self.weights.weigh(microbatch.num_samples, batch.num_samples)
         for reducer in self._reducers:
             reducer.begin_microbatch(batch, index)
@@ -291,29 +272,30 @@ class Gradients:
             self._seed = batch.seed
             set_seed(mix(batch.seed, microbatch.number))
 
-    def _name_wrong_weight(self) -> None:
-        """Say once if the losses of the last microbatch could not get its weight exactly once.
+    def _refuse_wrong_weight(self) -> None:
+        """Raise ConfigError if the losses of the last microbatch did not get its weight just once.
 
         Only the last stage of a pipeline has losses, and it has several of them.
         """
         context = self._generation_context
         pp, _, _ = context.sizes
         if self.weights.has_missed and context.rank * pp // context.world_size == pp - 1:
-            line = (
-                "has computed gradients without calling backward() on a single number, so its "
-                "batch gets the wrong weight. Write loss.backward()"
+            problem = (
+                "computes gradients without calling backward() on a single number, so a batch "
+                "would get the wrong weight. Write loss.backward()"
             )
         elif self.weights.may_weigh_twice and pp == 1:
-            line = (
+            problem = (
                 "calls backward() on several numbers for one batch. If one of them contains a "
                 "gradient from an earlier call, it gets the weight of the batch twice. Write "
-                "output.backward(gradient) for that one"
+                "output.backward(gradient) for that one, and add up the others"
             )
         else:
             return
-        if not self._has_named_weight:
-            self._has_named_weight = True
-            say(f"rank {context.rank} {line}")
+        raise ConfigError(
+            f"the replicas of this mesh have unequal shares of the global batch, but the script "
+            f"{problem}, or allow only meshes whose replicas divide the global batch"
+        )
 
     @contextmanager
     def accumulating(self) -> Iterator[float]:
@@ -363,21 +345,21 @@ class Gradients:
             reducer.settle()
         for order in self.bucket_orders:  # the script may have left out the optimizer
             order.read()
-        self._name_wrong_weight()
-        self.weights.settle()
-        self._share = None
         self._end_microbatches()
+        self.weights.settle()
 
     def _end_microbatches(self) -> None:
-        """With `exact`, check once that the modules are deterministic, and set the common seed."""
+        """Check the weights. With `exact`, also check once that the modules are deterministic, and
+        set the common seed."""
+        self._refuse_wrong_weight()
+        self._weight_checks.end_microbatches()
         seed, self._seed = self._seed, None
         if seed is None:
             return
         checks, self._self_checks = self._self_checks, []
         for check in checks:
-            note = check.run()
-            if note and self._generation_context.rank == 0:
-                say(note)
+            if note := check.run():
+                warn("self-check", note)
         set_seed(mix(seed, -1))
 
     def detach(self) -> None:
@@ -389,6 +371,7 @@ class Gradients:
         for order in self.bucket_orders:
             order.close()
         self.weights.detach()
+        self._weight_checks.close()
         self._self_checks, self._reducers, self._untrained, self._optimizers = [], [], [], []
         self.group, self._timers, self.wrappers, self.bucket_orders = None, [], [], []
 

@@ -58,6 +58,9 @@ class GlobalBatch(NamedTuple):
             another unit.
         is_ragged: some rank joins batches of different sizes. One factor for the joined batch
             cannot give each of them the same weight.
+        may_be_weighted: the weights would differ on another number of ranks, which the job has or
+            may get.
+        assumes_mean: they do so, although the script has not said what its loss is.
     """
 
     microbatches: tuple[Microbatch, ...]
@@ -67,6 +70,8 @@ class GlobalBatch(NamedTuple):
     runs: tuple[int, ...] = ()
     sizes: tuple[float, ...] = ()
     is_ragged: bool = False
+    may_be_weighted: bool = False
+    assumes_mean: bool = False
 
     def with_weight(self, weight: float, num_samples: float) -> GlobalBatch:
         """Return this step with the same weight for all microbatches of this rank."""

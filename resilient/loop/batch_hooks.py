@@ -344,7 +344,7 @@ class BatchHooks:
                 "write `if loader.step_due:` before optimizer.step() and optimizer.zero_grad()"
             )
         if self.protected and not self.is_on_trial:
-            self._steps.gradients.name_lost_weight(batch, index)
+            self._steps.gradients.check_weight(batch, index, self.keep_size)
         self._steps.has_failed_read = False
         if self.trains:
             self._steps.gradients.begin_microbatch(batch, index)

@@ -452,6 +452,7 @@ class TrainCall:
         self._end_fills(objects, mesh)
         step = self._restore_and_compare(objects, mesh)
         self.fills.close(is_restored=True)
+        self._check_optimizers_resize()
         self._keep_for_update(step)
         roll_backs.check_skips(
             self.generation_context.resume_point, context.protected.skipped.loaded
@@ -619,6 +620,14 @@ class TrainCall:
         for hooks in self._batch_hooks:
             if hooks.protected and (why := hooks.loader.why_fixed()):
                 hooks.keep_size(f"{hooks.name} {why}")
+
+    def _check_optimizers_resize(self) -> None:
+        """Let the job keep its size if the state of an optimizer may follow from this size."""
+        context, registry = self.context, self.context.protected.live.registry
+        entries = registry.optimizers if registry and context.may_resize else ()
+        if name := next((entry.name for entry in entries if entry.reads_world_size), ""):
+            why = f"{name} computes with the number of ranks: let only its constructor read it"
+            context.client.send(ev.SizeFixed(wire.SELF, self.generation_context.generation, why))
 
     def _check_mesh_shrinks(self) -> None:
         """Let the job keep its size if `--replace no` would end it at the first death."""

@@ -6,7 +6,6 @@ then moves the state to the ranks that need it.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Set
 from contextlib import suppress
 from functools import partial
@@ -15,6 +14,7 @@ import msgspec
 
 from resilient import migration
 from resilient.errors import CheckpointError, ConfigError
+from resilient.evidence.suspicions import suspect
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.state.committed_step.changes import ScriptChanges
@@ -24,14 +24,13 @@ from resilient.state.committed_step.memory import MemorySaver
 from resilient.state.committed_step.sources import LoadedParts, Sources, StateSource, copies_in
 from resilient.state.copies import checkpoint_reader
 from resilient.state.manifest import Placement, StateDivision
-from resilient.state.moving.reshard import first_names
 from resilient.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
 from resilient.state.moving.transfer import Link
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.objects.shard import wrongly_derived
 from resilient.state.owners import Owners, find_owners
 from resilient.state.parts import Part
-from resilient.state.small_state.record import num_sections_in, record_of
+from resilient.state.small_state.record import num_sections_in
 from resilient.state.snapshot import StateSnapshot
 
 
@@ -177,28 +176,16 @@ class Resumption:
     def _complete(
         self, registry: ProtectedObjects, snapshot: StateSnapshot, confirm: Callable[[], None]
     ) -> None:
-        """Compute what follows from the restored state, and name what may be wrong. Collective."""
+        """Compute what follows from the restored state, and suspect what differs. Collective."""
         for shard in registry.shards.values():
             shard.restored()
             confirm()
-        if paths := wrongly_derived(registry.objects, snapshot.others):
-            self._context.note(
-                f"rank {self._context.rank}: {first_names(paths)} lacks a change of the script, "
-                "because its framework has gathered it again from the shares of all ranks. Make "
-                "such a change on all ranks, and in the way that the framework provides"
-            )
-        self._name_computed(registry, snapshot)
-
-    def _name_computed(self, registry: ProtectedObjects, snapshot: StateSnapshot) -> None:
-        """Name the values that an optimizer may have computed from another number of ranks."""
-        context, num_old = self._context, math.prod(record_of(snapshot.metadata.record).layout)
-        if context.rank or not snapshot.step or num_old == context.world_size:
-            return
-        if paths := [path for entry in registry.optimizers for path in entry.computed_values()]:
-            context.note(
-                f"these values are as an optimizer has computed them on {num_old} ranks: "
-                f"{first_names(paths)}. If one of them depends on the number of ranks, compute it "
-                "in each step, or keep it in a number that the constructor assigns"
+        for path in wrongly_derived(registry.objects, snapshot.others):
+            suspect(
+                path,
+                "the script has changed it, and its framework has gathered it again from the "
+                "shares of all ranks",
+                "Make such a change on all ranks, and in the way that the framework provides",
             )
 
     def _placement_on_disk(self) -> Placement | None:

@@ -124,7 +124,7 @@ def assemble(
     reports = [(decode(data, _PartReport), shards) for data, shards in found.items()]
     left_out = _add_own_tensors(old, reports)
     of_main = [pair for pair in reports if pair[0].is_main]
-    _check_undivided(of_main, note if link.rank == 0 else lambda line: None)
+    _check_undivided(of_main)
     if left_out and link.rank == 0:
         note(
             "these buffers were created or resized after job.protect(), and differ between the "
@@ -220,19 +220,18 @@ def _add_own_tensors(old: Layouts, reports: _Reports) -> list[str]:
     return left_out
 
 
-def _check_undivided(reports: _Reports, note: Callable[[str], None]) -> None:
-    """Raise ConfigError unless one part can give all ranks the attributes of the optimizers. Name
-    the hyperparameters and the tensors of a `Protectable` that differ."""
-    for path in _differing(*(report.undivided for report, _ in reports)):
-        raise ConfigError(
-            f"{path} differs between the ranks, so it cannot be resharded: continue on the same "
-            "mesh"
-        )
-    paths = _differing(*(report.hyperparameters for report, _ in reports))
+def _check_undivided(reports: _Reports) -> None:
+    """Raise ConfigError unless one part can give all ranks the attributes and the hyperparameters
+    of the optimizers, and the undivided tensors of each `Protectable`."""
+    paths = _differing(*(report.undivided for report, _ in reports))
+    paths += _differing(*(report.hyperparameters for report, _ in reports))
     variants = {item for report, _ in reports for item in report.declared.items()}
     paths += sorted(key for key, count in Counter(key for key, _ in variants).items() if count > 1)
     if paths:
-        note(f"{first_names(paths)} differs between the old ranks, and each now has that of one")
+        raise ConfigError(
+            f"{first_names(paths)} differs between the ranks, so it cannot be resharded: continue "
+            "on the same mesh"
+        )
 
 
 def _differing(*of_parts: dict[str, Node]) -> list[str]:

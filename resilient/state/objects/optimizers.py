@@ -437,27 +437,11 @@ class ProtectedOptimizer(Protectable):
             gone = {*first, *old}.difference(group)
             yield sorted(key for key in gone if type(key) is str)
 
-    def computed_values(self) -> list[str]:
-        """Return the paths of the restored values that may depend on the number of ranks.
-
-        Nothing shows how a value was computed, so this only chooses a line. It leaves out the
-        numbers of steps, and torch's own state. The usual hyperparameters and the tensors with the
-        shape of their parameter count only if a method mentions the number of ranks.
-        """
-        saved = self.state_dict()
-        paths = list(undivided_values(Metadata(optimizers={self.name: saved})))
-        if self._known.packages:
-            knows_size = _mentions_world_size(type(self._holder))
-            for first, group in zip(self.first_groups, self.hyperparameters(), strict=False):
-                keys = group.keys() - (() if knows_size else self.optimizer.defaults)
-                new = (key for key in keys if not _is_equal(first.get(key), group[key]))
-                paths += (f"{self.name}.param_groups.{key}" for key in new)
-            for param in self.params:
-                state = self.state.get(param, {})
-                for key, value in state.items() if isinstance(state, dict) else [("", state)]:
-                    if knows_size or getattr(value, "shape", None) != param.shape:
-                        paths.append(f"{self.name}.state.{key}")
-        return sorted({path for path in paths if not path.endswith(".step")})
+    @property
+    def reads_world_size(self) -> bool:
+        """Whether the optimizer may compute values from the number of ranks, which would be wrong
+        on another number. Nothing else shows how a value was computed."""
+        return bool(self._known.packages) and _mentions_world_size(type(self._holder))
 
     def check(self, metadata: OptimizerMetadata) -> None:
         """Raise ConfigError if this state belongs to an optimizer with other parameter groups."""

@@ -181,7 +181,13 @@ def test_new_loaders_continue_with_the_same_steps_on_any_number_of_ranks(name, w
 
     def loaders(world_size: int) -> list[Any]:
         more = {"num_replicas": 3, "accumulate": 2, "whole_batches": whole_batches}
-        return [loader_of(name, world_size, rank, **more) for rank in range(world_size)]
+        if name in ("lists", "in-place") and not whole_batches:  # a mean cannot join their batches
+            with pytest.raises(ConfigError, match="the batches differ in size"):
+                list(loader_of(name, 2, 0, **more))
+            more["normalization"] = "step"
+        found = [loader_of(name, world_size, rank, **more) for rank in range(world_size)]
+        assert not any(loader.batch_weight for loader in found)
+        return found
 
     def samples(step: Any) -> list[Any]:
         return sorted(joined(step) if whole_batches else joined(joined(step)))
@@ -464,17 +470,18 @@ def test_all_ranks_divide_the_order_of_rank_0(tmp_path):
 
 @pytest.mark.parametrize("masks", [False, True])
 @pytest.mark.parametrize("more", [{}, {"max_batch_size": 2}, {"whole_batches": True}], ids=str)
-def test_a_sum_over_all_ranks_has_each_sample_once_or_is_named(more, masks, capfd):
+def test_a_sum_over_all_ranks_has_each_sample_once_or_is_refused(more, masks):
     """The last round has three samples."""
-    found, factors = [], set()
+    found, factors, refusals = [], set(), []
     for rank in range(2):
         hooks, options = Hooks(), {"num_replicas": 3, "normalization": "step", "collate_fn": list}
         hooks.begin_microbatch = lambda step, index: factors.add(
             2 * step.microbatches[index].num_samples / step.num_samples
         )
+        hooks.refuse = refusals.append
         loader = make_loader(range(15), 4, hooks, rank=rank, world_size=2, **options, **more)
         assert loader.step_due
         found += joined(batch for batch in loader if not masks or loader.batch_weight)
     is_right = masks or not more
     assert factors == {1} and (sorted(found) == list(range(15))) == is_right
-    assert capfd.readouterr().err.count("a batch was padding") == (not is_right)
+    assert any("only padding" in why for why in refusals) == (not is_right)

@@ -164,7 +164,7 @@ def test_the_samples_of_several_shards_are_collated_together(accumulate, expecte
     assert seen == [(batch, len(batch)) for batch in map(joined, expected[:7])]
     weights = [part.num_samples for batch in hooks.batches for part in batch.microbatches]
     assert weights == [3, 3, 3, 3, 3, 2, 1]
-    assert capfd.readouterr().err.count("join batches of different sizes") == 1
+    assert capfd.readouterr().err.count("join a short batch") == 1
 
 
 class Count(IterableDataset):

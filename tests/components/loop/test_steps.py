@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import islice
 from pathlib import Path
 
@@ -318,9 +318,10 @@ def test_the_end_of_the_loader_does_not_end_a_step(ending):
 
 
 @pytest.mark.parametrize("habit", ["at once", "ahead", "one backward pass"])
-def test_a_weight_that_reading_ahead_loses_is_named_once(habit, capfd):
+def test_a_weight_that_reading_ahead_loses_is_refused_before_the_update(habit):
     """The microbatches have 3 and 2 samples."""
-    with Process().enter() as job:
+    refusal = pytest.raises(ConfigError, match="cannot get its weight")
+    with nullcontext() if habit == "at once" else refusal, Process().enter() as job:
         model = nn.Linear(4, 4)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         loader = job.loader(DATA[:10], 1, num_replicas=5, max_batch_size=3)
@@ -334,6 +335,23 @@ def test_a_weight_that_reading_ahead_loses_is_named_once(habit, capfd):
                     loss.backward()
                 assert loader.step_due
                 optimizer.step()
-    lines = capfd.readouterr().err
-    assert lines.count("it gets the wrong weight") == (habit != "at once")
-    assert lines.count("assumes that the loss is the mean") == 1
+                assert habit == "at once"
+
+
+def test_a_count_of_all_ranks_is_refused_if_the_batches_already_need_weights():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        with pytest.raises(ConfigError, match='normalization="step"'), Process().enter() as job:
+            model = nn.Linear(4, 4)
+            optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+            loader = job.loader(DATA[:10], 1, num_replicas=5, max_batch_size=3)
+            job.protect(model=model, optimizer=optimizer, loader=loader)
+            for _ in job.epochs(1):
+                for x in loader:
+                    dist.all_reduce(num_tokens := torch.tensor(len(x)))
+                    (model(x).sum() / num_tokens).backward()
+                    if loader.step_due:
+                        optimizer.step()
+        assert job._call.context.step == 0
+    finally:
+        dist.destroy_process_group()

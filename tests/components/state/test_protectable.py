@@ -114,24 +114,21 @@ def test_values_that_differ_between_the_ranks_are_refused(tmp_path) -> None:
         assert not equal and "mean.state_dict() differs between the ranks" in different
 
 
-def differ_between_two_checks(rank: int) -> list[tuple[float, list[str]]]:
-    entries, point, notes, found = Entries(rank), BEGINNING, [], []
-    entries.state.context.note = notes.append
-    for is_sharded in True, True, False:
-        model = sharded.sharded_net() if is_sharded else net()
+def differ_between_two_checks(rank: int) -> float:
+    entries, point = Entries(rank), BEGINNING
+    for _ in range(2):
         mean = Average(nn.LayerNorm(1))
-        if entries.enter((1, 2, 1), point, model=model, mean=mean) == 0:
+        if entries.enter((1, 2, 1), point, model=sharded.sharded_net(), mean=mean) == 0:
             mean.weights["bias"] += 1 + rank
             entries.state.commit(1)
-        found.append((mean.weights["bias"].item(), notes.copy()))
         point = entries.leave()
-    return found[1:]
+    with pytest.raises(ConfigError, match=r"mean.bias differs between the ranks"):
+        entries.enter((1, 2, 1), point, model=net(), mean=Average(nn.LayerNorm(1)))
+    return mean.weights["bias"].item()
 
 
-def test_a_tensor_that_has_just_begun_to_differ_does_not_spoil_the_state(tmp_path) -> None:
-    (same, (value, (note,))), (of_other, _) = run_ranks(tmp_path, 2, differ_between_two_checks)
-    assert (same, of_other) == ((1, []), (2, []))
-    assert value in (1, 2) and note.startswith("mean.bias differs between the old ranks")
+def test_a_tensor_that_has_just_begun_to_differ_returns_only_on_its_mesh(tmp_path) -> None:
+    assert run_ranks(tmp_path, 2, differ_between_two_checks) == [1, 2]
 
 
 def test_a_value_beyond_the_limit_is_refused_with_its_path(monkeypatch) -> None:

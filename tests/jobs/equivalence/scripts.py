@@ -666,7 +666,7 @@ def negatives_of_all_ranks(job):
     return fit(job, DDP(net()), job.loader(Points(93), 4), loss=loss)
 
 
-@row("rank=0,step=6", also_on=3)
+@row("rank=0,step=6", also_on=3, keeps_size="adds up a count of all ranks")
 def loss_over_the_tokens_of_all_ranks(job):
     def loss(model, batch):
         ids, inputs, labels = batch
@@ -678,6 +678,31 @@ def loss_over_the_tokens_of_all_ranks(job):
         return (losses * counts).sum() * job.world_size / num_tokens
 
     return fit(job, DDP(net()), loss=loss)
+
+
+@row("rank=0,step=6")
+def count_of_all_ranks_for_a_log(job):
+    def loss(model, batch):
+        mean = loss_of(model, batch)
+        dist.all_reduce(torch.tensor(len(batch[0])))
+        return mean
+
+    return fit(job, DDP(net()), job.loader(Points(), 4), loss=loss)
+
+
+class ScaledByRanks(torch.optim.SGD):
+    """Computes its rate once, in its first step."""
+
+    def step(self, closure=None):
+        (group,) = self.param_groups
+        group["lr"] = group.setdefault("scaled", group["lr"] * dist.get_world_size())
+        return super().step(closure)
+
+
+@row("rank=0,step=6", keeps_size="computes with the number of ranks")
+def optimizer_that_reads_the_world_size(job):
+    model = DDP(net())
+    return fit(job, model, optimizer=ScaledByRanks(model.parameters(), lr=0.01))
 
 
 # ------------------------------------------------------------ state that is sharded
@@ -863,10 +888,7 @@ def batches_with_a_budget():
     return [part.tolist() for part in torch.arange(96).split([2, 6, 3, 5, 4, 4] * 4)]
 
 
-UNEQUAL_BATCHES = "the original gives the same weight to batches of different sizes"
-
-
-@row("rank=0,step=15", differs_on_fewer=UNEQUAL_BATCHES)
+@row("rank=0,step=15", keeps_size="the batches differ in size")
 def batch_sampler(job):
     return fit(job, DDP(net()), job.loader(Points(), batch_sampler=batches_with_a_budget()))
 

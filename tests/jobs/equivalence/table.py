@@ -34,6 +34,7 @@ class Row:
         is_stopped: whether it is also stopped and started again, on two ranks and on one.
         needs: the modules that it imports, besides torch.
         differs_on_fewer: the reason why fewer ranks compute another model from the same samples.
+        keeps_size: words of the reason why the job replaces a rank that it might do without.
         refusal: words of the line that ends the job in its first steps, because a recovery could
             not restore the state of this script. Such a row needs no `kill`, and runs only in its
             last layout.
@@ -50,6 +51,7 @@ class Row:
     is_stopped: bool = False
     needs: tuple[str, ...] = ()
     differs_on_fewer: str = ""
+    keeps_size: str = ""
     refusal: str = ""
     warns: tuple[str, ...] | None = None
 

@@ -87,6 +87,10 @@ def test_with_the_same_ranks(runs: Runs, cell: Cell) -> None:
 @for_cells_with("fewer")
 def test_on_fewer_ranks(runs: Runs, cell: Cell) -> None:
     original, shrunk = runs.original(cell), runs.broken(cell)
+    if cell.row.keeps_size:
+        assert cell.row.keeps_size in shrunk.stderr, shrunk.stderr
+        assert_same_states(shrunk, original)
+        return
     assert len(shrunk.states) == len(original.states) - 1
     assert_same_global_batches(shrunk, original)
     assert shrunk.rates == original.rates, "the learning rates differ"

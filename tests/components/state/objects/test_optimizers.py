@@ -291,7 +291,7 @@ def test_a_key_that_the_training_deletes_from_a_group_stays_deleted():
         point = ResumePoint.in_memory(step + 1, (0,))
 
 
-def test_all_values_of_a_step_that_knows_the_number_of_ranks_may_depend_on_it():
+def test_a_step_that_knows_the_number_of_ranks_is_noticed():
     class Scaling(torch.optim.SGD):
         world_size = 2
 
@@ -302,7 +302,7 @@ def test_all_values_of_a_step_that_knows_the_number_of_ranks_may_depend_on_it():
 
     train(protected := Protected(), *enter(protected, Scaling), range(1))
     (entry,) = protected.live.registry.optimizers
-    assert entry.computed_values() == ["optimizer.param_groups.lr", "optimizer.state.share"]
+    assert entry.reads_world_size
 
 
 def test_what_state_dict_takes_from_native_code_or_a_large_value_is_named_after_a_fault():
@@ -470,10 +470,9 @@ def test_a_number_that_differs_between_the_ranks_makes_shards(tmp_path: Path):
     assert second == [(4, "")] * 2
 
 
-def join_two_stages(rank: int) -> tuple[list[list[float]], list[str]]:
+def join_two_stages(rank: int, has_tally: bool = False) -> list[list[float]]:
     """Return what the views from the set-up show after the stages have become replicas."""
-    entries, point, notes = Entries(rank), BEGINNING, []
-    entries.state.context.note = notes.append
+    entries, point = Entries(rank), BEGINNING
     for mesh, stages in ((2, 1, 1), [rank]), ((1, 2, 1), [0, 1]):
         model = nn.ModuleDict({str(stage): nn.Linear(2, 2, bias=False) for stage in stages})
         optimizer, views = torch.optim.SGD(model.named_parameters()), []
@@ -484,17 +483,26 @@ def join_two_stages(rank: int) -> tuple[list[list[float]], list[str]]:
         if entries.enter(mesh, point, model=model, optimizer=optimizer, **kept) == 0:
             model[str(rank)].weight.grad = torch.zeros(2, 2) if rank else None
             for view in views[0]:
-                view[0] = optimizer.param_groups[0]["tally"] = 1 + rank
+                view[0] = 1 + rank
+            optimizer.param_groups[0]["tally"] = rank * has_tally
             entries.state.commit(1)
         point = entries.leave()
     assert [param.grad is None for param in model.parameters()] == [True, False]
-    return [[float(view[0]) for view in of_stage] for of_stage in views], notes
+    return [[float(view[0]) for view in of_stage] for of_stage in views]
 
 
 def test_views_from_the_set_up_follow_a_pipeline_to_another_mesh(tmp_path: Path):
-    (first, (note,)), (second, _) = run_ranks(tmp_path, 2, join_two_stages)
+    first, second = run_ranks(tmp_path, 2, join_two_stages)
     assert first == second == [[1] * 3, [2] * 3]
-    assert note.startswith("optimizer.param_groups.0.tally differs between the old ranks")
+
+
+def join_stages_with_tallies(rank: int) -> None:
+    with pytest.raises(ConfigError, match=r"param_groups.0.tally differs between the ranks"):
+        join_two_stages(rank, has_tally=True)
+
+
+def test_a_number_in_the_groups_of_one_stage_cannot_follow_another_mesh(tmp_path: Path):
+    run_ranks(tmp_path, 2, join_stages_with_tallies)
 
 
 class Dividing(torch.optim.Adam):

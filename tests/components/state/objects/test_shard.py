@@ -8,6 +8,7 @@ from torch import nn
 
 from resilient.adapter import Shard
 from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.state.committed_step import resumption
 from resilient.state.protect import Protected
 
 
@@ -21,15 +22,15 @@ class Engine(Shard):
 
 
 @pytest.mark.parametrize("derives_late", [False, True])
-def test_a_line_names_a_derived_parameter_that_lacks_a_change(derives_late, tmp_path):
-    notes = []
+def test_a_derived_parameter_that_lacks_a_change_is_suspected(derives_late, tmp_path, monkeypatch):
+    names = []
+    monkeypatch.setattr(resumption, "suspect", lambda name, *_: names.append(name))
     for point in ResumePoint(ResumeKind.INITIAL, 0), ResumePoint(ResumeKind.DISK, 1):
-        protected = Protected(note=notes.append, checkpoint_directory=str(tmp_path))
+        protected = Protected(checkpoint_directory=str(tmp_path))
         model = (engine := Engine(derives_late)).model
         objects = {"engine": engine, "model": model}
         if not protected.protect(objects, resume_point=point, rank=0, world_size=1):
             model["pruned"].data[1], model["freed"].data = 0, torch.empty(0)
             protected.commit(1)
             protected.disk.persist(1, str(tmp_path), waits=True)
-    expected = [] if derives_late else ["rank 0: model.pruned lacks a change of the script"]
-    assert [note.partition(",")[0] for note in notes] == expected
+    assert names == ([] if derives_late else ["model.pruned"])

@@ -93,7 +93,12 @@ class Case:
     def assert_as_plain(self, references: References, *runs: Run) -> None:
         """Check the bits of all notes of these starts, and their peak memory."""
         assert runs[-1].code == 0 and not runs[-1].missed, runs[-1].text()
-        for words in "lacks a change", "part of the framework", "/internals.", "_original_param":
+        for words in (
+            "has gathered it again",
+            "part of the framework",
+            "/internals.",
+            "_original_param",
+        ):
             assert words not in runs[-1].stderr, runs[-1].text()
         outs, plain = [its.out for its in runs], self.plain(references)
         assert "0:tensors" in notes_in(plain)

@@ -131,11 +131,11 @@ def test_replicas_that_drift_apart_get_one_line(launch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("habit", "words"), [("by-hand", "wrong weight"), ("cached", "twice")])
-def test_gradients_that_cannot_get_their_weight_get_one_line(launch, habit, words) -> None:
+def test_gradients_that_cannot_get_their_weight_are_refused(launch, habit, words) -> None:
     options = "--replace=no", "--inject=kill:rank=1,step=3"
     run = launch(*options, script=SCRIPT, arguments=("dense", habit)).wait()
     before, _, after = run.stderr.partition("3 ranks continue")
-    assert words in after and words not in before, run.text()
+    assert run.code == 2 and words in after and words not in before, run.text()
 
 
 @pytest.mark.slow
