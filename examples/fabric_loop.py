@@ -1,4 +1,4 @@
-"""A training loop with Lightning Fabric. See docs/guide/fabric.md."""
+"""A training loop with Lightning Fabric. See docs/frameworks/fabric.md."""
 
 import lightning as L
 import torch

@@ -1,4 +1,4 @@
-"""A training loop whose options and directory come from Hydra. See docs/guide/hydra.md."""
+"""A training loop whose options and directory come from Hydra. See docs/frameworks/hydra.md."""
 
 from pathlib import Path
 

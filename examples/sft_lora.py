@@ -1,4 +1,4 @@
-"""Fine-tunes a pretrained model with TRL's `SFTTrainer` and LoRA. See docs/guide/trl.md."""
+"""Fine-tunes a pretrained model with TRL's `SFTTrainer` and LoRA. See docs/frameworks/trl.md."""
 
 from datasets import Dataset
 from peft import LoraConfig

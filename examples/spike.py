@@ -2,7 +2,7 @@
 
     resilient-run --standalone --checkpoint-dir runs/a --checkpoint-every 60 examples/spike.py
 
-docs/guide/spikes.md explains the detector, and has the commands for the plot.
+docs/operate/spikes.md explains the detector, and has the commands for the plot.
 """
 
 from __future__ import annotations

@@ -10,73 +10,71 @@ exclude_docs: |
 hooks:
   - hooks.py
 
+not_in_nav: |
+  /internals/*
+
 nav:
-  - Start:
+  - Getting started:
       - Overview: index.md
-      - Quick start: start/quick-start.md
-      - I run a program: start/program.md
-      - Check a script: start/check.md
-  - Guide:
-      - Convert a script: guide/script.md
-      - Loaders: guide/loaders.md
-      - State and data: guide/state-and-data.md
-      - Run a job: guide/running.md
-      - What is restored: guide/restored.md
-      - Debug a script: guide/debugging.md
-      - Stop, change and continue: guide/starting-again.md
-      - Where checkpoints are stored: guide/storage.md
-      - Several trainings: guide/trainings.md
-      - Take back a spike: guide/spikes.md
-      - Fewer ranks: guide/fewer-ranks.md
-      - Exactness: guide/exactness.md
-      - Parallelism: guide/parallel.md
-      - Experts and long contexts: guide/meshes.md
-      - Slow links: guide/diloco.md
-      - Reinforcement learning: guide/engines.md
-      - Hugging Face Trainer: guide/huggingface-trainer.md
-      - TRL: guide/trl.md
-      - Accelerate: guide/accelerate.md
-      - Lightning: guide/lightning.md
-      - Lightning Fabric: guide/fabric.md
-      - Hydra: guide/hydra.md
-  - Large frameworks:
-      - torchtitan: frameworks/torchtitan.md
-      - DeepSpeed: frameworks/deepspeed.md
-      - Megatron: frameworks/megatron.md
-      - Write an adapter: frameworks/adapters.md
-  - Operate:
-      - Several nodes: operate/multi-node.md
-      - Outages: operate/outages.md
-      - Broken machines: operate/broken-machines.md
-      - Wrong numbers: operate/wrong-numbers.md
-      - Slurm: operate/slurm.md
-      - Kubernetes: operate/kubernetes.md
-      - Python and Ray: operate/launch.md
-      - GPUs: operate/gpu.md
-      - Monitoring: operate/monitoring.md
-      - Health checks: operate/health.md
-      - The code of a job: operate/code.md
-      - Exit codes: operate/exit-codes.md
-      - Security: operate/security.md
-      - Cost of failures: operate/plan.md
+      - start/quick-start.md
+      - guide/script.md
+      - start/program.md
+      - start/check.md
+      - guide/guarantees.md
+  - Writing scripts:
+      - guide/state.md
+      - guide/data.md
+      - guide/train-function.md
+      - guide/checkpoints.md
+      - guide/resuming.md
+      - guide/trainings.md
+  - Scaling:
+      - guide/fewer-ranks.md
+      - guide/exactness.md
+      - guide/parallel.md
+      - guide/meshes.md
+      - guide/diloco.md
+      - guide/engines.md
+  - Frameworks:
+      - frameworks/huggingface-trainer.md
+      - frameworks/trl.md
+      - frameworks/accelerate.md
+      - frameworks/lightning.md
+      - frameworks/fabric.md
+      - frameworks/hydra.md
+      - frameworks/torchtitan.md
+      - frameworks/deepspeed.md
+      - frameworks/megatron.md
+      - frameworks/adapters.md
+  - Clusters:
+      - operate/multi-node.md
+      - operate/slurm.md
+      - operate/kubernetes.md
+      - operate/launch.md
+      - operate/gpu.md
+      - operate/security.md
+      - operate/plan.md
+  - Operating:
+      - operate/monitoring.md
+      - operate/code.md
+      - operate/fault-injection.md
+      - operate/troubleshooting.md
+  - Faults:
+      - operate/hangs.md
+      - operate/outages.md
+      - operate/broken-machines.md
+      - operate/health.md
+      - operate/corruption.md
+      - operate/spikes.md
   - Reference:
-      - API: reference/api.md
-      - Options: reference/options.md
-      - Benchmarks: reference/benchmarks.md
-      - Checkpoint files: reference/checkpoints.md
-      - Dependencies: reference/dependencies.md
-      - Glossary: glossary.md
-      - Changes: changelog.md
-  - Internals:
-      - Design: internals/design.md
-      - Literature: internals/literature.md
-      - One batch: internals/batch.md
-      - One tensor: internals/tensor.md
-      - One SIGKILL: internals/sigkill.md
-      - Patches: internals/patches.md
-      - Simulator: internals/simulator.md
-      - Back ends of NCCL: internals/nccl.md
-      - GPU emulator: internals/emulator.md
+      - reference/options.md
+      - reference/api.md
+      - reference/adapter-api.md
+      - reference/limits.md
+      - reference/benchmarks.md
+      - reference/formats.md
+      - glossary.md
+      - changelog.md
 
 theme:
   name: material
@@ -93,11 +91,11 @@ theme:
     - media: "(prefers-color-scheme: light)"
       scheme: default
       primary: indigo
-      toggle: {icon: material/weather-night, name: Use dark colours}
+      toggle: {icon: material/weather-night, name: Use dark colors}
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       primary: indigo
-      toggle: {icon: material/weather-sunny, name: Use light colours}
+      toggle: {icon: material/weather-sunny, name: Use light colors}
 extra_css:
   - site/style.css
 

@@ -1,4 +1,4 @@
-"""Writes options.md and api.md in docs/reference. Run it after a change of an option or of the API.
+"""Writes the generated pages in docs/reference. Run it after a change of an option or of the API.
 
 The API is read from the source text, and not from imported objects. So the page does not depend on
 how a release of Python prints annotations and docstrings.
@@ -22,25 +22,32 @@ OPTIONS_INTRODUCTION = """\
 <!-- `python docs/site/reference.py` writes this page from launcher/resilient_run/options.py. -->
 # Options of `resilient-run`
 
-`resilient-run` takes every option of `torchrun`. Its options come before the script. `--help` \
+`resilient-run` accepts every option of `torchrun`. Options come before the script. `--help` \
 shows the options that are printed in bold here, and `--help-all` shows all of them. As with \
-`torchrun`, an environment variable such as `PET_SPARES=2` sets the default of an option. There is \
-no such variable for `--logs-specs`, `--numa-binding` and the options that may be repeated.
+`torchrun`, an environment variable such as `PET_SPARES=2` sets the default of an option, except \
+for `--logs-specs`, `--numa-binding` and the options that may be repeated.
 
 A `TIME` is a number of seconds, or has the units `ms`, `s`, `m`, `h` and `d`, as in `90`, \
-`500ms` or `1h30m`. `1:30:00` works, too. The keys of `--rdzv-conf`, `seconds=` of `--inject` and \
-the commands of `resilient` take the same forms. A path may begin with `~`. An empty value, as \
-from an unset variable, is an error for a path and for each option that `torchrun` lacks.
+`500ms` or `1h30m`. The form `1:30:00` works, too, and the same forms are accepted wherever else \
+a time is expected. A path may begin with `~`. An empty value, such as that of an unset variable, \
+is an error for paths and for all options that `torchrun` does not have.
 
-An option with the scope *job* must be the same on all nodes, and one with the scope *node* may \
-differ. [Several nodes](../operate/multi-node.md#options) lists the keys of `--rdzv-conf`."""
+An option with the scope *job* must be the same on all nodes, whereas one with the scope *node* \
+may differ. [Several nodes](../operate/multi-node.md#rendezvous-settings) lists the keys of \
+`--rdzv-conf`, and [Fault injection](../operate/fault-injection.md) those of `--inject`."""
 
 API_INTRODUCTION = """\
 <!-- `python docs/site/reference.py` writes this page from the docstrings of the package. -->
 # API
 
-This page describes every public name of the package. The [guide](../guide/script.md) shows how a \
-script uses them."""
+This page describes the names that a training script uses. [Convert a script](../guide/script.md) \
+shows how they fit together."""
+
+ADAPTER_INTRODUCTION = """\
+<!-- `python docs/site/reference.py` writes this page from the docstrings of the package. -->
+# Adapter API
+
+You need these names only to [write an adapter](../frameworks/adapters.md) for a framework."""
 
 API = (
     ("resilient/process/train.py", "train", "resilient.train"),
@@ -60,13 +67,16 @@ API = (
         "launch_on_ray",
         "resilient.launch_on_ray",
     ),
+)
+"""The file, the name and the heading of each section."""
+
+ADAPTER_API = (
     ("resilient/adapter/base.py", "Adapter", "resilient.adapter.Adapter"),
     ("resilient/state/objects/shard.py", "Shard", "resilient.adapter.Shard"),
     ("resilient/state/objects/shard.py", "OptimizerView", "resilient.adapter.OptimizerView"),
     ("resilient/state/objects/plain.py", "Fields", "resilient.adapter.Fields"),
     ("resilient/adapter/loop.py", "Loop", "resilient.adapter.Loop"),
 )
-"""The file, the name and the heading of each section."""
 
 VARIABLES = {
     "Job": "job",
@@ -116,7 +126,7 @@ def options_page() -> Iterator[str]:
     yield from introduction(OPTIONS_INTRODUCTION)
     for title, section in TABLE.items():
         yield f"## {title}"
-        yield "\n".join(["| option | scope | meaning |", "|---|---|---|", *map(row, section)])
+        yield "\n".join(["| Option | Scope | Meaning |", "|---|---|---|", *map(row, section)])
 
 
 def parse_docstring(node: ast.ClassDef | ast.FunctionDef) -> tuple[str, list[tuple[str, str]]]:
@@ -136,7 +146,10 @@ def parse_docstring(node: ast.ClassDef | ast.FunctionDef) -> tuple[str, list[tup
 def blocks(prose: str, entries: list[tuple[str, str]]) -> Iterator[str]:
     """Yield paragraphs, indented code and a list as Markdown."""
     for paragraph in filter(None, re.split(r"\n\n(?=\S)|(?<=:)\n\n", prose)):
-        yield paragraph if paragraph.startswith("    ") else wrap(paragraph)
+        if paragraph.startswith("* "):
+            yield "\n".join(wrap(item, "* ") for item in f"\n{paragraph}".split("\n* ")[1:])
+        else:
+            yield paragraph if paragraph.startswith("    ") else wrap(paragraph)
     if entries:
         yield "\n".join(wrap(f"{label}: {text}", "* ") for label, text in entries)
 
@@ -210,7 +223,8 @@ def definitions(file: str) -> dict[str, ast.ClassDef | ast.FunctionDef]:
 
 def further_names(file: str) -> Iterator[tuple[str, str]]:
     """Yield the names that a module passes on, unless they have a section, with their summaries."""
-    described = {name for _, name, _ in API} | definitions("resilient/errors.py").keys()
+    described = {name for _, name, _ in API + ADAPTER_API}
+    described |= definitions("resilient/errors.py").keys()
     for line in ast.parse((ROOT / file).read_text()).body:
         if isinstance(line, ast.ImportFrom) and line.module != "__future__":
             source = f"{line.module}".replace(".", "/") + ".py"
@@ -230,20 +244,30 @@ def summary(file: str, name: str, public_name: str) -> tuple[str, str]:
     return f"`{public_name}`", text
 
 
-def api_page() -> Iterator[str]:
-    """Yield the blocks of api.md."""
-    yield from introduction(API_INTRODUCTION)
-    for file, name, heading in API:
+def sections(names: tuple[tuple[str, str, str], ...]) -> Iterator[str]:
+    for file, name, heading in names:
         node = definitions(file)[name]
         yield f"## {heading}"
         if isinstance(node, ast.ClassDef):
             yield from class_blocks(heading, node)
         else:
             yield from function_blocks(heading, node)
+
+
+def adapter_page() -> Iterator[str]:
+    """Yield the blocks of adapter-api.md."""
+    yield from introduction(ADAPTER_INTRODUCTION)
+    yield from sections(ADAPTER_API)
     for file in "resilient/adapter/__init__.py", "resilient/adapter/data.py":
         module = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
         yield f"## Further names of {module}"
         yield from blocks("Their docstrings have the details.", sorted(further_names(file)))
+
+
+def api_page() -> Iterator[str]:
+    """Yield the blocks of api.md."""
+    yield from introduction(API_INTRODUCTION)
+    yield from sections(API)
     yield "## Errors"
     errors = []
     for name, node in definitions("resilient/errors.py").items():
@@ -253,20 +277,20 @@ def api_page() -> Iterator[str]:
     yield from blocks("", errors)
 
 
-def names_in(api: str, options: str, monitoring: str) -> set[str]:
+def names_in(api: str, options: str, formats: str) -> set[str]:
     """Return the public names, the options and the metrics that these pages describe."""
-    further = api.partition("## Further names")[2]
+    further = api.partition("## Further names")[2].partition("\n# API")[0]
     return {
         *re.findall(r"(?:\n\n|\n\* )`(\w+\.[\w.]+)[(`]", api),
         *re.findall(r"^\* `([\w.]+)", further, re.M),
         *re.findall(r"^\| \**`(--[\w-]+)", options, re.M),
-        *re.findall(r"^\| `(resilient_\w+)", monitoring, re.M),
+        *re.findall(r"^\| `(resilient_\w+)", formats, re.M),
     }
 
 
 def documented_names() -> set[str]:
-    texts = ("\n\n".join(page) for page in (api_page(), options_page()))
-    return names_in(*texts, (ROOT / "docs/operate/monitoring.md").read_text())
+    texts = ("\n\n".join(page) for page in ([*adapter_page(), *api_page()], options_page()))
+    return names_in(*texts, (ROOT / "docs/reference/formats.md").read_text())
 
 
 def pages() -> dict[Path, str]:
@@ -274,7 +298,11 @@ def pages() -> dict[Path, str]:
     names = sorted(documented_names().union(NAMES.read_text().split()))
     return {NAMES: "\n".join(names) + "\n"} | {
         ROOT / "docs/reference" / name: "\n\n".join(page) + "\n"
-        for name, page in (("options.md", options_page()), ("api.md", api_page()))
+        for name, page in (
+            ("options.md", options_page()),
+            ("api.md", api_page()),
+            ("adapter-api.md", adapter_page()),
+        )
     }
 
 

@@ -1,4 +1,4 @@
-"""The exit codes of resilient-run. docs/operate/exit-codes.md explains them."""
+"""The exit codes of resilient-run. docs/operate/troubleshooting.md explains them."""
 
 from __future__ import annotations
 

@@ -29,7 +29,6 @@ from torch.distributed.run import determine_local_world_size, parse_min_max_nnod
 from resilient import __version__, migration
 from resilient.errors import ConfigError
 from resilient.protocol.anomalies import StepSpans, describe_steps, joined_steps
-from resilient.protocol.injections import KINDS
 from resilient.protocol.model import Config
 from resilient.protocol.startup import CheckpointOptions
 from resilient.storage import is_url, place_of
@@ -408,18 +407,18 @@ class Option(NamedTuple):
 TABLE = {
   "Processes": (
     Option("--nproc-per-node N", NODE, "The number of ranks on this node. The values gpu, cpu and "
-           "auto start one rank for each device.", default="1", read=_num_slots, is_common=True),
+           "auto start one rank per device.", default="1", read=_num_slots, is_common=True),
     Option("--standalone", NODE, "Run on this node alone, without a rendezvous.", is_common=True),
     Option("--module", JOB, "Run SCRIPT as a Python module. The short form is -m."),
     Option("--no-python", JOB, "Run SCRIPT as a command, without Python."),
-    Option("--adapt", JOB, "Recover a script without @resilient.train that uses the Trainer of "
-           "Hugging Face or Lightning. Its main module is the train function, and every rank gets "
-           "a new process after a fault. A main module that imports resilient runs as it is."),
+    Option("--adapt", JOB, "Protect an unconverted script that uses the Trainer of Hugging Face or "
+           "Lightning. After a fault, every rank runs the script again in a new process, and gets "
+           "its state from memory.", is_common=True),
     Option("--start-method {fork,spawn,forkserver}", NODE, "With fork or forkserver, workers are "
-           "forked from a process that has imported torch. With spawn, each worker is a fresh "
-           "interpreter, for scripts that cannot be forked.", default="fork"),
-    Option("--preload MODULE", NODE, "Import this module before the workers are forked.",
-           default=[]),
+           "forked from a process that has already imported torch. Use spawn for scripts that "
+           "cannot be forked.", default="fork"),
+    Option("--preload MODULE", NODE, "Import this module once, before the workers are forked. It "
+           "must not start threads or initialize a GPU.", default=[]),
     Option("--role NAME", NODE, "The role of this node's ranks, which they find in ROLE_NAME."),
     Option("--numa-binding MODE", NODE, "Bind each rank to the cores near its GPU, as torchrun "
            "does."),
@@ -429,15 +428,14 @@ TABLE = {
            default="SIGTERM,SIGINT,SIGHUP,SIGQUIT"),
   ),
   "Several nodes": (
-    Option("--nnodes MIN:MAX", JOB, "The number of nodes. N is the same as N:N. Under srun, "
-           "the nodes of the step count if the option is missing.",
-           default="1:1", read=_node_range, is_common=True),
+    Option("--nnodes MIN:MAX", JOB, "The number of nodes, or the range within which it may vary. "
+           "Nodes beyond MAX stand by. Under srun, it is taken from the job step.", default="1:1",
+           read=_node_range, is_common=True),
     Option("--rdzv-backend NAME", JOB, "Where the nodes meet: in etcd (etcd3), or at one of the "
            "nodes (c10d or static).", default="static", is_common=True),
     Option("--rdzv-endpoint HOST:PORT", NODE, "The address at which the nodes meet. Several "
            "addresses of etcd are separated by commas.", is_common=True),
-    Option("--rdzv-id ID", JOB, "The id of the job. Give each job an id of its own.",
-           is_common=True),
+    Option("--rdzv-id ID", JOB, "The ID of the job, which must be unique.", is_common=True),
     Option("--rdzv-conf KEY=VALUE,...", BY_KEY, "The settings of the rendezvous.",
            read=rendezvous_options.read_conf),
     Option("--node-rank N", NODE, "The number of this node. The first ranks follow the order of "
@@ -446,72 +444,68 @@ TABLE = {
     Option("--master-port PORT", NODE, "The port of node 0, for the backend static. On one node or "
            "with etcd, it is the first MASTER_PORT of the ranks."),
     Option("--local-addr HOST", NODE, "The address of this node. It is detected by default."),
-    Option("--rack NAME", NODE, "The rack or the switch of this node. The copies of its state go "
-           "to another rack. Under Slurm, the default is its switch in SLURM_TOPOLOGY_ADDR.",
-           default=""),
+    Option("--rack NAME", NODE, "The rack or switch of this node, so that copies of its state go "
+           "to another one. Under Slurm, the default comes from SLURM_TOPOLOGY_ADDR.", default=""),
     Option("--port-range LOW-HIGH", NODE, "The ports on which this node may listen, for firewalls.",
            read=addresses.parse_port_range),
   ),
   "Fault tolerance": (
     Option("--spares N", JOB, "The number of processes that each node keeps ready to replace a "
-           "rank.", default=1),
-    Option("--arena {auto,yes,no}", NODE, "Whether a rank without a replica trains in memory that "
-           "outlives its process, so that its death repeats no step. With auto, only ranks on the "
-           "CPU do. On GPUs, this has not run on real hardware yet.", default="auto"),
+           "rank. Each takes as much memory as the script needs before its train function.",
+           default=1),
+    Option("--arena {auto,yes,no}", NODE, "Whether sharded state lives in memory that outlives its "
+           "process, so that a killed rank repeats no steps. With auto, this applies only on CPUs, "
+           "because it has not run on real GPUs yet.", default="auto"),
     Option("--new-processes", NODE, "Give every rank a new process after a fault, so that no "
-           "global variable outlives a call of the train function. The state still comes from "
-           "memory. With DeepSpeed and Megatron, this is always so."),
-    Option("--rehearse", NODE, "Let spares and the workers of standby nodes run the train function "
-           "for one step that is thrown away, so that a replacement need not compile the model."),
+           "global state carries over. The training state still comes from memory. DeepSpeed and "
+           "Megatron always work this way."),
+    Option("--rehearse", NODE, "Let spares and standby nodes run one throwaway step in advance, so "
+           "that a replacement does not have to compile the model."),
     Option("--replace {yes,no}", JOB, "Whether to replace a dead rank. With no, the other ranks "
            "continue without it.", default="yes"),
     Option("--min-world-size N", JOB, "Allow the job to continue on as few as N ranks. By default "
            "it needs all ranks, unless --nnodes MIN:MAX or --replace no allows fewer."),
     Option("--max-restarts N", JOB, "How often a script without @resilient.train is restarted "
-           "after a failure. By default it is not restarted. With a standby node, a failure before "
-           "the training gets one further start. With --checkpoint-dir, the same number holds for "
-           "the code after a train function, where a killed or hanging rank always gets one."),
-    Option("--slow-ranks {report,replace,off}", JOB, "Whether to report a rank that is "
-           "slower than the others, and a job that is slower than before. With replace, the rank "
-           "also gets a new process, or a standby node takes over from its node. Without one, a "
-           "very slow device is excluded. A standby node also takes over from a node with a "
-           "slow link.",
+           "after a failure. By default it is not, except once on a standby node if it fails "
+           "before training. With --checkpoint-dir, the limit also applies to the code after a "
+           "train function, where a killed or hanging rank always gets one restart.",
+           is_common=True),
+    Option("--slow-ranks {report,replace,off}", JOB, "What to do about slow ranks and slowdowns. "
+           "With replace, a slow rank gets a new process, and a standby node takes over from a "
+           "slow node or link. Without a standby node, a very slow device is excluded.",
            default="report"),
-    Option("--on-nan {stop,skip,ignore}", JOB, "What the job does if a step leaves NaN or new "
-           "infinities in the parameters or the optimizer each time, also on other hardware: stop "
-           "with the last good step, or skip this step. With ignore, it never looks for them.",
+    Option("--on-nan {stop,skip,ignore}", JOB, "What to do if a step keeps leaving NaN or new "
+           "infinities in the parameters or the optimizer state, even on other hardware: stop at "
+           "the last good step, or skip the bad one. With ignore, the job does not check.",
            default="stop"),
-    Option("--max-skips N", JOB, "How often the job may decide to skip steps, for --on-nan or for "
-           "job.roll_back(). The next time, it stops.", default=10, minimum=0),
-    Option("--skip-steps LIST", JOB, "Leave out the batches of these steps, such as 7,20-24.",
+    Option("--max-skips N", JOB, "How many times --on-nan or job.roll_back() may skip steps before "
+           "the job stops.", default=10, minimum=0),
+    Option("--skip-steps LIST", JOB, "Skip the batches of these steps, such as 7,20-24.",
            default="", read=_steps),
-    Option("--verify-every STEPS", JOB, "The steps between two checks for silent data corruption. "
-           "Each one computes a step again, also on another device, and compares the replicas. "
-           "By default there are none.",
-           default=0, minimum=0),
+    Option("--verify-every STEPS", JOB, "Check for silent data corruption at this interval, by "
+           "recomputing a step on another device and comparing the replicas. By default there are "
+           "no checks.", default=0, minimum=0),
     Option("--health-check WHAT", NODE, "Run your own check: module:function or ./script.",
            default=[], read=custom_checks.read_name),
     Option("--health-interval TIME", NODE, "The time between two health checks of this node. "
            "With 0, the node is checked only at the start.", default=10, read=time_s),
-    Option("--long-check WHAT", NODE, "Run a check of your own that takes minutes or needs the "
-           "GPUs: before this node joins, and while it is a standby node.", default=[],
+    Option("--long-check WHAT", NODE, "Run your own check that takes minutes or needs the GPUs, "
+           "before this node joins and while it stands by.", default=[],
            read=custom_checks.read_name),
     Option("--long-check-timeout TIME", NODE, "The time limit of each long check.",
            default=LONG_TIMEOUT_S, minimum=1, read=time_s),
-    Option("--machine-file FILE", NODE, "The file that lists the excluded machines, and counts the "
-           "faults of each machine. All nodes and several jobs can share it. By default it is "
-           "machines.txt in --log-dir. With /dev/null, there is none.", default="",
-           read=values.path),
-    Option("--inject FAULT", NODE, "Practise with a fault, such as kill:rank=2,step=40. The kinds "
-           f"are {', '.join(KINDS)}. With at=optimizer, the fault comes at another point of the "
-           "step. With times=3, it comes three times. With service=NAME, kill and stop hit a "
-           "service.", default=[], read=values.fault, is_common=True),
+    Option("--machine-file FILE", NODE, "The file that records excluded machines and their faults, "
+           "which several jobs can share. By default it is machines.txt in --log-dir, and "
+           "/dev/null disables it.", default="", read=values.path),
+    Option("--inject FAULT", NODE, "Inject a fault to test the recovery, such as "
+           "kill:rank=2,step=40. Other kinds include stop, raise, slow and nan-gradient.",
+           default=[], read=values.fault, is_common=True),
   ),
   "Services": (
-    Option("--service NAME=COMMAND", NODE, "Run an instance of a service on this node, such as an "
-           "inference engine, and start it again if it dies or hangs. {port} in the command stands "
-           "for its port. Instead of a command, give addresses such as http://a:8000,http://b:8000 "
-           "if a scheduler runs the instances.", default=[]),
+    Option("--service NAME=COMMAND", NODE, "Run an instance of a service, such as an inference "
+           "engine, on this node, and restart it if it dies or hangs. {port} in the command stands "
+           "for its port. If a scheduler runs the instances, give their addresses instead, as in "
+           "http://a:8000,http://b:8000.", default=[]),
     Option("--service-gpus NAME=N", NODE, "Give each instance of this service N of the GPUs that "
            "follow those of the ranks. By default it sees none.", default=[]),
     Option("--service-port NAME=PORT", NODE, "The port of the first instance of this service. The "
@@ -519,77 +513,76 @@ TABLE = {
     Option("--service-probe NAME=PATH", NODE, "The path at which this service answers an HTTP "
            "request with a status below 500 while it is healthy. By default it is /health. With "
            "tcp, the service only has to accept connections.", default=[]),
-    Option("--service-timeout TIME", NODE, "The time without a good probe after which an "
-           "instance of a service has hung. For its start, it has --outage-timeout.", default=60,
+    Option("--service-timeout TIME", NODE, "How long an instance of a service may fail its probe "
+           "before it counts as hung. Its start may take up to --outage-timeout.", default=60,
            read=positive_time_s),
   ),
   "Checkpoints": (
     Option("--checkpoint-dir DIR", JOB_EXCEPT_PATH, "Write checkpoints to this directory or URL, "
-           "such as s3://bucket/run, and continue from the newest one there. All nodes must share "
-           "it.", default="", read=_checkpoint_dir, is_common=True),
-    Option("--checkpoint-every INTERVAL", JOB, "The steps between two checkpoints, or a time such "
-           "as 90s, 10m or 2h. With 0, the job writes one only at a stop and at its end. By "
-           "default the interval follows from their cost, and is 5 to 30 minutes.",
+           "such as s3://bucket/run, and resume from the latest one there. All nodes must share "
+           "it. Without it, a stopped job saves nothing.", default="", read=_checkpoint_dir,
+           is_common=True),
+    Option("--checkpoint-every INTERVAL", JOB, "The number of steps between checkpoints, or a time "
+           "such as 10m. With 0, one is written only at a stop and at the end. By default the "
+           "interval is 5 to 30 minutes, depending on how long a write takes.",
            read=_steps_or_time, needs_checkpoint_dir=True, is_common=True),
     Option("--checkpoint-keep N", JOB, "Keep the N newest checkpoints.", default=2, minimum=1),
     Option("--checkpoint-keep-every STEPS", JOB, "Also write and keep each step that is divisible "
            "by this number. If --checkpoint-every counts steps, it must be a multiple of them.",
            default=0, minimum=0, needs_checkpoint_dir=True),
-    Option("--checkpoint-copy-to URL", JOB, "Also copy the checkpoints to object storage, such as "
-           "s3://bucket/run, and continue from there if the directory has no newer one.",
-           default="", read=_location, needs_checkpoint_dir=True),
-    Option("--resume-from STEP", JOB, "Continue from the checkpoint of this step, and move the "
-           "newer ones into a directory of their own. If the job is stopped, the same command "
-           "continues it.", default=0, minimum=0, needs_checkpoint_dir=True),
-    Option("--roll-back STEPS", JOB, "Take back this many steps before the newest checkpoint, and "
-           "leave out their batches, or those of --skip-steps. If the job is stopped, the same "
-           "command continues it.", default=0, minimum=0, needs_checkpoint_dir=True),
-    Option("--memory-checkpoint-every STEPS", JOB, "The steps between two checkpoints in the "
-           "memory of the node, from which the job continues if all ranks die at once. With 0, "
-           "there are none. By default the interval follows from their cost and from "
+    Option("--checkpoint-copy-to URL", JOB, "Also upload the checkpoints to this URL, and resume "
+           "from there if the directory has no newer one.", default="", read=_location,
+           needs_checkpoint_dir=True),
+    Option("--resume-from STEP", JOB, "Resume from the checkpoint of this step, and set the newer "
+           "ones aside. If the job is stopped, the same command continues it without going back "
+           "again.", default=0, minimum=0, needs_checkpoint_dir=True),
+    Option("--roll-back STEPS", JOB, "Go back this many steps from the latest checkpoint, and skip "
+           "their batches or those of --skip-steps. If the job is stopped, the same command "
+           "continues it without going back again.", default=0, minimum=0,
+           needs_checkpoint_dir=True),
+    Option("--memory-checkpoint-every STEPS", JOB, "The number of steps between copies of the "
+           "state in host memory, to which the job returns if no rank has the latest step. 0 "
+           "disables them. By default the interval follows from their cost and from "
            "--time-between-faults.", minimum=0),
-    Option("--time-between-faults TIME", JOB, "The mean training time between two faults that "
-           "return the job to a memory checkpoint. By default it begins with a published figure "
-           "for this many GPUs, and follows the faults of the job.", read=positive_time_s),
+    Option("--time-between-faults TIME", JOB, "The expected time between faults that return the "
+           "job to a memory checkpoint. By default it starts from a published failure rate, and "
+           "adapts to the job's own faults.", read=positive_time_s),
   ),
   "Timeouts": (
-    Option("--hang-timeout TIME", JOB, "The time without progress after which a rank has hung, "
-           "whatever it does. With off, only the timeout of the script's process group holds. With "
-           "auto, a job that is certainly stuck recovers sooner, after a time that is learned from "
-           "the usual step.", default="auto", read=_hang_timeout),
-    Option("--first-step-timeout TIME", JOB, "The hang timeout until the first step of a "
-           "generation has ended, while the model is built and restored. If only --hang-timeout is "
-           "a time, it is at least 300 s.", read=positive_time_s),
-    Option("--start-timeout TIME", JOB, "The time for all workers to reach the train function, "
-           "from the first one on. Without it, they get at least as long as with torchrun. If only "
-           "--hang-timeout is a time, it is at least 600 s. The imports before the start, and a "
-           "transfer of --checkpoint-copy-to, may stand still for as long, or else for 600 s.",
+    Option("--hang-timeout TIME", JOB, "How long a rank may make no progress before it is "
+           "interrupted or replaced. With off, only the timeout of the script's process group "
+           "applies. With auto, a job that is certainly stuck recovers sooner, after a time "
+           "learned from its usual steps.", default="auto", read=_hang_timeout, is_common=True),
+    Option("--first-step-timeout TIME", JOB, "The hang timeout for the setup and the first step "
+           "after a start or a recovery. If only --hang-timeout is set, it is at least 300 s.",
            read=positive_time_s),
-    Option("--interrupt-timeout TIME", JOB, "The time to leave the train function after a "
-           "fault. Then the worker is killed. A rank on a GPU gets three times as long, and each "
-           "rank gets 1 s more for each 5 GB of its state.", default=5, read=positive_time_s),
-    Option("--kill-timeout TIME", JOB, "The time for a process to end after SIGKILL. Then its "
-           "local rank is not used any more. A rank on a GPU gets four times as long, and each "
-           "rank gets 1 s more for each 3 GB of its state.", default=10, read=positive_time_s),
-    Option("--rendezvous-timeout TIME", JOB, "The time to wait for replacements. Then the job "
-           "continues without them, if it may train on fewer ranks.", default=60,
+    Option("--start-timeout TIME", JOB, "How long the other workers may take to reach the train "
+           "function after the first one. By default they get at least as long as with torchrun, "
+           "or at least 600 s if only --hang-timeout is set. The initial imports and a transfer of "
+           "--checkpoint-copy-to may stall for this long, or else for 600 s.",
            read=positive_time_s),
-    Option("--outage-timeout TIME", JOB, "The time for which the job tries again after errors "
-           "of a storage, a connection or a service. Then it ends with 74.", default=900,
-           read=positive_time_s),
+    Option("--interrupt-timeout TIME", JOB, "How long a rank may take to leave the train function "
+           "after a fault before it is killed. A rank on a GPU gets three times as long, and each "
+           "rank gets 1 s more per 5 GB of state.", default=5, read=positive_time_s),
+    Option("--kill-timeout TIME", JOB, "How long a process may take to end after SIGKILL before "
+           "its local rank is abandoned. A rank on a GPU gets four times as long, and each rank "
+           "gets 1 s more per 3 GB of state.", default=10, read=positive_time_s),
+    Option("--rendezvous-timeout TIME", JOB, "How long to wait for replacements before continuing "
+           "on fewer ranks, if that is allowed.", default=60, read=positive_time_s),
+    Option("--outage-timeout TIME", JOB, "How long to retry after errors of storage, a connection "
+           "or a service before ending with exit code 74.", default=900, read=positive_time_s),
     Option("--node-test-timeout TIME", JOB, "The time for all rounds of a node test, which "
            "finds a node with a bad link or device. With 0, nodes are not tested.", default=180,
            read=time_s),
-    Option("--shutdown-timeout TIME", JOB, "The time to stop after SIGTERM. Then all workers "
-           "are killed. The default is TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or else 30.",
+    Option("--shutdown-timeout TIME", JOB, "How long the job may take to stop after SIGTERM before "
+           "all workers are killed. The default is TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or else 30.",
            read=time_s),
-    Option("--last-write-timeout TIME", JOB, "The time for a finished job to write its last "
-           "step, also in several attempts. Then it ends with 74.", default=1200,
-           read=positive_time_s),
+    Option("--last-write-timeout TIME", JOB, "How long a finished job retries writing its last "
+           "checkpoint before ending with exit code 74.", default=1200, read=positive_time_s),
   ),
   "Logs and monitoring": (
-    Option("--log-dir DIR", NODE, "Write the logs and the journal to this directory.",
-           read=values.path, is_common=True),
+    Option("--log-dir DIR", NODE, "Write the logs to this directory, along with the journal from "
+           "which the report is made.", read=values.path, is_common=True),
     Option("--redirects STREAMS", NODE, "Write stdout (1), stderr (2) or both (3) to files instead "
            "of the console. 0:1,1:2 chooses by local rank. The short form is -r.",
            default="0", read=Std.from_str),
@@ -604,8 +597,8 @@ TABLE = {
     Option("--log-line-prefix-template TEXT", NODE, "The prefix of the lines that --tee shows."),
     Option("--logs-specs NAME", NODE, "The entry point of a LogsSpecs class.",
            read=logs_specs_class),
-    Option("--dashboard [HOST:]PORT", NODE, "Show the job on a web page at this port. Without a "
-           "HOST, only this machine can reach the page.", read=_address),
+    Option("--dashboard [HOST:]PORT", NODE, "Serve a live dashboard on this port. Without a HOST, "
+           "only this machine can reach it.", read=_address, is_common=True),
     Option("--metrics [HOST:]PORT", NODE, "Serve metrics for Prometheus at this port. Without a "
            "HOST, only this machine can reach them.", read=_address),
   ),
@@ -620,21 +613,31 @@ TABLE = {
 OPTIONS = tuple(option for section in TABLE.values() for option in section)
 
 _INTRODUCTION = """\
-usage: resilient-run [option ...] SCRIPT [argument of the script ...]
+usage: resilient-run [OPTION ...] SCRIPT [ARGUMENT ...]
 
-Launches a distributed training script. It takes every option of torchrun. If the main function of
-the script is decorated with @resilient.train, the job continues when ranks fail. A script
-with the Trainer of Hugging Face or Lightning needs only --adapt. For a program that starts torchrun
-itself, use `resilient adapt -- COMMAND`.
+Launch a distributed training script, as torchrun does, and keep it running
+when ranks or nodes fail. The script needs @resilient.train, or --adapt if it
+uses the Trainer of Hugging Face or Lightning. For a program that starts
+torchrun itself, use `resilient adapt -- COMMAND`.
 
 Train on four GPUs, and write checkpoints:
   resilient-run --standalone --nproc-per-node 4 --checkpoint-dir DIR train.py
 
-Kill rank 2 at step 40, to see whether the script survives it:
-  resilient-run --standalone --nproc-per-node 4 --inject kill:rank=2,step=40 train.py
+Kill rank 2 at step 40 to see the job recover:
+  resilient-run --standalone --nproc-per-node 4 --inject kill:rank=2,step=40 train.py"""
+
+_EPILOGUE = """
+Without etcd, all nodes need the same secret. It is in ~/.resilient-secret,
+which the first job creates, or in the variable RESILIENT_RDZV_SECRET.
+
+exit codes:
+  0   finished                      69  this node failed a health check
+  1   the script keeps failing      70  the job could not recover
+  2   wrong option or script        74  not saved, or an outage lasted too long
+  68  this node lost the job        75  stopped, and can be resumed
 
 A TIME is a number of seconds, or has units, as in 500ms, 10m or 1h30m.
---help shows the options that most jobs need, and --help-all shows all options."""
+Every option of torchrun is accepted. --help-all lists all options."""
 
 
 def help_text(shows_all: bool) -> str:
@@ -646,7 +649,7 @@ def help_text(shows_all: bool) -> str:
         for option in shown:
             text = textwrap.wrap(option.description, 74, break_on_hyphens=False)
             lines.append("\n      ".join([f"  {option.usage}", *text]))
-    return "\n".join(lines) + "\n"
+    return "\n".join([*lines, _EPILOGUE]) + "\n"
 
 
 def read_values(args: Namespace) -> None:

@@ -1,4 +1,5 @@
-"""The generated pages in docs/reference are up to date, and leave out no public name."""
+"""The generated pages in docs/reference are up to date, and leave out no public name.
+The other pages keep the form that CONTRIBUTING.md describes."""
 
 from __future__ import annotations
 
@@ -7,6 +8,8 @@ import runpy
 from pathlib import Path
 
 import resilient
+from resilient.protocol.injections import KINDS, POINTS
+from resilient_run.exit_codes import EXIT_CODES
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 
@@ -32,6 +35,20 @@ def test_a_name_that_is_gone_has_an_upgrade_step() -> None:
     names = reference["documented_names"]()
     assert {"job.loader", "job.rank", "KeptLoader", "--spares", "resilient_ranks"} <= names
     changes = (DOCS.parent / "CHANGELOG.md").read_text()
-    steps = "".join(re.findall(r"^### Upgrading$(.*?)^#", changes, re.M | re.S))
+    steps = "".join(re.findall(r"^### Upgrading$(.*?)(?=^#|\Z)", changes, re.M | re.S))
     gone = set(reference["NAMES"].read_text().split()) - names
     assert [name for name in gone if not re.search(rf"{re.escape(name)}[`( ]", steps)] == []
+
+
+def test_the_guarantees_fit_on_one_page() -> None:
+    text = (DOCS / "guide/guarantees.md").read_text()
+    _, _, _, exceptions = text.split("\n## ")
+    assert len(text.split()) <= 1200
+    assert 0 < len(re.findall(r"^\d+\. ", exceptions, re.M)) <= 8
+
+
+def test_every_exit_code_and_injected_fault_is_explained() -> None:
+    troubleshooting = (DOCS / "operate/troubleshooting.md").read_text()
+    assert [code for code in EXIT_CODES.values() if f"\n| {code} |" not in troubleshooting] == []
+    injection = (DOCS / "operate/fault-injection.md").read_text()
+    assert [word for word in (*KINDS, *POINTS) if f"`{word}`" not in injection] == []

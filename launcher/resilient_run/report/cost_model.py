@@ -45,7 +45,7 @@ TO_HOST_BYTES_PER_S = 25e9
 ARRIVAL_BYTES_PER_S = 1e9
 """How fast the host checks the copy of one GPU, and sends it to the next node."""
 RECOVERY_S, RESTART_S = {64: 30.0, 1024: 128.0}, {64: 75.0, 1024: 130.0}
-"""The stop after a failure, by the number of GPUs; docs/operate/plan.md has the phases."""
+"""The stop after a failure, by the number of GPUs; docs/internals/thresholds.md has the phases."""
 
 
 @dataclass(frozen=True)

@@ -203,10 +203,10 @@ def test_the_page_shows_the_real_output(capsys):
     assert main(command.split()) == 0 and capsys.readouterr().out == printed
 
 
-def test_the_readme_shows_the_real_balance(capsys):
-    text = (ROOT / "README.md").read_text()
+def test_the_benchmarks_show_the_real_balance(capsys):
+    text = (ROOT / "docs/reference/benchmarks.md").read_text()
     (command,) = re.findall(r"`resilient (plan --.*?)`", text)
-    rows = re.findall(r"\| ([\d,]+) \| (\S+) % \| (\S+) % \| (\S+) % \| `(--nodes.*?)` \|", text)
+    rows = re.findall(r"\| ([\d,]+) \| (\S+)% \| (\S+)% \| (\S+)% \| `(--nodes.*?)` \|", text)
     assert {row[0] for row in rows} == {"8", "64", "1,024"}
     for gpus, theirs, ours, healthy, options in rows:
         assert main(f"{command} {options}".split()) == 0

@@ -31,7 +31,7 @@ from tests.components.state.writing import step_dir, writer_of
 
 BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
 RECIPE = (
-    (disk.ROOT / "docs/reference/checkpoints.md").read_text().split("```")[1].removeprefix("python")
+    (disk.ROOT / "docs/reference/formats.md").read_text().split("```")[1].removeprefix("python")
 )
 
 

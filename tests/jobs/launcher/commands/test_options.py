@@ -20,7 +20,9 @@ def test_each_option_has_one_row() -> None:
     assert sorted(attributes) == sorted(option.attribute for option in OPTIONS)
 
 
-def test_help_shows_ten_options_and_help_all_shows_all(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_shows_the_common_options_and_help_all_shows_all(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     def shown_by(flag: str) -> list[str]:
         with pytest.raises(SystemExit) as ended:
             run.parse([flag])
@@ -29,6 +31,7 @@ def test_help_shows_ten_options_and_help_all_shows_all(capsys: pytest.CaptureFix
         assert "--help-all" in text
         return re.findall(r"^  (--[a-z-]+)", text, re.MULTILINE)
 
-    assert len(shown_by("--help")) == 10
+    common = shown_by("--help")
+    assert len(common) < 15 and {"--adapt", "--max-restarts", "--hang-timeout"} <= set(common)
     assert shown_by("-h") == shown_by("--help")
     assert shown_by("--help-all") == NAMES

@@ -51,7 +51,7 @@ def test_no_program_is_left_out() -> None:
         "accelerate_loop", "char_gpt", "demo", "demo_resilient", "demo_shared", "demo_torchrun",
         "digits", "exact", "fabric_loop", "fsdp", "grpo", "hf_trainer", "hydra_loop",
         "lightning_trainer", "mesh_demo", "sft_lora", "spike", "stream", "deepspeed_loop",
-        "titan_config", "moe", "async_rl",
+        "titan_config", "moe", "async_rl", "quick_start",
     }  # fmt: skip
     pages = [
         path.relative_to(ROOT) for path in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"))
@@ -63,7 +63,8 @@ def test_no_program_is_left_out() -> None:
         if block.endswith("\nmain()\n")
     } == {
         "accelerate", "diloco", "fabric", "huggingface-trainer", "hydra", "lightning", "parallel",
-        "quick-start", "script", "adapters", "meshes",
+        "quick-start", "script", "adapters", "meshes", "state", "data", "train-function",
+        "trainings",
     }  # fmt: skip
 
 
@@ -151,10 +152,10 @@ def first_program(page: str) -> str:
     return next(block for block in blocks_of(page, "python") if block.endswith("\nmain()\n"))
 
 
-def test_the_quick_start(launch: Callable[..., Launch], tmp_path: Path) -> None:
-    """The program of the quick start runs as it is pasted."""
-    script = tmp_path / "train.py"
-    script.write_text(first_program("docs/start/quick-start.md"))
+def test_the_quick_start(launch: Callable[..., Launch]) -> None:
+    """The program of the quick start is the example that the README runs."""
+    script = ROOT / "examples" / "quick_start.py"
+    assert script.read_text().partition('"""\n\n')[2] == first_program("docs/start/quick-start.md")
     faults = ("--inject=kill:rank=1,step=100", "--inject=kill:rank=1,step=99999")
     run = launch(*faults, script=script, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2 and not run.warnings, run.text()
@@ -181,13 +182,36 @@ def test_the_program_of_a_page_loses_a_rank(
         assert accuracies == ["0", "1", "2"]
 
 
+@pytest.mark.slow
+@pytest.mark.cpu_only
+@pytest.mark.parametrize(
+    ("page", "printed"),
+    [
+        ("state", "40 losses, 40 averaged models"),
+        ("data", "trained on 40 batches"),
+        ("train-function", "setup at step 0\nsetup at step 2"),
+        ("trainings", "2 results"),
+    ],
+)
+def test_the_program_of_a_page_prints_its_result(
+    launch: Callable[..., Launch], tmp_path: Path, page: str, printed: str
+) -> None:
+    script = tmp_path / "train.py"
+    script.write_text(first_program(f"docs/guide/{page}.md"))
+    _, _, _, num_ranks, *options, _ = blocks_of(f"docs/guide/{page}.md")[0].split()
+    run = launch(*options, script=script, num_ranks=int(num_ranks)).wait()
+    assert run.code == 0 and "died (SIGKILL)" in run.stderr, run.text()
+    assert printed in run.stdout, run.text()
+
+
 @pytest.mark.parametrize(
     ("page", "printed"),
     [
         ("operate/health", "this node may train"),
-        slow("guide/running", "runs/a/step-00000375"),
+        slow("guide/checkpoints", "runs/a/step-00000375"),
+        slow("guide/resuming", "set-aside-after-step-00000300"),
         slow("internals/design", "rank 2 died (SIGKILL)\n    remedy: rank 2 got a new process"),
-        slow("operate/exit-codes", "exit code 2"),
+        slow("operate/troubleshooting", "exit code 2"),
         slow("operate/gpu", "epoch 2: accuracy"),
         slow("operate/multi-node", "4 ranks on 2 nodes start"),
         slow("internals/simulator", "10 seeds: 0 failed"),
@@ -204,7 +228,7 @@ def test_the_command_that_a_page_begins_with(tmp_path: Path, page: str, printed:
 
 @pytest.mark.slow
 def test_the_detector_of_the_guide_takes_the_spike_back(launch, tmp_path: Path) -> None:
-    page, script = "docs/guide/spikes.md", ROOT / "examples" / "spike.py"
+    page, script = "docs/operate/spikes.md", ROOT / "examples" / "spike.py"
     assert textwrap.indent(blocks_of(page, "python")[0], " " * 12) in script.read_text()
     options = f"--checkpoint-dir={tmp_path / 'c'}", "--checkpoint-every=60"
     run = launch(*options, script=script, arguments=("--steps=205",), num_ranks=1).wait()

@@ -27,7 +27,7 @@ def program_of(page: str, example: str) -> Path:
     """Return the example, and check that the page begins with it."""
     script = ROOT / "examples" / f"{example}.py"
     program = script.read_text().partition('"""\n\n')[2]
-    text = (ROOT / "docs/guide" / f"{page}.md").read_text()
+    text = (ROOT / "docs/frameworks" / f"{page}.md").read_text()
     assert re.findall(r"^```python\n(.*?)^```$", text, re.M | re.S)[0] == program
     return script
 
@@ -46,7 +46,8 @@ def test_the_program_of_the_page_loses_a_rank(launch, page):
 @pytest.mark.cpu_only
 def test_the_recipe_for_hydra_keeps_one_directory(launch, tmp_path):
     """The command of the page runs with a kill of rank 0, and continues from its checkpoint."""
-    script, text = program_of("hydra", "hydra_loop"), (ROOT / "docs/guide/hydra.md").read_text()
+    script = program_of("hydra", "hydra_loop")
+    text = (ROOT / "docs/frameworks/hydra.md").read_text()
     (command,) = re.findall(r"^resilient-run (.*?[^\\])$", text, re.M | re.S)
     words = shlex.split(command.replace("\\\n", "").replace("runs/", f"{tmp_path}/runs/"))
     options, arguments = words[3 : words.index("train.py")], words[words.index("train.py") + 1 :]
