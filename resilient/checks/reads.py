@@ -1,21 +1,24 @@
-"""Names the reads of a DataLoader that bypass `job.loader`, because no recovery repeats them.
+"""Finds the reads of a DataLoader that bypass `job.loader`, because no recovery repeats them.
 
-An evaluation reads a whole pass between two steps, and gets no line.
+An evaluation reads a whole pass between two steps, so it has no position to lose.
 """
 
 from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Collection
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
 from resilient.data.variables import Writes
-from resilient.stderr import say
+from resilient.errors import ConfigError
 from resilient.torch_private.data_loader import before_each_read
+
+if TYPE_CHECKING:
+    from resilient.loop.steps import Steps
 
 NUM_STEPS = 3
 """A pass that gives batches in so many steps is a part of the training."""
@@ -26,37 +29,42 @@ class OtherReads:
 
     Args:
         protected: one object for each protected loader.
-        step: returns the number of steps so far, or None before the first one of this call.
+        handled: the arguments of `job.mark_handled`.
     """
 
-    def __init__(self, protected: list[Writes], step: Callable[[], int | None]) -> None:
-        self._protected, self._step = protected, step
+    def __init__(self, protected: list[Writes], steps: Steps, handled: Collection[str]) -> None:
+        self._protected, self._steps, self._handled = protected, steps, handled
         self._thread = threading.get_native_id()  # it differs in a forked data worker
         self._owners = weakref.WeakKeyDictionary[Any, Writes]()
-        self._steps = weakref.WeakKeyDictionary[Any, set[int | None]]()
-        self._named: set[type] = set()
+        self._steps_of = weakref.WeakKeyDictionary[Any, set[int | None]]()
         self._patches = ExitStack()
         before_each_read(self._notice, self._patches)
 
     def _notice(self, iterator: Any, dataset: Any, num_before: int) -> None:
         if threading.get_native_id() != self._thread:
             return
+        step = self._steps.step if self._steps.has_committed else None
         if owners := [writes for writes in self._protected if writes.is_reading]:
             self._owners[iterator] = owners[0]
         elif iterator in self._owners:
-            if self._step() is not None:  # before that, a look repeats one before the fault
-                self._owners[iterator].name_direct_read()
-        elif not num_before or iterator not in self._steps:
-            self._steps[iterator] = {self._step()}
-        elif torch.is_grad_enabled() and len(steps := self._steps[iterator]) < NUM_STEPS:
-            steps.add(self._step())
-            if len(steps) == NUM_STEPS and type(dataset) not in self._named:
-                self._named.add(type(dataset))
-                say(
-                    f"the steps read a DataLoader over {type(dataset).__name__}, which begins "
-                    "again after a fault. Unless the script restores its position, read it "
-                    "through job.loader(), and pass the result to job.protect()"
-                )
+            if step is not None:  # before that, a look repeats one before the fault
+                self._owners[iterator].suspect_direct_read()
+        elif not num_before or iterator not in self._steps_of:
+            self._steps_of[iterator] = {step}
+        elif torch.is_grad_enabled() and len(seen := self._steps_of[iterator]) < NUM_STEPS:
+            seen.add(step)
+            # The script can protect the position of an iterator that has a state.
+            if len(seen) == NUM_STEPS and not hasattr(iterator, "state_dict"):
+                self._refuse(type(dataset).__name__)
+
+    def _refuse(self, name: str) -> None:
+        if name not in self._handled:
+            line = (
+                f"the steps read a DataLoader over {name}, which would begin again after a fault: "
+                "read it through job.loader(), and pass the result to job.protect(). If the script "
+                f'restores its position, call job.mark_handled("{name}")'
+            )
+            self._steps.leave_with(ConfigError(line))
 
     def close(self) -> None:
         self._patches.close()

@@ -29,7 +29,6 @@ from resilient.state.objects.plain import Fields, State
 from resilient.state.objects.protectable import Replicated
 from resilient.state.objects.shard import OptimizerView
 from resilient.state.objects.walk import OPAQUE
-from resilient.stderr import say
 from resilient.torch_private.ddp import comm_hook_states
 from resilient.torch_private.tensors import scale_of
 
@@ -91,7 +90,7 @@ class ScriptChecks:
         if not self._has_seen_hooks:
             self._has_seen_hooks = True
             self._suspect_hook_states()
-        if self._steps.step == 2 and self._is_first_rank:
+        if self._steps.step == 2:
             self._check_read_ahead()
         if self._carried is not None:
             found = self._carried.look(sys._getframe(), self._steps.step)
@@ -109,16 +108,17 @@ class ScriptChecks:
                 suspect(type(state).__name__, why, "Pass it to job.protect(), too")
 
     def _check_read_ahead(self) -> None:
-        """Say so if only the first step has taken a batch without training on it.
+        """Suspect a prefetcher if only the first step has taken a batch without training on it.
 
         The script may also have left this batch out, so the job continues.
         """
         if self._steps.with_untrained_batch == {0}:
             self._steps.with_untrained_batch.clear()
-            say(
-                "the first step has taken more batches than it has trained on. If something reads "
-                "the loader ahead, such as a prefetcher, a fault skips these batches: write "
-                "job.loader(Prefetcher(DataLoader(...))) instead"
+            suspect(
+                "prefetched batches",
+                "the first step has taken more batches than it has trained on, as if something "
+                "reads the loader ahead",
+                "Write job.loader(Prefetcher(DataLoader(...))), and not the other way round.",
             )
 
     def _check_optimizer(self, optimizer: Optimizer, *_: Any) -> None:

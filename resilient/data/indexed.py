@@ -6,7 +6,7 @@ continues at the right batch, also with another number of ranks. `sampling` has 
 script's prefetcher.
 
 A fault may change the data in ways that no variable shows. So each rank keeps the checksum of its
-newest batch, and loads this batch again after a fault. One line names a difference.
+newest batch, and loads this batch again after a fault. A difference raises a suspicion.
 
 An evaluation has no position to keep. So it has as many shards as the job has ranks now, and each
 rank gets what a DataLoader with a `DistributedSampler` would give it.
@@ -36,6 +36,7 @@ from resilient.data.samples import checksum_of_samples
 from resilient.data.sampling import OR_KEEP, UNEQUAL_SHARDS, DrawStart, EpochSampler, Shuffler
 from resilient.data.variables import Values
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.evidence.suspicions import suspect
 from resilient.gradients.batches import (
     Dealer,
     GlobalBatch,
@@ -49,9 +50,11 @@ from resilient.outages import outage_of
 from resilient.state.gather import is_equal_on_all_ranks
 from resilient.state.objects.values import dump, load
 from resilient.state.small_state.rng import Generators, RandomState, set_seed
-from resilient.stderr import say
 
-_WORKER_OPTIONS = ("worker_init_fn", "prefetch_factor", "multiprocessing_context")
+FOLLOWED = ("num_workers", "prefetch_factor", "pin_memory")
+"""The attributes of a DataLoader that torch reads for each pass, and that a recovery restores."""
+
+_FIXED = ("worker_init_fn", "multiprocessing_context")
 _OWN_DRAWS = "draws other random numbers on each rank: let it use a seed and the epoch"
 
 PASS = "pass"
@@ -251,6 +254,7 @@ class Indexed:
 
     Args:
         plain: has the arguments of the script. It is not kept.
+        settings: has the attributes `FOLLOWED`, which the script may change.
         prefetcher: reads the batches ahead, after `place` has pinned them.
 
     Raises:
@@ -260,6 +264,7 @@ class Indexed:
     def __init__(
         self,
         plain: DataLoader,
+        settings: DataLoader,
         division: Division,
         hooks: Hooks,
         prefetcher: Prefetcher | None,
@@ -278,11 +283,9 @@ class Indexed:
         self._looked: tuple[_Pass, WorkerRandom | None] | None = None  # see `peek`
         self._is_persistent = plain.persistent_workers
         self._workers: Loader | None = None
-        if plain.num_workers:
-            given = {name: getattr(plain, name) for name in _WORKER_OPTIONS}
-            self._workers = Loader(
-                self._loading, plain.num_workers, given, hooks.check_interrupted, hooks.writes
-            )
+        self._settings, self._options = settings, {name: getattr(plain, name) for name in _FIXED}
+        self._num_loaded = 0  # the number of the request after the last loaded one of this pass
+        self._follow_workers()
         self._generators, self._left, self.shares_generator = RandomState(), Generators(), False
         self._columns: int | None = None
         self._newest: _Newest | None = None
@@ -519,8 +522,38 @@ class Indexed:
 
     def use_worker_init_fn(self, worker_init_fn: Callable[[int], object] | None) -> None:
         """Let the next data workers begin with this function."""
-        if self._workers is not None:
-            self._workers.options["worker_init_fn"] = worker_init_fn
+        self._options["worker_init_fn"] = worker_init_fn
+
+    def _follow_workers(self) -> None:
+        """Let the next requests go to as many data workers as the settings have."""
+        hooks, num_workers, old = self._hooks, self._settings.num_workers, self._workers
+        self._options["prefetch_factor"] = self._settings.prefetch_factor
+        if num_workers == (old.num_workers if old else 0):
+            return
+        if old is not None:
+            old.close()
+        self._workers, hooks.writes.draws_here = None, not num_workers
+        if num_workers:
+            self._workers = Loader(
+                self._loading, num_workers, self._options, hooks.check_interrupted, hooks.writes
+            )
+
+    def _begin_workers(self, position: Position) -> _Random:
+        """Choose the data workers as torch did when the pass began, and return `_random_at`."""
+        writes = self._hooks.writes
+        if not self._is_persistent:
+            with (
+                writes.as_at(writes.moments.get(PASS, {})) if position.num_before else nullcontext()
+            ):
+                self._follow_workers()
+            return self._random_at(position)
+        random = self._random_at(position)
+        if self._hooks.protected:  # the first pass decides for all of them
+            with writes.as_at(writes.moments.get(FORK, {})):
+                self._follow_workers()
+        else:
+            self._loading.must_not_draw = self._hooks.must_not_draw(self._loading.dataset)
+        return random
 
     def _random_at(self, position: Position) -> _Random:
         """Return the random state with which a pass begins, or continues after a fault.
@@ -543,13 +576,23 @@ class Indexed:
             base_seed = self.base_seed
         else:  # the seed was drawn before a fault, and the small state of this rank is gone
             base_seed = mix(self.division.seed, self.division.replica, *position)
-            self._workers.names_draws = not trains
         return own._replace(workers=WorkerRandom(base_seed, {} if trains else None))
 
-    @property
-    def carries_draws(self) -> bool:
-        """Whether data workers have drawn from generators with which the next pass continues."""
-        return bool(self._is_persistent and self._random.workers and self._random.workers.states)
+    def load_prefetched(self, num_taken: int) -> None:
+        """Let persistent data workers draw for the batches that torch would have requested ahead,
+        because the loop has ended after so many steps, and the next pass continues from there."""
+        current, workers = self._pass, self._random.workers
+        if not (self._is_persistent and current and workers and workers.states and self._workers):
+            return
+        first = num_taken * current.dealer.num_microbatches(current.accumulate)
+        num_ahead = self._workers.num_workers * (self._options["prefetch_factor"] or 0)
+        current = replace(current, substitute=None, stop=None)
+        self._end_reading_ahead()
+        count = max(first, self._num_loaded) + num_ahead - first
+        for request in itertools.islice(current.requests(first), count):
+            with suppress(Exception):  # torch drops the errors of these batches, too
+                _, workers = self._workers.get(request, current.requests, workers)
+        self._keep(_Random(workers))
 
     def _keep(self, random: _Random) -> None:
         self._random = random = random._replace(draw=self._own_draw)
@@ -564,8 +607,8 @@ class Indexed:
     def batch(self, position: Position, substitute: int | None = None) -> GlobalBatch | None:
         if self._pass is None or not position.num_before:
             self.end_pass()  # new data workers see what the script has changed in the data set
-            self._pass, self._random = self._draw(position), self._random_at(position)
-            self._left = Generators()
+            self._pass, self._random = self._draw(position), self._begin_workers(position)
+            self._left, self._num_loaded = Generators(), 0
             if self._hooks.may_resize and self._pass.has_unequal_batches:
                 self._hooks.keep_size(UNEQUAL_BATCHES)
             if self._must_verify:
@@ -668,6 +711,8 @@ class Indexed:
             )
             self._hooks.blame(error, self._describe([request]), num_ahead)
             raise
+        if current is self._pass:  # else this is a look
+            self._num_loaded = request.number + 1
         if newest is not None:
             self._note(newest, data)
         if current.dealer.cuts and self.division.batch_size == 1:
@@ -694,6 +739,8 @@ class Indexed:
 
     def peek(self, epoch: int, substitute: int | None, num_later: int) -> list[Any]:
         current = self._draw(position := Position(epoch, 0), is_alone=True)
+        if self._pass is None and not self._is_persistent:
+            self._follow_workers()
         stop = 1 + num_later // current.dealer.num_microbatches(current.accumulate)
         current = replace(current, substitute=substitute, stop=min(stop, current.num_steps))
         try:
@@ -734,7 +781,9 @@ class Indexed:
     def watch_writes(self) -> None:
         """Tell `Hooks.writes` how this source reads, because the loader is being protected."""
         writes = self._hooks.writes
-        writes.is_elsewhere = lambda part, name: self._shuffler.keeps(part, name)
+        writes.is_elsewhere = lambda part, name: (
+            name not in FOLLOWED if part is self._settings else self._shuffler.keeps(part, name)
+        )
         writes.draws_here, writes.is_busy = self._workers is None, self._is_busy
         samplers = self._shuffler.parts if self._shuffler.is_whole else []
         self._columns = checksum_of_samples(self._loading.dataset, samplers, is_whole=True)
@@ -796,13 +845,16 @@ class Indexed:
             self._hooks.writes.expect_first_batch()
 
     def _verify(self, epoch: int) -> None:
-        """Say if the columns or the newest batch of this epoch have changed. Collective."""
+        """Suspect the data if its columns or its newest batch have changed. Collective."""
         hooks, self._must_verify = self._hooks, False
         saved = _decode(hooks.own_state, _Own) if hooks.own_state else _Own(_Random(), None, None)
-        if saved.columns not in (None, self._columns) and self._identity[SAMPLES] is not None:
-            say(
-                f"some entries in the data of {hooks.writes.name} differ from those before the "
-                "interruption. Unless this is intended, let the set-up make the same data each time"
+        is_moved = self.division.num_replicas != self.division.num_shards or self._was_moved
+        has_same_data = self._identity[SAMPLES] is not None
+        if (has_same_data or not is_moved) and saved.columns not in (None, self._columns):
+            suspect(
+                f"{hooks.writes.name}.dataset",
+                "some entries in its lists or arrays differ from those before the interruption",
+                "Let the set-up make the same data in each call.",
             )
         newest: Any = saved.newest
         is_known = newest is not None and newest.place == self._place_at(epoch)
@@ -811,11 +863,11 @@ class Indexed:
         is_together = not hooks.has_peers or is_equal_on_all_ranks(len(loads))
         for is_compared in loads if is_together or self._workers else ():
             if self._load_again(newest, is_compared=is_compared) != newest.checksum and is_compared:
-                say(
-                    f"{hooks.writes.name} gives other values for its newest batch than before the "
-                    "interruption. Its data has changed, or depends on something that the job does "
-                    "not restore, such as a counter, the order of a directory, or a generator "
-                    "that is no attribute or has no seed"
+                suspect(
+                    hooks.writes.name,
+                    "it gives other values for its newest batch than before the interruption",
+                    "Let no sample depend on a counter, on the order of a directory, or on a "
+                    "generator that is no attribute of the data or has no seed.",
                 )
 
     def _plan_loads(self, newest: _Newest) -> list[bool]:

@@ -195,6 +195,12 @@ class Hooks(Protocol):
     def refuse(self, line: str) -> None:
         """Raise ConfigError, and again in each later call, because the script may catch it."""
 
+    def is_handled(self, name: str = "") -> bool:
+        """Return whether `job.mark_handled` has got this name, or else that of the loader."""
+
+    def refuse_unless_handled(self, line: str) -> None:
+        """Call `refuse` because of a known difference from torchrun, unless `is_handled`."""
+
     def show_step(self, step: int | None) -> None:
         """Let `job.step` have this earlier value while a batch is read again, until None."""
 
@@ -226,6 +232,9 @@ class Hooks(Protocol):
 
     def is_first_pass(self) -> bool:
         """Return whether this is the first call for this loader, also before a fault."""
+
+    def must_not_draw(self, dataset: Any) -> bool:
+        """See `FirstPasses.must_not_draw`."""
 
     def ask(self) -> bool:
         """Handle the request for the next global batch, which commits the last step.

@@ -36,12 +36,13 @@ from resilient.data.same_samples.probe import has_same_samples
 from resilient.data.splitting import takes
 from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
+from resilient.evidence.suspicions import suspect
 from resilient.gradients.batches import GlobalBatch, Microbatch
+from resilient.notices import warn
 from resilient.state.gather import broadcast, gather_words, maxima, reduce_words
 from resilient.state.objects.protectable import Replicated
 from resilient.state.settings import differences
 from resilient.state.small_state.rng import Generators, RandomState
-from resilient.stderr import say
 from resilient.torch_private.data_loader import failed_indices
 from resilient.torch_private.process_groups import is_group_fake
 
@@ -383,10 +384,6 @@ class KeptLoader(StandIn, Replicated):
         found = reduce_words(both, maxima, None) if self._hooks.has_peers else both
         return found[: len(words)], [-word for word in found[len(words) :]]
 
-    def _say(self, line: str) -> None:
-        if not self._context.rank:
-            say(line)
-
     def _compare_ranks(self) -> None:
         """Exchange the lengths and the checksums after the first step of a pass. Collective.
 
@@ -403,17 +400,6 @@ class KeptLoader(StandIn, Replicated):
         self._reader.add_up()
         found = self._gather(log.length or 0, log.first or 0, log.reads.total)
         lengths, firsts, totals = zip(*found, strict=True)
-        if self._compared_epoch < 0 and not any(firsts):
-            self._say(
-                f"the batches of {self._name} show no tensor, number or string, so a recovery "
-                "cannot verify its position: let them be tuples, dicts or dataclasses"
-            )
-        if (self._is_even or self._compared_epoch < 0) and len(set(lengths)) > 1:
-            self._say(
-                f"{self._name} has between {min(lengths)} and {max(lengths)} batches on the ranks. "
-                "Let all ranks leave the loop in the same step, because a rank cannot wait in "
-                "join() of DDP"
-            )
         self._compared_epoch, self._compared_step = log.epoch, step
         self._firsts, self._is_even = array.array("I", firsts).tobytes(), len(set(lengths)) == 1
         if len(set(totals)) > 1 or len(totals) == 1:
@@ -457,16 +443,18 @@ class KeptLoader(StandIn, Replicated):
             advice = "give it a small state_dict() of plain values, or "
             if reader.lookahead:
                 why, advice = "lookahead= reads it ahead", ""
-            self._say(
+            warn(
+                "loader without a state",
                 f"a recovery would read all batches of this epoch again, because the job cannot "
-                f"keep a state of {self._name} ({why}). To avoid this, {advice}pass {self._REBUILD}"
+                f"keep a state of {self._name} ({why}). To avoid this, {advice}pass "
+                f"{self._REBUILD}",
             )
 
     # ------------------------------------------------------------ after a fault
 
     def watch_writes(self, name: str, protected: dict[int, Any]) -> None:
         writes = self._hooks.writes
-        writes.is_kept, writes.names_reads = True, not self._context.rank
+        writes.is_kept = True
         writes.is_busy = lambda: self._reader is not None and self._reader.is_busy()
         writes.begin(name, self.iterable, protected)
 
@@ -501,16 +489,11 @@ class KeptLoader(StandIn, Replicated):
                 self._num_given = log.num_used
             with self._attempt(way):
                 reader.repeat_epochs(way)
-            if way is Way.STATE:
-                self._say(
-                    f"{name} continues from its own state_dict(), if this repeats its newest "
-                    "batches. What the state leaves out, and these do not show, begins again"
-                )
-            if way is Way.NONE:
-                self._say(
-                    f"{name} does not repeat its earlier epochs. Epoch {hooks.epoch} begins with "
-                    "its first batch, but it may have another order than without the interruption. "
-                    "If the loader hides a position that outlasts an epoch, it repeats samples"
+            if not log.first and not log.reads.newest and not log.is_borrowed:
+                suspect(
+                    name,
+                    "its batches show no tensor, number or string that could verify its position",
+                    "Let the batches be tuples, dicts or dataclasses.",
                 )
         hooks.call_before_records(self._keep)
 
@@ -543,9 +526,11 @@ class KeptLoader(StandIn, Replicated):
             of_donor = broadcast(data, donor, None)
             if not data:
                 reader.borrow(of_donor, array.array("I", self._firsts)[rank])
-                say(
-                    f"rank {rank} has lost its position in {self._name}, and reads as many batches "
-                    f"as rank {donor}. It can verify only the first batch of the epoch"
+                suspect(
+                    self._name,
+                    f"rank {rank} has lost its position, and can only read as many batches as "
+                    f"rank {donor}",
+                    "Start the job again with --roll-back 1.",
                 )
 
     def seek(self, *, with_end: bool = False) -> None:
@@ -564,18 +549,21 @@ class KeptLoader(StandIn, Replicated):
         except OtherBatches as other:
             line = f"{self._name} does not repeat its batches from {_FROM[way]}: {other}"
             following = self._reader.possible(way + 1)
-            if following is not Way.NONE or (self._way is None and not self._reader.goes_on):
+            may_go_on = self._way is None and not self._reader.goes_on
+            if following is not Way.NONE or (may_go_on and self._hooks.is_handled()):
                 self._hooks.read_again(following, line)
+            accept = f'To go on with other batches, call job.mark_handled("{self._name}")'
             raise ConfigError(
                 f"{line}. Samples would be skipped or repeated. Give each shuffle and each "
                 "augmentation a seed and a generator of its own, do not shuffle in place, and keep "
-                f"the data as it was. {self._WAY_ON}"
+                f"the data as it was. {accept if may_go_on else self._WAY_ON}"
             ) from other
-        if self._reader.is_unproven:
-            self._say(
-                f"the position in {self._name} is verified only by its newest batches, because the "
-                "steps change a random number generator or a value that it uses. If this decides "
-                "which samples come next, give the loader a generator or a state of its own"
+        if self._reader.is_unproven and not _has_no_buffer(self.iterable):
+            suspect(
+                self._name,
+                "only its newest batches verify its position, as the steps change a random number "
+                "generator or a value that it uses",
+                "Give the loader a generator or a state of its own.",
             )
 
     # ------------------------------------------------------------ the calls of the job
@@ -626,9 +614,10 @@ class KeptLoader(StandIn, Replicated):
 
     def end_epoch(self) -> None:
         if self._num_given % self.update_size:
-            self._say(
-                f"{self._name} has ended within an accumulation, whose gradients a fault would "
-                f"lose: give each epoch a multiple of {self.update_size} batches"
+            suspect(
+                f"gradients after {self._name}",
+                "an epoch has ended within an accumulation",
+                f"Give each epoch a multiple of {self.update_size} batches.",
             )
             self.update_size = 1
         if self._reader is not None:
@@ -713,6 +702,11 @@ class _KeptPass(map):  # type: ignore[type-arg]
 
 AnyLoader = JobLoader | KeptLoader
 """A result of `Job.loader`."""
+
+
+def _has_no_buffer(loader: Any) -> bool:
+    """Return whether a batch follows from its indices, so the newest ones show the position."""
+    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
 
 
 def _raise_if_failed(batch: Any) -> Any:

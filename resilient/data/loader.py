@@ -13,6 +13,7 @@ ranks of a replica get the same local batches.
 
 from __future__ import annotations
 
+import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
@@ -23,7 +24,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch.utils.data import BatchSampler, DataLoader
 
-from resilient.data.indexed import PASS, SAMPLES, SHARING, UNEQUAL_BATCHES, Indexed
+from resilient.data.indexed import FOLLOWED, PASS, SAMPLES, SHARING, UNEQUAL_BATCHES, Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
 from resilient.data.libraries import is_stateful, refuse_rebuilding
 from resilient.data.lookahead import NOT_PREPARED, check_lookahead, num_in_sight
@@ -139,6 +140,14 @@ class Wrapper(Protocol):
         """Return the iterator that the script gets."""
 
 
+def _followed(name: str) -> Any:
+    """Return an attribute that a built loader shares with the script's own DataLoader."""
+    return property(
+        lambda self: getattr(self._shared, name),
+        lambda self, value: setattr(self._shared, name, value),
+    )
+
+
 class JobLoader(WithPrefetcher, DataLoader, Replicated):
     """DataLoader that yields the remaining local batches of the current epoch.
 
@@ -156,6 +165,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
     """
 
     num_restored = 0
+    num_workers, prefetch_factor, pin_memory = map(_followed, FOLLOWED)
 
     def __init__(
         self,
@@ -183,6 +193,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if isinstance(dataset, DataLoader):
             kind, self._given = _class_of(dataset), dataset
             dataset, batch_size, options = arguments_of(dataset)
+        self._shared = DataLoader(()) if self._given is None else self._given  # type: ignore[arg-type]
         _check_options(options)
         num_later = _largest_num_later(lookahead, prefetcher)
         check_numbers(
@@ -218,9 +229,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             fills_steps=isinstance(self, FrameworkLoader), lookahead=num_later,
         )  # fmt: skip
         _check_division(division, is_stream(dataset))
-        self._pin = (
-            pin_memory if self.pin_memory and torch.accelerator.is_available() else _as_it_is
-        )
+        self._pin = functools.partial(_pin, self._shared)
         # A stream reads its batches together with the other ranks. With `exact`, the work of the
         # prefetcher must follow the seed of its own microbatch.
         self._reads_ahead = prefetcher is not None and not is_stream(dataset) and not context.exact
@@ -238,7 +247,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             self.sampler.set_epoch = lambda epoch: None  # type: ignore[attr-defined]
         else:
             ahead = prefetcher if self._reads_ahead else None
-            self.source = Indexed(self, division, context.hooks, ahead, self._pin)
+            self.source = Indexed(self, self._shared, division, context.hooks, ahead, self._pin)
         self._hooks, self._is_size_given = context.hooks, num_replicas is not None
         self._note_changes = context.note_changes
         if num_replicas is None and (saved := self._saved_size(context.saved)):
@@ -254,6 +263,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._first_num_later = 0  # see `_num_later`; this is for the first batch of the epoch
         self._is_step_due, self._must_ask = True, division.needs_step_due
         self._has_read = self._has_given_step = False
+        self._given_init_fn = self.worker_init_fn
         self.wrapper: Wrapper | None = None
         self.would_read_ahead, self._settings = False, self._read_settings()
         self._loop: object = None  # stands for the iterator on which the script trains
@@ -411,7 +421,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             if value != self._settings[name]:
                 raise ConfigError(f"a built loader cannot get another {name}{_KEEP}")
         if isinstance(self.source, Indexed):  # Lightning sets it after the loader is created
-            self.source.use_worker_init_fn(self.worker_init_fn)
+            self._follow_worker_init_fn(self.source)
         while self._hooks.ask() and not self.is_at_end:
             position = Position(self._hooks.epoch, self._num_taken)
             batch = self._batch_at(position)
@@ -420,6 +430,11 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             self._num_taken, self.is_at_end = self._num_taken + 1, batch.is_last
             self._hooks.begin_step(batch)
             yield position, batch
+
+    def _follow_worker_init_fn(self, source: Indexed) -> None:
+        if self._given is not None and self._given.worker_init_fn is not self._given_init_fn:
+            self.worker_init_fn = self._given_init_fn = self._given.worker_init_fn
+        source.use_worker_init_fn(self.worker_init_fn)
 
     def _read_settings(self) -> dict[str, Any]:
         """Return the settings that decide the batches, but whose changes are not followed."""
@@ -430,6 +445,10 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             found["sampler"] = id(batches.sampler)
             if not isinstance(self.source, Indexed):
                 found["batch size"] = batches.batch_size
+        if not isinstance(self.source, Indexed):
+            found["num_workers for a stream"] = self.num_workers
+        elif self.persistent_workers:  # torch ignores any other number after the first pass
+            found["num_workers with persistent_workers=True"] = bool(self.num_workers)
         return found
 
     def _batch_at(self, position: Position) -> GlobalBatch | None:
@@ -446,7 +465,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
                 with writes.as_at(writes.moments.get(PASS, {})):
                     return self.source.batch(position, self._substitute)
             else:
-                self._name_late_writes()
+                self._check_late_writes()
             return self.source.batch(position, self._substitute)
 
     def _load(self, position: Position, microbatch: Microbatch, index: int) -> Any:
@@ -455,9 +474,11 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             if self._gives_lists:
                 return self.source.load_list(position, microbatch, self._num_later(index))
             data = self.source.load(position, microbatch)
-        if self.would_read_ahead and getattr(self.source, "shares_generator", False):
-            self._name_other_numbers(
-                "it shares a generator with the training, and Accelerate would load it earlier"
+        shares = self.would_read_ahead and getattr(self.source, "shares_generator", False)
+        if shares and not self.source.division.exact:
+            self._hooks.refuse_unless_handled(
+                "the data would get other random numbers than under torchrun, because it shares a "
+                f"generator with the training, and Accelerate loads a batch one step early{_KEEP}"
             )
         return data
 
@@ -467,19 +488,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             return 0
         return num_in_sight(lookahead, self._hooks.next_skips, index, self.source.num_per_step)
 
-    def _name_other_numbers(self, why: str) -> None:
-        if not (self.source.division.replica or self.source.division.exact):
-            self._say_once(
-                f"the data gets other random numbers than under torchrun, because {why}. For the "
-                "same bits, let the job keep your DataLoader with rebuild=False"
-            )
-
-    def _name_late_writes(self) -> None:
-        """Say once if a step has changed what torch would still read in this pass.
-
-        Raises:
-            ConfigError: it is the batch size, so the next batch is known to differ.
-        """
+    def _check_late_writes(self) -> None:
+        """Raise ConfigError if a step has changed what torch would still read in this pass."""
         writes, source = self._hooks.writes, self.source
         parts = {key: writes.watch.place_of(key)[0] for key in writes.changed_since(PASS)}
         if ".batch_sampler.batch_size" in parts and self.batch_size and not self.drop_last:
@@ -490,10 +500,10 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             late = [
                 key for key, part in parts.items() if part is self.dataset and not self.num_workers
             ]
-        if late and not source.division.replica:
-            self._say_once(
+        if late:
+            self._hooks.refuse_unless_handled(
                 f"a step has changed {writes.listed(late)}, but a built loader sees this only in "
-                "the next epoch. For an effect at once, let job.loader() keep your own DataLoader"
+                f"the next epoch{_KEEP}"
             )
 
     def _next_substitute(self) -> int | None:
@@ -594,6 +604,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         names = "dataset", "collate_fn", "sampler", "batch_sampler"
         pipeline = {key: getattr(self, key) for key in names}
         pipeline["prefetcher"] = self.prefetcher and self.prefetcher.iterable
+        if isinstance(self.source, Indexed):
+            pipeline["settings"] = self._shared
         self._hooks.writes.is_stream = not isinstance(self.source, Indexed)
         if isinstance(self.source, Indexed):
             self.source.watch_writes()
@@ -602,7 +614,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
     def resume(self) -> None:
         """Compare the data with that before the fault, after the restore. Collective."""
         if isinstance(self.source, Indexed):
-            self.source.use_worker_init_fn(self.worker_init_fn)
+            self._follow_worker_init_fn(self.source)
             self.source.resume(Position(self._hooks.epoch, self._num_taken))
 
     def release(self) -> None:
@@ -635,10 +647,9 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     def end_epoch(self) -> None:
         """Skip the remaining batches, because the next epoch begins."""
-        source = self.source
-        carries_draws = isinstance(source, Indexed) and source.carries_draws
-        if carries_draws and 0 < self._num_taken < (source.steps_per_epoch or 0):
-            self._name_other_numbers("torch's persistent data workers read beyond an early end")
+        if isinstance(self.source, Indexed) and self._num_taken:
+            with self._hooks.writes.reading(is_batch=False):
+                self.source.load_prefetched(self._num_taken)
         self._num_taken, self.is_at_end, self._loop = 0, False, None
         self.source.end_epoch()
         self._hooks.writes.end_epoch()
@@ -763,8 +774,8 @@ def _changes(saved: Mapping[str, Any], identity: Mapping[str, Any]) -> list[str]
     return changes + [_OTHER_SAMPLES] * (is_compared and saved[SAMPLES] != identity.get(SAMPLES))
 
 
-def _as_it_is(data: Any) -> Any:
-    return data
+def _pin(settings: DataLoader, data: Any) -> Any:
+    return pin_memory(data) if settings.pin_memory and torch.accelerator.is_available() else data
 
 
 def _per_replica(identity: Mapping[str, Any]) -> int:

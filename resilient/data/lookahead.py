@@ -28,8 +28,8 @@ from resilient.data.interfaces import Hooks
 from resilient.data.processes import LoadRequest, WorkerRandom
 from resilient.data.variables import Values
 from resilient.errors import ConfigError
+from resilient.evidence.suspicions import suspect
 from resilient.state.small_state.rng import Generators, RandomState
-from resilient.stderr import say
 from resilient.torch_private.data_loader import DataWorkerDied
 
 NOT_PREPARED = (
@@ -107,7 +107,6 @@ class Window:
     def __init__(self, hooks: Hooks, *, is_seeded: bool) -> None:
         self._hooks, self._is_seeded, self._random = hooks, is_seeded, RandomState()
         self._later: dict[int, _Loaded] = {}
-        self._has_warned = False
 
     @property
     def inputs(self) -> list[LoadInputs]:
@@ -169,12 +168,11 @@ class Window:
         finally:
             hooks.show_step(None)
             self._random.write(before)
-        if checksum != inputs.checksum and not self._has_warned:
-            self._has_warned = True
-            say(
-                f"a batch of {hooks.writes.name} differs from the one that lookahead= has shown "
-                "before the interruption. Let no batch depend on the model, on a protected object, "
-                "or on something that the job does not restore, such as a counter"
+        if checksum != inputs.checksum:
+            suspect(
+                hooks.writes.name,
+                "a batch differs from the one that lookahead= has shown before the interruption",
+                "Let no batch depend on the model, on a protected object, or on a counter.",
             )
         return _Loaded(data, workers, inputs)
 

@@ -20,7 +20,6 @@ import contextlib
 import ctypes
 import functools
 import itertools
-import logging
 import multiprocessing
 import operator
 import os
@@ -29,7 +28,7 @@ import signal
 import threading
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from multiprocessing.pool import ExceptionWithTraceback  # type: ignore[attr-defined]
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
@@ -37,13 +36,14 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
-from resilient.data.contents import checksum_of
+from resilient.data.contents import BatchChecksum, checksum_of
 from resilient.data.variables import Values, VariableWatch, Writes
 from resilient.errors import ConfigError
+from resilient.evidence.suspicions import suspect
+from resilient.notices import warn
 from resilient.patches import around, patch
 from resilient.state.objects.plain import Fields
 from resilient.state.small_state.rng import Generators, RandomState, set_seed
-from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     CarefulLoader,
     Check,
@@ -54,8 +54,6 @@ from resilient.torch_private.data_loader import (
     seed_as_data_worker,
     watching,
 )
-
-log = logging.getLogger("resilient")
 
 MAX_DEATHS = 3
 """If data workers die this often while they load the same microbatch, this is an error."""
@@ -130,11 +128,12 @@ class Loading:
 
     Attributes:
         is_batched: False: each item of the data set is a ready batch.
+        must_not_draw: the data workers outlast a pass, but no recovery restores their generators.
     """
 
     def __init__(self, dataset: Any, collate_fn: Callable[[Any], Any], is_batched: bool) -> None:
         self.dataset, self.collate_fn, self.is_batched = dataset, collate_fn, is_batched
-        self._is_join_checked = False
+        self._is_join_checked = self.must_not_draw = False
         self._random: RandomState  # these three are set in a data worker
         self._watch: VariableWatch
         self._first: Drawn
@@ -210,9 +209,32 @@ class Loading:
         self._has_loaded |= request.number >= 0
         try:
             data = None if request.number < 0 else self.load(request)
+            self.check_draws()
             return bytes(ForkingPickler.dumps((request.number, data, self.report(request.seed))))
         except Exception as error:
             return pickle.dumps((request.number, sendable(error), self.report(request.seed)))
+
+    def check_draws(self) -> None:
+        """Raise ConfigError if the batches depend on generators, although it `must_not_draw`.
+
+        Many transforms draw without an effect, as for a probability of 1. So some samples are
+        loaded twice, after which the generators return to their states.
+        """
+        if not self.must_not_draw or (drawn := self.report()[0]) == Drawn():
+            return
+        self.must_not_draw, self._has_loaded, name = False, True, type(self.dataset).__name__
+        with contextlib.suppress(Exception):  # a stream has no indices
+            indices = list(range(min(_NUM_REPEATED, len(self.dataset))))
+            request = LoadRequest(0, None, indices if self.is_batched else 0)
+            first, second = (BatchChecksum(self.load(request)).value() for _ in range(2))
+            self._return_to(drawn, request)
+            if first == second:
+                return
+        raise ConfigError(
+            f"the persistent data workers of {name} would draw other random numbers after a fault, "
+            "because their loader is not protected: pass persistent_workers=False. To accept "
+            f'other batches, call job.mark_handled("{name}")'
+        )
 
     def _return_to(self, drawn: Drawn, request: LoadRequest) -> None:
         if drawn.of_data and not self._has_loaded:  # the first load may create or seed them
@@ -277,8 +299,6 @@ class Loader:
         self._due: tuple[Requests, int] | None = None  # the pass and the number of the next answer
         self._loader: Any = None  # starts the data workers
         self._stream: Any = None  # the iterator of this loader
-        self._has_warned = False
-        self.names_draws = False  # the generators of the data workers were lost in a fault
 
     def get(
         self, request: LoadRequest, requests: Requests, random: WorkerRandom
@@ -318,7 +338,9 @@ class Loader:
                         f"of the epoch; the last one: {died}. Try num_workers=0 to see what "
                         "happens, and look for a lack of memory"
                     ) from None
-                log.warning("%s; it is replaced, and its batches are loaded again", str(died))
+                warn(
+                    "dead data worker", f"{died}; it is replaced, and its batches are loaded again"
+                )
         raise AssertionError("unreachable")
 
     def _load_here(
@@ -343,9 +365,9 @@ class Loader:
             drawn = generators.read().without(first)._replace(device=b"")
         finally:
             generators.write(before)
-        if not self._has_warned:
-            self._has_warned = True
-            say(f"data workers cannot load the data ({why}): this rank loads it itself")
+        warn(
+            "no data workers", f"data workers cannot load the data ({why}): a rank loads it itself"
+        )
         return microbatch, Drawn(drawn)
 
     def close(self) -> None:
@@ -432,9 +454,6 @@ class Loader:
             number, data, (generators, changed) = ForkingPickler.loads(next(self._stream))
         assert number == request.number
         self._writes.give_to_data(changed)
-        if self.names_draws and generators != Drawn():
-            self.names_draws = False
-            _say_workers_draw(self.loading.dataset)
         return data, generators
 
 
@@ -489,7 +508,7 @@ class FirstPasses(Fields):
 
     Torch draws this seed only in the first pass. So a loader must not draw it after a fault, if the
     same loader has done so before. The order in which the set-up creates them shows which loaders
-    are the same. A loop may create a loader once or in each epoch, so such a loader gets a line.
+    are the same. A loop may create a loader once or in each epoch, so such a loader is suspected.
 
     Attributes:
         protected: the ids of the protected objects. Any other generator begins again anyway.
@@ -497,11 +516,20 @@ class FirstPasses(Fields):
     Args:
         is_set_up: returns whether the running code draws the same numbers in each call.
         is_repeated: returns whether a loader is in a protected one, which repeats its draws.
+        is_of_framework: returns whether a framework runs the loop.
+        handled: the arguments of `job.mark_handled`.
     """
 
     NAME = "job.first_passes"
 
-    def __init__(self, is_set_up: Callable[[], bool], is_repeated: Callable[[Any], bool]) -> None:
+    def __init__(
+        self,
+        is_set_up: Callable[[], bool],
+        is_repeated: Callable[[Any], bool],
+        is_of_framework: Callable[[], bool],
+        handled: Collection[str],
+    ) -> None:
+        self._is_of_framework, self._handled = is_of_framework, handled
         self.protected: set[int] = set()
         self._is_set_up, self._is_repeated = is_set_up, is_repeated
         self._keys = weakref.WeakKeyDictionary[Any, str]()
@@ -544,29 +572,36 @@ class FirstPasses(Fields):
             return is_first
         if key in self._drawn and loader.generator is None:  # see `skip_first_draw`
             self._drawn.remove(key)
-            say(
-                "the loop has created a DataLoader with persistent_workers=True, which draws its "
-                "seed now. If the loop keeps this loader, it has done so before the interruption, "
-                "too, and later random numbers differ: create it before job.protect()"
+            suspect(
+                type(loader.dataset).__name__,
+                "the loop has created its DataLoader with persistent_workers=True, which draws its "
+                "seed again",
+                "Create this loader before job.protect().",
             )
         return True
 
+    def must_not_draw(self, dataset: Any) -> bool:
+        """Return whether to refuse random batches from the persistent data workers of a loader that
+        is not protected. A framework does not restore those of its evaluation either."""
+        is_exempt = self._is_set_up() or self._is_of_framework()
+        return not is_exempt and type(dataset).__name__ not in self._handled
+
     def _begin(self, usual: Any, iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
         """Replaces the constructor of torch's iterators, which draws the seed."""
-        generator = loader.generator
-        is_restored = generator is None or id(generator) in self.protected
-        is_known = _has_first_pass(loader)
-        is_new = is_known and loader not in self._begun and not self._is_repeated(loader)
-        if not is_new or self.is_first(loader):
+        if not _has_first_pass(loader) or loader in self._begun or self._is_repeated(loader):
             usual(iterator, loader, *args, **kwargs)
             return
-        given, naming = (loader.collate_fn, loader.worker_init_fn), _NamingDraws(loader)
-        loader.collate_fn, loader.worker_init_fn = naming, naming.begin
-        loader.generator = torch.Generator() if is_restored else generator
+        given = loader.generator, loader.collate_fn, loader.worker_init_fn
+        if not self.is_first(loader) and (given[0] is None or id(given[0]) in self.protected):
+            loader.generator = torch.Generator()
+        # A loader of the loop usually has only one pass, which a recovery repeats as a whole.
+        if self._keys[loader] != _LATE and self.must_not_draw(loader.dataset):
+            checking = _CheckingDraws(loader)
+            loader.collate_fn, loader.worker_init_fn = checking, checking.begin
         try:
             usual(iterator, loader, *args, **kwargs)
         finally:
-            loader.generator, (loader.collate_fn, loader.worker_init_fn) = generator, given
+            loader.generator, loader.collate_fn, loader.worker_init_fn = given
 
     def read(self) -> dict[str, Any]:
         late = {self._keys[loader] for loader in self._begun} & {_LATE}
@@ -587,34 +622,27 @@ def _has_first_pass(loader: Any) -> bool:
     return loader.persistent_workers and kind is not CarefulLoader and kind.__hash__ is not None
 
 
-class _NamingDraws:
-    """Says in the first data worker of a loader if it draws, because its generators are new."""
+class _CheckingDraws:
+    """Calls `Loading.check_draws` in the first data worker of a plain DataLoader."""
 
     def __init__(self, loader: DataLoader) -> None:
         self._collate_fn, self._init_fn = loader.collate_fn, loader.worker_init_fn
+        self._is_batched = loader.batch_sampler is not None
         self._loading: Loading | None = None
 
     def begin(self, worker_id: int) -> None:
         if self._init_fn is not None:
             self._init_fn(worker_id)
         if not worker_id and (info := get_worker_info()) is not None:
-            self._loading = Loading(info.dataset, self._collate_fn, True)
+            self._loading = Loading(info.dataset, self._collate_fn, self._is_batched)
+            self._loading.must_not_draw = True
             self._loading.begin()
 
     def __call__(self, samples: Any) -> Any:
         batch = self._collate_fn(samples)
-        if self._loading is not None and self._loading.report()[0] != Drawn():
-            _say_workers_draw(self._loading.dataset)
-            self._loading = None
+        if self._loading is not None:
+            self._loading.check_draws()
         return batch
-
-
-def _say_workers_draw(dataset: Any) -> None:
-    say(
-        f"the persistent data workers of {type(dataset).__name__} draw other random numbers than "
-        "without the interruption, because their loader is not protected. If the training depends "
-        "on these batches, pass persistent_workers=False"
-    )
 
 
 def skip_first_draw(loader: DataLoader) -> None:

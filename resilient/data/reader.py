@@ -8,8 +8,8 @@ function makes only one.
 A loader has inputs that the training changes, too: the global generators, and its variables (see
 variables.py). So the log of a pass has the value of each input that something else has changed
 between two reads. It keeps the first and the newest of these *changes*. If some are missing, the
-batches in between may rightly differ, so only the first and the newest batches must be equal. One
-line says so, because this is no proof.
+batches in between may rightly differ, so only the first and the newest batches must be equal. This
+is no proof if the loader may hide a buffer, so such a loader is suspected.
 
 An iterator cannot leave out a batch. So the batches of a skipped step are read, and are dropped
 with their errors. The batch before them is their substitute, which a recovery produces again, too.
@@ -41,11 +41,11 @@ from resilient.data.lookahead import BatchQueue
 from resilient.data.variables import Values, Variables, encoded
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import mix
+from resilient.notices import warn
 from resilient.outages import outage_of
 from resilient.protocol.anomalies import StepSpans, has_step, joined_steps
 from resilient.state.objects.values import dump, load
 from resilient.state.small_state.rng import Generators, RandomState
-from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     DataWorkerDied,
     LoaderWatch,
@@ -76,7 +76,7 @@ class Way(enum.IntEnum):
         STATE: its own newest state.
         PASS: the beginning of the pass that has the newest batch.
         START: the beginning of the training.
-        NONE: nothing is read. This is possible only between two epochs.
+        NONE: nothing is read. This is possible only between two epochs, with `mark_handled`.
     """
 
     STATE, PASS, START, NONE = range(4)
@@ -211,7 +211,7 @@ class LoaderReader:
         self.passes: list[PassLog] = []
         self.iterator: Any = None
         self.held: list[Any] = []
-        self.queue, self.lookahead, self._names_dropped = BatchQueue(lookahead), lookahead, True
+        self.queue, self.lookahead = BatchQueue(lookahead), lookahead
         self.variables, self.why_no_state = Variables(loader), ""
         self._loader, self._begin, self._hooks = loader, begin, hooks
         self._parts = self.variables.parts.values()
@@ -284,17 +284,18 @@ class LoaderReader:
 
     def adopt(self, opened: NewPass) -> None:
         self.add_up()
-        if self._early and self.passes[-1].num_used:
-            say(
-                "an epoch has ended within its first skipped steps, which were read ahead. If the "
-                f"loader goes on across epochs, up to {len(self._early)} more batches are left out"
+        goes_on = bool(self.passes and self.passes[-1].num_used) and self.variables.has_iterator
+        if self._early and goes_on:
+            warn(
+                "skipped steps beyond an epoch",
+                "an epoch has ended within its first skipped steps, which were read ahead. So the "
+                f"job skips up to {len(self._early)} more batches",
             )
-        if self._clear_queue() and self.passes[-1].num_used and self._names_dropped:
-            self._names_dropped = False
-            say(
-                "an epoch has ended before the batches that lookahead= has read ahead. If the "
-                "loader goes on across epochs, they are left out. To avoid this, let the loader "
-                "end the epoch, or pass a generator, which keeps them"
+        if self._clear_queue() and goes_on:
+            self._hooks.refuse_unless_handled(
+                "an epoch has ended before the batches that lookahead= has read ahead. The loader "
+                "goes on across epochs, so they would be left out: let the loader end the epoch, "
+                "or pass a generator, which keeps them"
             )
         self._early, self._substitute = deque(), END
         if 0 in (skips := self._hooks.next_skips):
@@ -373,7 +374,7 @@ class LoaderReader:
     def _notice_writes(self) -> None:
         """Note what the script has changed in the variables since the last read."""
         if self._mark and self._mark != _mark_of_generator(self._loader):
-            self._hooks.writes.name_direct_read()
+            self._hooks.writes.suspect_direct_read()
         if self._scalars is None or self.iterator is None:
             return
         before, self._scalars = self._scalars, self.variables.scalars()
@@ -494,9 +495,10 @@ class LoaderReader:
                 self._check_goes_on(log, index + len(self._early), END)
             return batch
         if isinstance(batch, ReadError):
-            say(
+            warn(
+                "skipped error of a loader",
                 f"step {self._hooks.step} passes the {type(batch.error).__name__} of batch {index}"
-                ". If this error has ended a generator in the loader, its other samples are missing"
+                ". If it has ended a generator in the loader, its other samples are skipped",
             )
         return copy_batch(self._substitute)
 

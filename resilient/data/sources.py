@@ -32,9 +32,9 @@ from resilient.data.processes import MAX_DEATHS
 from resilient.data.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import mix
+from resilient.notices import warn
 from resilient.state.objects.values import dump, load
 from resilient.state.small_state.rng import set_seed
-from resilient.stderr import say
 from resilient.torch_private.data_loader import (
     DataWorkerDied,
     data_workers,
@@ -136,7 +136,10 @@ class OpenShard:
                         f"{index} of epoch {epoch} (the last one: {died.how}): look for a lack of "
                         "memory"
                     ) from died
-                say(f"a data worker of shard {self._number} died ({died.how}); it is replaced")
+                warn(
+                    "dead data worker",
+                    f"a data worker of shard {self._number} died ({died.how}); it is replaced",
+                )
             except BaseException as error:
                 is_brief = time.monotonic() - self._waiting_since_s < _HANGS_S
                 if isinstance(error, Interrupted) and is_brief and data_workers(self._iterator):
@@ -145,20 +148,21 @@ class OpenShard:
                 self.close()
                 if not is_doubted:
                     raise
-                self._say_state_is_wrong()
+                self._warn_of_wrong_state()
                 base = replace(base, state=b"")
 
     def discard_loaded_state(self) -> None:
         """Close the source if it has continued from a saved state, which may be incomplete."""
         if self._doubted_until:
-            self._say_state_is_wrong()
+            self._warn_of_wrong_state()
             self.close()
 
-    def _say_state_is_wrong(self) -> None:
-        say(
+    def _warn_of_wrong_state(self) -> None:
+        warn(
+            "incomplete state of a stream",
             f"shard {self._number} of the data does not continue correctly after "
             "load_state_dict(), for example because of a shuffle buffer. So it is read again from "
-            "the beginning of the epoch"
+            "the beginning of the epoch",
         )
 
     def saved_at(self, index: int) -> Saved | None:

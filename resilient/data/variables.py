@@ -7,10 +7,10 @@ are the attributes of the parts, and the variables of their closures.
 checksums of the batches decide whether this way was right.
 
 `Writes` has what the script has changed in any protected loader. **A variable that a read has
-changed belongs to the data,** as a cache or an open file does. It is neither restored nor named,
+changed belongs to the data,** as a cache or an open file does. It is not restored,
 unless it is a generator. **The other changes come back together or not at all,** because a number
 may describe a large array beside it. Small values are copied. A large value has only a hash, so the
-code that runs again after a fault must make it again. Otherwise one line names the changes.
+code that runs again after a fault must make it again. Otherwise the value is suspected.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ from torch import Tensor, nn
 from resilient.data.contents import Hasher, is_part
 from resilient.data.libraries import properties_of
 from resilient.errors import ConfigError
+from resilient.evidence.suspicions import suspect
 from resilient.state.objects.plain import Fields
 from resilient.state.objects.values import Converter, dump, fill, is_generator, load
 from resilient.state.objects.walk import is_of_runtime
-from resilient.stderr import say
 from resilient.torch_private.tensors import version_of
 
 Values = dict[str, bytes]
@@ -307,7 +307,7 @@ class _How(bytes, enum.Enum):
         FILLED: the variable still has its first object, for which there may be other names.
         CREATED: a read has made this generator. A new read must do so again, because it may open
             a file at the same time.
-        CACHE: a large value that looks like a cache or an open file. No line names it.
+        CACHE: a large value that looks like a cache or an open file. It is not suspected.
     """
 
     FILLED, ASSIGNED, CREATED, LARGE, CACHE = b"f", b"a", b"g", b"l", b"c"
@@ -325,13 +325,12 @@ class Writes(Fields):
     Attributes:
         moments: earlier results of `copied` that the loader may need again, by a name.
         of_data: the variables that a read has changed.
-        missing: the changes that the restore has not brought back, until a line names them.
+        missing: the changes that the restore has not brought back, until the first step.
         is_busy: returns whether a thread may be reading, so that no change is that of the script.
         is_elsewhere: returns whether the loader itself restores this attribute of this part.
         draws_here: each read may draw from the generators, and so each record needs their states.
         is_stream: the data is read again after a fault, so its generators must not be restored.
         is_kept: its reader restores the small values.
-        names_reads: the next call of `name_direct_read` prints its line.
         follows_reader: the reader has found the position. It may lack the end of the last step.
         shows_protected: the pipeline has a protected object, which any step may change.
     """
@@ -344,7 +343,7 @@ class Writes(Fields):
         self.is_elsewhere: Callable[[Any, str], bool] = lambda part, name: False
         self.draws_here = self.is_stream = self.is_kept = self.follows_reader = False
         self._changes: Values = {}
-        self.is_reading = self.names_reads = False
+        self.is_reading = self._was_read_directly = False
         self.begin("", None, {})
 
     def begin(self, name: str, pipeline: Any, protected: dict[int, Any]) -> None:
@@ -369,7 +368,8 @@ class Writes(Fields):
     def _read_hashes(self) -> Values:
         hasher, hashes = Hasher(self._names), {}
         for key, mark in self.watch.marks.items():
-            if type(mark) is tuple and key not in self.of_data:
+            is_own = key not in self.of_data and not self.is_elsewhere(*self.watch.place_of(key))
+            if type(mark) is tuple and is_own:
                 is_too_large = self._hashes.get(key) == b"" and mark == self._first_marks.get(key)
                 hashes[key] = b"" if is_too_large else hasher.hash_of(self.watch.get(key))
         return hashes
@@ -556,61 +556,53 @@ class Writes(Fields):
         self._changes |= {key: copied[key] for key in keys & copied.keys()}
         self.of_data.update(key for key, data in copied.items() if data[:1] == _How.CREATED)
 
-    # ------------------------------------------------------------ lines
+    # ------------------------------------------------------------ suspicions
 
     def unmarked_ids(self) -> set[int]:
         """Return the ids of the values in which only a hash shows a write."""
         values = (self.watch.get(key) for key in self._of_script(set(self.watch.marks)))
         return {id(value) for value in values if type(value) in (list, dict, numpy.ndarray)}
 
-    def name_direct_read(self) -> None:
-        """Say once that the script has moved an iterator of a kept loader by itself."""
-        if self.names_reads:
-            self.names_reads = False
-            say(
-                f"the script also reads the data of {self.name} directly, which a recovery does "
-                "not repeat. If this changes its later batches or their augmentations, create a "
-                "second loader for these reads"
+    def suspect_direct_read(self) -> None:
+        """Note that the script has moved an iterator of a kept loader by itself."""
+        if self.is_kept and not self._was_read_directly:
+            self._was_read_directly = True
+            suspect(
+                self.name,
+                "the script also reads its data directly, which a recovery does not repeat",
+                "Create a second loader for these reads.",
             )
 
-    def name_missing(self) -> None:
-        """Say what the restore has not brought back, because the first step begins."""
+    def suspect_missing(self) -> None:
+        """Note what the restore has not brought back, because the first step begins."""
         keys = self.generators_in(self._changes)
         waiting = {key for key in keys if not is_generator(self.watch.get(key))}
         for key in waiting:
             del self._changes[key]
-        self._name_lost(self.missing - {""} | waiting)
+        self._suspect_lost(self.missing - {""} | waiting)
         self.missing = set()
 
-    def name_unrecorded(self, *, says_limits: bool) -> None:
-        """Say what no record has, because a fault or a stop has ended the training."""
-        if not self._num_batches:
+    def suspect_unrecorded(self) -> None:
+        """Note the changes that no record has, because a fault or a stop has ended the training."""
+        # If a comparison is due, the code before the batches has made them, which runs again.
+        if not self._num_batches or self._is_due or self.is_busy():
             return
         self._notice()
-        changed = set() if self.is_busy() else self._take_other_hashes()
         marked = {key for key, data in self._changes.items() if len(data) == 1}
-        changed -= marked | _copied_in(self._changes).keys()
-        if not self._is_due:  # else the code before the batches has made them, which runs again
-            self._name_lost(self._of_script(changed))
-        unread = self._of_script({key for key, hashed in self._hashes.items() if not hashed})
-        # A tokenizer of transformers only remembers the arguments of its constructor there.
-        unread = {key for key in unread if not key.endswith(".init_kwargs")}
-        if unread and says_limits:
-            say(
-                f"the training continues with {self.listed(unread)} as the set-up makes it, "
-                "because it is too large to be compared. If the loop changes it, protect it"
-            )
+        changed = self._take_other_hashes() - marked - _copied_in(self._changes).keys()
+        self._suspect_lost(self._of_script(changed))
 
     def _of_script(self, keys: set[str]) -> set[str]:
         keys = {key for key in keys if "cache" not in key and not _is_small(self.watch.get(key))}
         return {key for key in keys if not self.is_elsewhere(*self.watch.place_of(key))}
 
-    def _name_lost(self, keys: set[str]) -> None:
-        if keys:
-            say(
-                f"the training has changed {self.listed(keys)}, but the data continues without "
-                "these changes. Unless the code before the batches of each epoch makes them anew, "
-                "pass each large value to job.protect(), and change it in place"
+    def _suspect_lost(self, keys: set[str]) -> None:
+        for key in sorted(keys):
+            suspect(
+                self.listed([key]),
+                "the training has changed the data, which continues without this change",
+                "Make it anew before the batches of each epoch, or pass each large value to "
+                "job.protect() and change it in place.",
             )
 
     def listed(self, keys: Collection[str]) -> str:

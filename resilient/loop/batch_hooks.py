@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any
 
@@ -48,6 +48,7 @@ class BatchHooks:
     Args:
         at_first_request: is called when the script requests its first protected batch.
         verify: compares the state of the ranks, if the user has asked for that.
+        handled: the arguments of `job.mark_handled`.
     """
 
     loader: AnyLoader
@@ -61,6 +62,7 @@ class BatchHooks:
         at_first_request: Callable[[], None],
         verify: Callable[[], None],
         first_passes: FirstPasses,
+        handled: Collection[str],
     ) -> None:
         self.name, self.trains, self.is_on_trial = "", True, False
         self._has_trial_batch = False
@@ -70,7 +72,7 @@ class BatchHooks:
         self._keeps_size = generation_context.resume_point.precautions.keeps_size
         self._rank_state = context.protected.rank_state
         self._at_first_request, self._verify = at_first_request, verify
-        self.writes, self._first_passes = Writes(), first_passes
+        self.writes, self._first_passes, self._handled = Writes(), first_passes, handled
         self._place = ""  # the lines of the script that have begun the current pass
         self._steps_of_pass: set[int] = set()  # those in which this pass has given a batch
         self._num_updates = 0  # that of the steps, when this pass began
@@ -141,6 +143,13 @@ class BatchHooks:
     def refuse(self, line: str) -> None:
         self._steps.check()  # a fault may have caused the error
         self._steps.leave_with(ConfigError(line))
+
+    def is_handled(self, name: str = "") -> bool:
+        return (name or self.name) in self._handled
+
+    def refuse_unless_handled(self, line: str) -> None:
+        if self.protected and not self.is_on_trial and not self.is_handled():
+            self.refuse(f'{line}. To accept this, call job.mark_handled("{self.name}")')
 
     def show_step(self, step: int | None) -> None:
         self._epochs.shown_step = step
@@ -217,6 +226,9 @@ class BatchHooks:
 
     def is_first_pass(self) -> bool:
         return isinstance(self.loader, JobLoader) and self._first_passes.is_first(self.loader)
+
+    def must_not_draw(self, dataset: Any) -> bool:
+        return self._first_passes.must_not_draw(dataset)
 
     def end_pass(self) -> None:
         if self._stays_on_trial():
@@ -322,7 +334,7 @@ class BatchHooks:
             self._has_trial_batch = True
         elif self.protected:
             self._epochs.new_loaders.check_continued()
-            self.writes.name_missing()
+            self.writes.suspect_missing()
             together = [self, *(its for its in self._steps.pending if isinstance(its, BatchHooks))]
             rebuilt = (its.loader for its in together if isinstance(its.loader, JobLoader))
             if len(together) > 1 and any(is_stream(loader.dataset) for loader in rebuilt):

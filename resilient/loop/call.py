@@ -50,6 +50,7 @@ from resilient.loop.diloco import DiLoCo, Rounds
 from resilient.loop.framework_loop import FrameworkLoop
 from resilient.loop.result import Result
 from resilient.loop.steps import Steps
+from resilient.notices import warn
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
@@ -145,7 +146,10 @@ class TrainCall:
         )
         samples.begin_generation()
         self._first_passes = FirstPasses(
-            lambda: not self.steps.is_protected or self.epochs.are_ahead, self._is_in_protected
+            lambda: not self.steps.is_protected or self.epochs.are_ahead,
+            self._is_in_protected,
+            lambda: self.steps.has_loaders and not self.epochs.loaders,
+            self.handled_names,
         )
         self.place = CallPlace(device, generation_context.rank, point.step)
 
@@ -284,6 +288,7 @@ class TrainCall:
             self._at_request,
             self.monitors.verify,
             self._first_passes,
+            self.handled_names,
         )
         hooks.trains = not any(other.protected for other in self._batch_hooks)
         of_job = LoaderContext(
@@ -524,11 +529,8 @@ class TrainCall:
         ddp.refuse_uneven_joins()
         watched = self.epochs.new_loaders.watched
         watched += [hooks.writes for hooks in self._batch_hooks if hooks.protected]
-        if steps.has_loaders and not self.generation_context.rank:
-            self._other_reads = OtherReads(
-                watched,
-                lambda: steps.step if steps.has_committed else None,
-            )
+        if steps.has_loaders:
+            self._other_reads = OtherReads(watched, steps, self.handled_names)
         for hooks in self._batch_hooks:
             if hooks.protected and isinstance(hooks.loader, KeptLoader):
                 hooks.loader.begin_training(hooks.name, is_over=self.epochs.has_returned)
@@ -646,10 +648,11 @@ class TrainCall:
         for hooks in self._batch_hooks:
             is_divided = hooks.protected and isinstance(hooks.loader, JobLoader)
             if is_divided and not hooks.loader.compare_data(context.has_peers) and says:
-                say(
+                warn(
+                    "different data",
                     f"the ranks have given {hooks.name} different data, but job.loader() divides "
-                    "the data itself. So samples are skipped or repeated, and a replaced rank may "
-                    f"get other data again. {SAME_DATA}"
+                    "the data itself, as a DistributedSampler does. So an epoch may skip or repeat "
+                    f"samples. {SAME_DATA}",
                 )
 
     def _find_mesh(self, objects: dict[str, Any]) -> Mesh | None:
@@ -923,7 +926,7 @@ class TrainCall:
         for hooks in (*self._batch_hooks, *self._of_loop):
             if is_interrupted and not self.is_rehearsal:
                 with suppress(RuntimeError):  # the fault may be one of the device
-                    hooks.writes.name_unrecorded(says_limits=not self.generation_context.rank)
+                    hooks.writes.suspect_unrecorded()
             hooks.loader.release()
         self.epochs.new_loaders.close()
         self._first_passes.close(is_interrupted=is_interrupted)

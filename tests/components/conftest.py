@@ -39,3 +39,15 @@ def loops_may_carry_observations(monkeypatch) -> None:
     """The loops of these tests collect what they see in lists, which a job would refuse. A module
     that tests this refusal overrides the fixture."""
     monkeypatch.setattr("resilient.checks.carried.CarriedVariables.look", lambda *_: [])
+
+
+@pytest.fixture
+def suspected(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """Return the reasons for which the loaders suspect values from now on, by name."""
+    found: dict[str, str] = {}
+    of_data = "indexed", "kept", "lookahead", "processes", "variables"
+    for module in "checks.script", *(f"data.{name}" for name in of_data):
+        monkeypatch.setattr(
+            f"resilient.{module}.suspect", lambda name, why, _: found.update({name: why})
+        )
+    return found

@@ -1,4 +1,4 @@
-"""One line names each use of the data that a recovery would not repeat. Others get no line."""
+"""Each use of the data that a recovery would not repeat is refused or suspected, and no other."""
 
 from __future__ import annotations
 
@@ -28,24 +28,25 @@ def counting():
     return (number for number in itertools.count())
 
 
-@pytest.mark.parametrize("is_evaluation", [False, True])
-def test_a_plain_loader_beside_the_protected_one(capfd, is_evaluation):
+@pytest.mark.parametrize("use", ["training", "evaluation", "handled"])
+def test_a_plain_loader_beside_the_protected_one(capfd, use):
     @resilient.train
     def main(job):
         loader, other = job.loader(range(6), 1), DataLoader(range(6))
         optimizer = protect(job, loader)
+        job.mark_handled(*["range"] * (use == "handled"))
         for _ in job.epochs(2):
-            for _ in loader if is_evaluation else zip(loader, other, strict=False):
+            for _ in loader if use == "evaluation" else zip(loader, other, strict=False):
                 optimizer.step()
                 list(other)
 
-    main()
-    said = capfd.readouterr().err
-    assert said.count("resilient:") == said.count("begins again after") == (not is_evaluation)
+    with pytest.raises(SystemExit) if use == "training" else contextlib.nullcontext():
+        main()
+    assert ("would begin again after" in capfd.readouterr().err) == (use == "training")
 
 
 @pytest.mark.parametrize(
-    ("make", "num_lines"),
+    ("make", "num_suspected"),
     [
         (lambda: DataLoader(range(4)), 0),
         (lambda: DataLoader(range(4), num_workers=1, persistent_workers=True), 1),
@@ -55,7 +56,7 @@ def test_a_plain_loader_beside_the_protected_one(capfd, is_evaluation):
     ids=["new iterators", "persistent workers", "a generator", "both"],
 )
 @pytest.mark.parametrize("reads", [False, True])
-def test_a_read_of_the_original(capfd, make, num_lines, reads):
+def test_a_read_of_the_original(suspected, make, num_suspected, reads):
     @resilient.train
     def main(job):
         loader = job.loader(original := make())
@@ -67,7 +68,9 @@ def test_a_read_of_the_original(capfd, make, num_lines, reads):
                 next(iter(original))
 
     main()
-    assert capfd.readouterr().err.count("also reads the data of loader") == num_lines * reads
+    assert (
+        sum("reads its data directly" in why for why in suspected.values()) == num_suspected * reads
+    )
 
 
 @pytest.mark.parametrize("rebuild", [False, True])

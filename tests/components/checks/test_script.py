@@ -355,7 +355,7 @@ def test_batches_without_an_optimizer_step_belong_to_the_next_step(capfd):
 
 
 @pytest.mark.parametrize("reads_ahead", [False, True])
-def test_a_wrapper_that_reads_ahead_is_named(capfd, reads_ahead):
+def test_a_wrapper_that_reads_ahead_is_suspected(suspected, reads_ahead):
     def in_pairs(loader):
         batches = iter(loader)
         if reads_ahead:
@@ -375,7 +375,7 @@ def test_a_wrapper_that_reads_ahead_is_named(capfd, reads_ahead):
                 optimizer.zero_grad()
 
     main()
-    assert capfd.readouterr().err.count("reads the loader ahead") == reads_ahead
+    assert ("prefetched batches" in suspected) == reads_ahead
 
 
 def test_gradients_that_are_carried_into_the_next_epoch_are_named_once(capfd):

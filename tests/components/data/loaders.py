@@ -19,7 +19,7 @@ class Hooks:
     """Takes the place of the job for a protected loader, and records what it is told."""
 
     protected = trains = True
-    has_unused_batch = is_after_batches = has_peers = is_on_trial = False
+    has_unused_batch = is_after_batches = has_peers = is_on_trial = is_accepted = False
     step = way = 0
     may_resize, why_fixed = True, ""
     skipped: StepSpans = ()
@@ -74,6 +74,16 @@ class Hooks:
 
     def refuse(self, line: str) -> None:
         raise ConfigError(line)
+
+    def is_handled(self, name: str = "") -> bool:
+        return self.is_accepted
+
+    def refuse_unless_handled(self, line: str) -> None:
+        if not self.is_accepted:
+            raise ConfigError(line)
+
+    def must_not_draw(self, dataset: Any) -> bool:
+        return False
 
     def read_again(self, way: int, why: str) -> None:
         self.way = way

@@ -160,7 +160,7 @@ class Counted(IterableDataset):
 
 
 @pytest.mark.parametrize("wrap", [lambda data: data, DataLoader, StatefulDataLoader])
-def test_the_data_is_read_once_and_a_state_bounds_the_reads_of_a_recovery(wrap, capfd):
+def test_the_data_is_read_once_and_a_state_bounds_the_reads_of_a_recovery(wrap, suspected):
     training = KeptTraining(lambda: wrap(Counted()), train, state_every=10)
     expected, Counted.num_reads = training.plain(2), 0
     found = training.until(2, 50)
@@ -169,8 +169,7 @@ def test_the_data_is_read_once_and_a_state_bounds_the_reads_of_a_recovery(wrap, 
         Counted.num_reads = 0
         found += (steps := training.until(*fault))
         assert 8 <= Counted.num_reads - len(steps) <= 20
-    assert found == expected
-    assert capfd.readouterr().err.count("continues from its own state_dict()") == 5
+    assert found == expected and not suspected
 
 
 def test_an_incomplete_state_is_not_accepted():
@@ -204,11 +203,14 @@ def test_other_batches_are_never_accepted(later):
         training.until(1)
 
 
-def test_between_two_epochs_other_batches_only_get_a_line(capfd):
+def test_between_two_epochs_the_script_may_accept_other_batches():
     starts = itertools.count()
     training = KeptTraining(lambda: [next(starts), 7], train)
-    assert len(training.until(2) + training.until(3)) == 6
-    assert "Epoch 2 begins with its first batch, but it may have" in capfd.readouterr().err
+    training.until(2)
+    with pytest.raises(ConfigError, match=r'other batches, call job.mark_handled\("loader"\)'):
+        training.until(3)
+    training.hooks.is_accepted = True
+    assert len(training.until(3)) == 2
 
 
 def test_a_stream_that_outlasts_its_epochs_never_begins_again():
@@ -222,7 +224,7 @@ def test_a_stream_that_outlasts_its_epochs_never_begins_again():
         training.until(3)
 
 
-def test_a_batch_that_is_equal_by_chance_does_not_verify_a_position(capfd):
+def test_a_batch_that_is_equal_by_chance_does_not_verify_a_position(suspected):
     def mixture():
         sources = [itertools.count(1000 * number) for number in range(3)]
         return (next(sources[torch.randint(3, ())]) for _ in range(70))
@@ -232,10 +234,10 @@ def test_a_batch_that_is_equal_by_chance_does_not_verify_a_position(capfd):
         training = KeptTraining(lambda: mixture, train)
         try:
             found = training.until(1, step) + training.until(1)
-            assert found == training.plain(1) or "only by its newest" in capfd.readouterr().err
+            assert found == training.plain(1) or "only its newest" in suspected["loader"]
         except ConfigError:
             num_refused += 1
-        capfd.readouterr()
+        suspected.clear()
     assert num_refused > 30
 
 

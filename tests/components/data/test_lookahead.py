@@ -6,6 +6,7 @@ import random
 import threading
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from contextlib import nullcontext
 from itertools import islice
 from typing import Any
 
@@ -142,12 +143,12 @@ def test_a_batch_is_loaded_again_with_the_variables_of_its_first_load(capfd):
     assert found == expected and not capfd.readouterr().err
 
 
-def test_a_line_names_a_batch_that_differs_from_the_one_that_was_shown(capfd):
+def test_a_batch_that_differs_from_the_one_that_was_shown_is_suspected(suspected):
     next(iter(old := make_loader([0, 1, 2, 3], 1, lookahead=2)))
     loader = hand_over(old, make_loader([0, 1, 2, 3], 1, lookahead=2))
     loader.dataset[2] = 7
     next(iter(loader))
-    assert "differs from the one that lookahead= has shown" in capfd.readouterr().err
+    assert "differs from the one that lookahead= has shown" in suspected[""]
 
 
 @pytest.mark.parametrize("options", [{}, {"max_batch_size": 2}], ids=str)
@@ -312,15 +313,15 @@ def test_a_kept_loader_has_the_same_lists_after_a_fault(name):
 
 
 @pytest.mark.parametrize("is_generator", [True, False])
-def test_no_batch_is_lost_in_silence_if_the_loop_ends_the_epoch(is_generator, capfd):
+def test_no_batch_is_lost_if_the_loop_ends_the_epoch(is_generator):
     numbers, hooks, found = (number for number in range(99)), Hooks(), []
     loader = kept(numbers if is_generator else lambda: numbers, hooks, lookahead=2)
     loader.begin_training("loader")
-    for hooks.epoch in range(3):
-        found += islice(loader, 2)
-        loader.end_epoch()
-    assert (found == [[n, n + 1, n + 2] for n in range(6)]) == is_generator
-    assert capfd.readouterr().err.count("they are left out") == (not is_generator)
+    with nullcontext() if is_generator else pytest.raises(ConfigError, match="would be left out"):
+        for hooks.epoch in range(3):
+            found += islice(loader, 2)
+            loader.end_epoch()
+    assert found == [[n, n + 1, n + 2] for n in range(6 if is_generator else 2)]
 
 
 # ---------------------------------------------------------------- the rest

@@ -158,18 +158,29 @@ def test_a_batch_that_is_given_back_comes_again_with_the_same_numbers():
     loader.close()
 
 
-@pytest.mark.parametrize("differs", [False, True])
-def test_a_line_names_random_numbers_that_differ_from_those_of_torch(differs, capfd):
+def test_random_numbers_that_would_differ_from_those_of_accelerate_are_refused():
     loader = make_loader(Noisy(), 2)
     loader.would_read_ahead = True
-    for _ in steps_of(loader, 2):
-        torch.rand(int(differs))
-    assert capfd.readouterr().err.count("shares a generator with the training") == differs
-    loader = make_loader(Noisy(), 2, num_workers=1, persistent_workers=True)
-    list(islice(loader, 4 - differs))
-    loader.end_epoch()
-    loader.close()
-    assert capfd.readouterr().err.count("read beyond an early end") == differs
+    assert list(steps_of(loader, 1))
+    with pytest.raises(ConfigError, match="shares a generator with the training"):
+        for _ in steps_of(loader, 2):
+            torch.rand(1)
+
+
+@pytest.mark.parametrize("num_workers", [1, 2])
+@pytest.mark.parametrize("num_taken", [1, 3, 7])
+def test_persistent_workers_draw_ahead_of_an_early_end_as_in_torch(num_workers, num_taken):
+    data = torch.utils.data.ConcatDataset([Noisy(), Noisy()])
+    options, found = {"num_workers": num_workers, "persistent_workers": True}, []
+    built = make_loader(data, 2, **options)
+    for loader in DataLoader(data, 2, **options), built:
+        torch.manual_seed(0)
+        found.append([])
+        for _ in range(3):
+            found[-1] += [batch.tolist() for batch in islice(loader, num_taken)]
+            built.end_epoch()
+    built.close()
+    assert found[0] == found[1]
 
 
 def test_a_caught_error_never_looks_like_the_end_of_the_epoch():

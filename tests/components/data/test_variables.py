@@ -1,4 +1,4 @@
-"""What the training changes in its data comes back after a fault, or one line names it."""
+"""What the training changes in its data comes back after a fault, or it is suspected."""
 
 from __future__ import annotations
 
@@ -18,13 +18,12 @@ from torch.utils.data import DataLoader, Dataset, WeightedRandomSampler
 
 from resilient.data import contents
 from resilient.data.samples import checksum_of_samples
-from resilient.errors import Interrupted
+from resilient.errors import ConfigError, Interrupted
 from resilient.protocol.model import ResumePoint
 from resilient.state.small_state.rng import set_seed
 from tests.components.loop.test_steps import BEGINNING, Process
 
 FAULTS = 2, 4, 6, 9  # each of the three epochs has four steps
-LOST = "but the data continues without these changes"
 PERSISTENT = {"num_workers": 1, "persistent_workers": True}
 
 
@@ -95,9 +94,9 @@ class Training:
         job.protect(model=model, optimizer=optimizer, loader=loader)
         return self._steps(loader, job.epochs(3), optimizer, check)
 
-    def assert_exact(self, capfd: Any, faults: tuple[int, ...] = FAULTS) -> None:
+    def assert_exact(self, suspected: Any, faults: tuple[int, ...] = FAULTS) -> None:
         assert self.with_faults(faults) == self.plain()
-        assert not capfd.readouterr().err
+        assert not suspected
 
 
 def grow(loader: Any, epoch: int) -> None:
@@ -106,11 +105,11 @@ def grow(loader: Any, epoch: int) -> None:
 
 
 @pytest.mark.parametrize("options", [{}, {"num_workers": 1}, PERSISTENT], ids=str)
-def test_small_writes_before_within_and_after_the_batches_count_once(options, capfd):
+def test_small_writes_before_within_and_after_the_batches_count_once(options, suspected):
     def make() -> DataLoader:
         return DataLoader(Data(), 2, sampler=WeightedRandomSampler([1] * 8, 8), **options)
 
-    Training(make, grow, grow, grow).assert_exact(capfd)
+    Training(make, grow, grow, grow).assert_exact(suspected)
 
 
 class Lazy(Data):
@@ -129,18 +128,20 @@ class Lazy(Data):
 
 
 @pytest.mark.parametrize("options", [{}, {"num_workers": 2}, PERSISTENT], ids=str)
-def test_the_generators_of_a_data_set_continue_and_its_caches_cause_no_line(options, capfd):
-    Training(lambda: DataLoader(Lazy(), 2, **options)).assert_exact(capfd, (1, *FAULTS))
+def test_the_generators_of_a_data_set_continue_and_its_caches_raise_no_suspicion(
+    options, suspected
+):
+    Training(lambda: DataLoader(Lazy(), 2, **options)).assert_exact(suspected, (1, *FAULTS))
 
 
-def test_the_caches_in_a_kept_loader_cause_no_line(capfd):
+def test_the_caches_in_a_kept_loader_raise_no_suspicion(suspected):
     class Filling(Lazy):
         def noise(self, index: int) -> float:
             self.file = memoryview(b"12345678")
             self.seen[index] = self.decoded[index] = True
             return self.early.random()
 
-    Training(lambda: DataLoader(Filling(), 2), rebuild=False).assert_exact(capfd)
+    Training(lambda: DataLoader(Filling(), 2), rebuild=False).assert_exact(suspected)
 
 
 def new_transform(loader: Any, epoch: int) -> None:
@@ -162,46 +163,57 @@ def one_entry(loader: Any, epoch: int) -> None:
         ({"within": one_entry}, 2, "table"),
     ],
 )
-def test_a_large_change_is_named(code, fault, name, rebuild, capfd):
+def test_a_large_change_is_suspected(code, fault, name, rebuild, suspected):
     Training(lambda: DataLoader(Data(), 2), **code, rebuild=rebuild).with_faults((fault,))
-    assert f"loader.dataset.{name}, {LOST}" in capfd.readouterr().err
+    assert "continues without this change" in suspected[f"loader.dataset.{name}"]
 
 
 @pytest.mark.parametrize("rebuild", [True, False])
-def test_a_large_value_that_the_repeated_code_makes_again_is_exact(rebuild, capfd):
+def test_a_large_value_that_the_repeated_code_makes_again_is_exact(rebuild, suspected):
     training = Training(lambda: DataLoader(Data(), 2), new_transform, rebuild=rebuild)
-    training.assert_exact(capfd, (2, 6, 9))
+    training.assert_exact(suspected, (2, 6, 9))
 
 
-def test_a_number_does_not_come_back_without_the_large_value_that_it_describes(capfd):
+def test_a_number_does_not_come_back_without_the_large_value_that_it_describes(suspected):
     def switch_once(loader: Any, epoch: int) -> None:
         if epoch and loader.dataset.factor == 1:
             new_transform(loader, 1)
 
-    Training(lambda: DataLoader(Data(), 2), switch_once).assert_exact(capfd, (6, 9))
+    Training(lambda: DataLoader(Data(), 2), switch_once).assert_exact(suspected, (6, 9))
 
 
-def test_a_value_that_is_too_large_for_a_hash_is_named(capfd, monkeypatch):
+def test_data_that_is_too_large_for_a_hash_is_not_suspected(suspected, monkeypatch):
     monkeypatch.setattr(contents, "MAX_COST", 1000)
-    Training(lambda: DataLoader(Data(), 2)).with_faults((2,))
-    assert "loader.dataset.table" in capfd.readouterr().err.partition("too large")[0]
+    Training(lambda: DataLoader(Data(), 2)).assert_exact(suspected, (2,))
 
 
-def test_a_write_that_the_order_of_this_epoch_cannot_follow_is_named(capfd):
+@pytest.mark.parametrize("moment", ["before", "within", "after"])
+@pytest.mark.parametrize("options", [{"num_workers": 1}, PERSISTENT], ids=str)
+def test_another_number_of_data_workers_counts_from_the_next_pass(moment, options, suspected):
+    def change(loader: Any, epoch: int) -> None:
+        loader.num_workers = max((loader.num_workers + 1) % 3, loader.persistent_workers)
+
+    Training(lambda: DataLoader(Data(), 2, **options), **{moment: change}).assert_exact(suspected)
+
+
+def test_a_write_that_the_order_of_this_epoch_cannot_follow_is_refused():
     class Shifted(WeightedRandomSampler):
         def __iter__(self):
             yield from (int(self.weights[0] + index) % 8 for index in range(8))
 
-    Training(
+    training = Training(
         lambda: DataLoader(Data(), 2, sampler=Shifted([1], 8)),
         within=lambda loader, _: grow(loader, 0),
-    ).with_faults(())
-    assert capfd.readouterr().err.count("loader.sampler.weights, but a built loader sees") == 1
+    )
+    with pytest.raises(ConfigError, match=r"loader.sampler.weights, but a built .*mark_handled"):
+        training.with_faults(())
 
 
 @pytest.mark.parametrize("fault", [2, 4])
 @pytest.mark.parametrize("num_workers", [0, 1])
-def test_other_data_that_a_load_finds_by_itself_is_named(fault, num_workers, tmp_path, capfd):
+def test_other_data_that_a_load_finds_by_itself_is_suspected(
+    fault, num_workers, tmp_path, suspected
+):
     class Listing(Data):
         def __init__(self) -> None:
             super().__init__()
@@ -211,22 +223,22 @@ def test_other_data_that_a_load_finds_by_itself_is_named(fault, num_workers, tmp
             return len(os.listdir(tmp_path))
 
     Training(lambda: DataLoader(Listing(), 2, num_workers=num_workers)).with_faults((fault,))
-    assert capfd.readouterr().err.count("loader gives other values for its newest batch") == 1
+    assert "other values for its newest batch" in suspected["loader"]
 
 
 @pytest.mark.parametrize("kind", [list, numpy.array, torch.tensor])
-def test_one_other_entry_of_a_column_is_named(kind, capfd):
+def test_one_other_entry_of_a_column_is_suspected(kind, suspected):
     values = iter([1, 1, 2])
 
     def make() -> DataLoader:
         return DataLoader(kind([*range(777), next(values), *range(222)]), 2, sampler=range(8))
 
     Training(make).with_faults((2, 6))
-    assert capfd.readouterr().err.count("some entries in the data of loader differ") == 1
+    assert "some entries" in suspected["loader.dataset"]
 
 
 @pytest.mark.parametrize("kind", [str, Path])
-def test_files_may_move_without_a_line(kind):
+def test_files_may_move_without_a_suspicion(kind):
     def checksum(root: str, name: str) -> int:
         files = [(kind(f"{root}/{name if n == 777 else n}.png"), 0) for n in range(1000)]
         return checksum_of_samples(files, is_whole=True)
@@ -279,18 +291,25 @@ def evaluating(held_out: list[Any], form: str, data: Any) -> Training:
 
 
 @pytest.mark.parametrize("form", ["plain", "kept", "built"])
-def test_persistent_workers_of_an_evaluation_draw_their_seed_once(held_out, form, capfd):
-    evaluating(held_out, form, range(4)).assert_exact(capfd, (2, 4, 8))
+def test_persistent_workers_of_an_evaluation_draw_their_seed_once(held_out, form, suspected):
+    evaluating(held_out, form, range(4)).assert_exact(suspected, (2, 4, 8))
 
 
-@pytest.mark.parametrize(
-    ("form", "line"),
-    [
-        ("plain", "workers of Data draw other random numbers"),
-        ("built", "workers of Data draw other random numbers"),
-        ("late", "the loop has created a DataLoader with persistent_workers=True"),
-    ],
-)
-def test_persistent_workers_that_cannot_continue_are_named(held_out, form, line, capfd):
-    evaluating(held_out, form, Data()).with_faults((8,))
-    assert capfd.readouterr().err.count(line) == 1
+@pytest.mark.parametrize("form", ["plain", "built"])
+def test_persistent_workers_that_could_not_continue_are_refused(held_out, form):
+    with pytest.raises(ConfigError, match="workers of Data would draw other random numbers"):
+        evaluating(held_out, form, Data()).with_faults(())
+
+
+@pytest.mark.parametrize("form", ["plain", "built"])
+def test_persistent_workers_may_draw_without_an_effect(held_out, form, suspected):
+    class Certain(Data):
+        def noise(self, index: int) -> float:
+            return random.random() < 1
+
+    evaluating(held_out, form, Certain()).assert_exact(suspected, (8,))
+
+
+def test_persistent_workers_that_the_loop_creates_are_suspected(held_out, suspected):
+    evaluating(held_out, "late", Data()).with_faults((8,))
+    assert "the loop has created its DataLoader" in suspected["Data"]

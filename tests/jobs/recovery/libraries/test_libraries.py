@@ -73,10 +73,8 @@ def assert_as_torchrun(tmp_path: Path) -> Callable[..., None]:
 
 
 def assert_quiet(run: Run) -> None:
-    """Each recovery from a state says so, and nothing else."""
-    text = run.stderr.replace("resilient: loader continues from its own state_dict()", "")
     for words in ("not repeat", "resilient: ", "Traceback"):
-        assert words not in text, run.text()
+        assert words not in run.stderr, run.text()
 
 
 @pytest.mark.parametrize("library", ["litdata", "streaming", "torchdata", grain("grain")])
