@@ -108,7 +108,7 @@ class Adapter:
         """Return what the last call has left behind that would harm a further one, or "".
 
         An example is memory of the GPU. The job asks after it has freed the last generation. Only
-        this rank then continues in a new process, and one line gives the reason.
+        this rank then continues in a new process, and a warning gives the reason.
         """
         return ""
 

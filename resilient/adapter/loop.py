@@ -133,7 +133,7 @@ class Loop(Protocol):
         """See `Job.protect`. An object is `Replicated`, or has the `Fields` of one rank."""
 
     def leave_out(self, *objects: Any) -> None:
-        """Let no line name the changes of these objects, such as the timers of the framework.
+        """Ignore the changes of these objects, such as the timers of the framework.
 
         Call this before `protect`, for objects on which the training does not depend.
         """
@@ -141,13 +141,13 @@ class Loop(Protocol):
     def end_at_abort(self, back_end: str) -> None:
         """End this process as soon as another rank has a fault, and let a new one take its rank.
 
-        Call this before the first use of a back end whose kernels wait for other ranks without
-        NCCL. No abort ends these kernels, so the process could neither read its state nor go on.
-        The job continues from the copies that outlive a process, and blames no GPU. A process
-        outlives a planned pause and an error of its own; see `Adapter.needs_new_process`.
+        Call this before the first use of a backend whose kernels wait for other ranks without NCCL.
+        No abort ends these kernels, so the process could neither read its state nor go on. The job
+        continues from the copies that outlive a process, and blames no GPU. A process outlives a
+        planned pause and an error of its own; see `Adapter.needs_new_process`.
 
         Args:
-            back_end: its name, for the line that tells the user.
+            back_end: its name, for the warning.
         """
 
     def changing_service(self, port: int) -> AbstractContextManager[None]:
@@ -178,13 +178,13 @@ class Loop(Protocol):
         """Keep the rates that the script has set since `protect`, if this is a start."""
 
     def rewind(self) -> None:
-        """Undo what the framework has done to the small state since it was restored."""
+        """Undo what the framework has done to the per-rank state since it was restored."""
 
     def commit(self) -> None:
         """See `Job.commit`."""
 
     def check_finite(self) -> None:
-        """Leave the generation if the state is poisoned. Unlike `verify`, this works in a step."""
+        """Leave the generation if the state has NaN. Unlike `verify`, this works in a step."""
 
     def verify(self) -> None:
         """Check the state as far as the user wants it, because the model may be saved next."""

@@ -152,7 +152,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
     """DataLoader that yields the remaining local batches of the current epoch.
 
     A loader that the script does not pass to `job.protect` is for an evaluation. Then each pass
-    covers the whole data set. Every rank gets the same number of batches, because the loop of the
+    covers the whole dataset. Every rank gets the same number of batches, because the loop of the
     evaluation may have a collective.
 
     Attributes:

@@ -89,8 +89,8 @@ class Job:
     def first_world_size(self) -> int:
         """Number of ranks with which the training began. On a mesh, it counts the replicas.
 
-        It stays the same on another number of ranks, and in a job that continues from a checkpoint.
-        The global batch stays the same, too. So compute hyperparameters from this number.
+        Like the global batch size, it stays the same when the job is resized or resumed, so compute
+        hyperparameters from it.
         """
         return self._call.first_world_size
 
@@ -119,7 +119,7 @@ class Job:
         """Call `factory()`, and keep its result for the next call of the train function.
 
         After a fault, a surviving process gets the same result again. This saves the time to load a
-        pretrained model or to tokenise a data set. The random number generators, the options, the
+        pretrained model or to tokenize a dataset. The random number generators, the options, the
         global variables and the environment continue as if `factory` had run.
 
         A module is moved to `device`, also if it is in a tuple. `factory` is called again if the
@@ -155,7 +155,7 @@ class Job:
         state_every: int = 100,
         **options: Any,
     ) -> AnyLoader:
-        """Return a loader whose position survives a fault, which skips or repeats no sample.
+        """Return a loader that resumes after a fault without skipping or repeating a sample.
 
         Pass the loader to `protect`, and train on it once in each epoch of `epochs`. Any other
         loader is for evaluation, unless an epoch creates it and trains on it. There are two forms:
@@ -170,17 +170,17 @@ class Job:
         Args:
             dataset: your loader, which is any iterable of batches, or a function that returns one
                 and may take the epoch. With arguments of a DataLoader, it is the whole data, which
-                is the same on every rank: a map-style or an iterable data set, or a function
+                is the same on every rank: a map-style or an iterable dataset, or a function
                 `make(shard, num_shards, epoch)` that returns the samples of one shard.
             batch_size: number of samples in a batch on one rank, if the job has `num_replicas`
                 ranks. None means that each item of the data is a ready batch. Fewer ranks then
                 get more batches, so write `if loader.step_due:` before `optimizer.step()`.
-            shuffle: whether the order of a map-style data set changes in each epoch.
+            shuffle: whether the order of a map-style dataset changes in each epoch.
             accumulate: number of batches for each `optimizer.step()`. Divide the loss by this
                 number, as with `DistributedDataParallel`.
             lookahead: each item of the loop is then a list of the current batch and copies of up
-                to so many next batches of this rank. Only the first one counts for the position.
-                A list ends with its epoch, and before a skipped step.
+                to this many following batches. Only the first one counts for the position. A list
+                ends with its epoch, and before a skipped step.
             rebuild: build a loader from the arguments of your DataLoader, instead of keeping it.
                 It may be in a prefetcher, which makes one batch of each of its batches. This
                 follows from the next three arguments and from `exact=True`. A plain DataLoader
@@ -199,7 +199,7 @@ class Job:
                 "batch" is the mean of one batch, and the job weights the gradients. "step" is a sum
                 that you multiply by `world_size`, and divide by the tokens of all ranks in the
                 step. Nothing is weighted then, so mask the labels if `loader.batch_weight` is 0.
-                None means "batch", and one line says so when it matters.
+                None means "batch".
             num_replicas: the global batch has `batch_size * accumulate * num_replicas` samples, and
                 the data has this number of shards. By default, it is the number of ranks with
                 which the job began. With 1, a kept loader may give all ranks the same batches.
@@ -282,20 +282,20 @@ class Job:
     ) -> Versions:
         """Publish the weights of a model as files, for programs such as an inference engine.
 
-        `versions[step]` has the weights after so many steps. The job writes only committed and
+        `versions[step]` has the weights after that many steps. The job writes only committed and
         finite weights, as safetensors in the layout of transformers. The kept versions are a part
-        of the state, so they survive each fault, roll-back and stop. They need `keep` copies of the
+        of the state, so they survive faults, rollbacks and stops. They need `keep` copies of the
         weights on the device, which are sharded like the model. Call this method on all ranks,
         before `protect`.
 
         Args:
-            model: a module, which may use DDP, FSDP2 or tensor parallelism. Of a model of PEFT,
-                only the adapter is published, in the layout of PEFT. For another choice or other
-                names, pass a dict of protected parameters and buffers. A copy of one is refused.
+            model: a module, which may use DDP, FSDP2 or tensor parallelism. For a PEFT model, only
+                the adapter is published, in the layout of PEFT. For another choice or other names,
+                pass a dict of protected parameters and buffers. A copy of one is refused.
             keep: number of versions that are kept. To train on rollouts that are k steps old, keep
                 k + 1.
             every: number of steps between two versions.
-            dtype: that of the published parameters, such as `torch.bfloat16`. None: their own.
+            dtype: the dtype of the published parameters. By default, they keep their own.
             directory: where the files are written. Only this job may use it. By default, each node
                 has a temporary one, which the services of this node can read.
 
@@ -358,12 +358,12 @@ class Job:
 
         The epochs have the numbers from 0 to `num_epochs` - 1. The code after the loop over the
         loader belongs to the epoch, for example an evaluation or `scheduler.step()`. If a fault
-        interrupts this code, the last batch and this code run again. So its changes to protected
+        interrupts this code, the last batch and this code run again, and its changes to protected
         objects take effect exactly once. After a fault within the batches, the epoch begins again
-        with the small state that it began with, and the loader skips to the committed batch.
+        with the per-rank state that it began with, and the loader skips to the committed batch.
 
-        If the script leaves this loop for another reason than a stop, it stays ended at the next
-        start, unless the arguments have changed.
+        If the script leaves this loop for any reason other than a stop, a resumed job skips the
+        loop, unless its arguments have changed.
 
         Args:
             num_epochs: number of epochs of the whole training. None means that there is no limit.
@@ -379,19 +379,19 @@ class Job:
     def protect(self, *unnamed: Any, **objects: Any) -> None:
         """Restore the state of these objects after a fault.
 
-        Only these objects and the global random number generators survive a fault. So pass
+        Only these objects and the global random number generators survive a fault, so pass
         everything that changes during the training: modules, optimizers, schedulers, gradient
         scalers, the loader, a `resilient.State`, lists, dicts, tensors, random number generators,
         plain objects, and any object with `state_dict()` and `load_state_dict()`. Each object needs
         a name, as in `job.protect(model=model, optimizer=optimizer, loader=loader)`. Call this
-        method once, directly before the training loop. None is ignored, such as an unused scaler.
-        The modules, optimizers and schedulers inside a plain object are restored, too. An object
-        that only some ranks pass belongs to the numbers of these ranks.
+        method once, directly before the training loop. A value of None is ignored, as for an unused
+        scaler. The modules, optimizers and schedulers inside a plain object are restored, too. An
+        object that only some ranks pass belongs to the numbers of these ranks.
 
         At the beginning of a job with FSDP2 or `parallel=`, the call makes all replicas of the
         modules equal. Otherwise only DDP does that, for the module that it wraps. After a fault,
         the call gives all ranks the state from which the job continues. Each rank gets its own
-        small state, such as its running loss. The objects are changed in place.
+        per-rank state, such as its running loss. The objects are changed in place.
 
         Raises:
             ConfigError: this is the second call, an object cannot be restored, or the names or
@@ -411,10 +411,10 @@ class Job:
         the variables, or if their loss does no harm. Call this before the first step.
 
         Args:
-            names: of the variables, as the refusal shows them.
+            names: the names of the variables, as the error message shows them.
 
         Raises:
-            ConfigError: an argument is no name.
+            ConfigError: an argument is not a string.
         """
         if not all(isinstance(name, str) for name in names):
             raise ConfigError('job.mark_handled() takes names, as in job.mark_handled("loss")')
@@ -431,10 +431,10 @@ class Job:
         self._call.commit()
 
     def skip(self) -> None:
-        """Leave out a batch: commit the step in progress without an optimizer step.
+        """Skip a batch: commit the step in progress without an optimizer step.
 
         A loop over a protected loader can simply `continue` instead, and then `step` does not count
-        the batch. All ranks must skip the same batches. So decide by a value that is equal on all
+        the batch. All ranks must skip the same batches, so decide by a value that is equal on all
         ranks, such as the norm of the averaged gradients, and not by the loss of one rank.
 
         Raises:
@@ -443,7 +443,7 @@ class Job:
         self._call.skip()
 
     def roll_back(self, num_steps: int, skip: range | None = None) -> None:
-        """Take back the last steps, and leave out their batches, for example after a spike.
+        """Roll back the last steps and skip their batches, for example after a loss spike.
 
         One rank is enough. The call ends the train function. The job returns to its newest
         checkpoint that is at least `num_steps` old and has not trained on `skip`. It repeats the
@@ -451,7 +451,7 @@ class Job:
         reached `--max-skips` ends instead.
 
         The call does nothing in a skipped step, or if the job skips all of these steps already. If
-        no checkpoint is old enough, it prints a line and returns.
+        no checkpoint is old enough, it warns and returns.
 
         Args:
             num_steps: number of steps to go back at least.
@@ -466,11 +466,11 @@ class Job:
 
     @property
     def is_skipped(self) -> bool:
-        """Whether the job leaves out the batch of the step in progress.
+        """Whether the job skips the step in progress.
 
         Such a step runs as usual, but its optimizers change nothing, and a protected loader gives
-        it the batch of another step. A detector of spikes and a running loss should ignore it. To
-        save its time, call `skip` and then `continue`.
+        it the batch of another step. A spike detector or a running loss should ignore it. To save
+        its time, call `skip` and then `continue`.
         """
         self._call.steps.has_asked_for_skip = True
         return self._call.steps.is_skipped
@@ -480,8 +480,7 @@ class Job:
 
         `resilient report --html` draws them. They are written to the log directory of the job. If
         several ranks log the same name, the plot shows the mean. In a step, the call does not wait
-        for a tensor on a GPU. Call it before `optimizer.step()`, because a fault can make a rank
-        lose the rest of a step that the other ranks complete.
+        for a tensor on a GPU.
 
         Raises:
             ConfigError: a value is not a number.
@@ -491,12 +490,12 @@ class Job:
     def wait(self, future: Future[Result], *, name: str, timeout_s: float | None = None) -> Result:
         """Wait for something outside the job, such as a server, and return `future.result()`.
 
-        A fault interrupts the wait at once, and leaves the future as it is. The time counts as no
-        hang and no slowness of any rank. An error of the future is raised as it is. If the script
-        does not handle it, the job repeats the step as in any outage, and blames no machine.
-        A bug such as a NameError ends the job without this wait.
+        A fault interrupts the wait at once, and leaves the future as it is. The waiting time does
+        not make any rank count as hanging or slow. An error of the future is raised as it is. If
+        the script does not handle it, the job repeats the step as in any outage, and blames no
+        machine. A bug such as a NameError ends the job without this wait.
 
-        Any rank may wait alone, also in the set-up and in a section. Avoid a long wait between
+        Any rank may wait alone, even in the setup or in a section. Avoid a long wait between
         `optimizer.step()` and the next batch, because the rank has no complete step there.
 
         Args:
@@ -518,9 +517,8 @@ class Job:
         rank has completed the section, so the ranks wait for each other at its end. Its random
         numbers do not change those of the training.
 
-        If a fault or a stop interrupts the section, it does not run again. To repeat it, use
-        `every`. But before the optimizer step of a batch, and before and after the batches of an
-        epoch, it runs again with that code.
+        If a fault or a stop interrupts the section, the job goes back and runs it again, so it must
+        be able to write its files twice.
 
         Args:
             name: name of the section in the report, and in messages about hanging ranks.

@@ -171,13 +171,13 @@ def train(
     everything that the function does outside of training steps, such as opening files and printing,
     happens again.
 
-    A script may call train functions several times. Each call is a training with its own state and
-    its own checkpoints. In a process that starts later, a finished training only returns its value.
+    A script may call train functions several times. Each call is a training run with its own state
+    and its own checkpoints. In a process that starts later, a finished run only returns its value.
 
     Args:
         fn: train function.
-        exact: whether losses and parameters are bit for bit those of a run without faults, for any
-            number of ranks. The page on exactness explains what this requires, and what it costs.
+        exact: whether losses and parameters are bitwise identical on any number of ranks.
+            docs/guide/exactness.md explains what this requires.
         parallel: sizes of tensor, pipeline and data parallelism that the model supports. `job.mesh`
             has one of these combinations, which depends on the number of ranks.
         mesh: the long form of `parallel`, for any other mesh. This function gets a number of ranks,

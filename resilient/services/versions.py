@@ -43,7 +43,7 @@ class WeightVersion:
 
     Attributes:
         name: 32 hexadecimal digits, which follow from the content of the files. Other weights have
-            another name, also if a roll-back has given them the same step.
+            another name, even if a rollback has given them the same step.
         path: the directory with the files. It exists while the version is kept.
         step: the number of steps that these weights have behind them.
     """
