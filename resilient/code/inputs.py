@@ -7,6 +7,8 @@ open, and the shelf keeps their contents. The first call always reads the disk.
 A file is not kept if the job seems to make it: it is newer than the code version, it changes during
 the first set-up, or its name suggests an output. Only the node that has read a file keeps it. So
 the ranks compare what a later node has found on disk; see comparison.py.
+
+Any other file is read from disk. If it has changed since the first set-up, the job suspects it.
 """
 
 from __future__ import annotations
@@ -15,12 +17,17 @@ import builtins
 import io
 import os
 import re
+import stat
+import sys
+import time
+import traceback
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
-from resilient.code.shelf import Shelf, changed_inputs_of, inputs_of
+from resilient.code.shelf import Shelf, changed_inputs_of, inputs_of, set_up_ends_of
 from resilient.code.version import MAX_FILE_BYTES, Folders, checksum
+from resilient.evidence.suspicions import suspect
 from resilient.imports import is_library
 from resilient.patches import around, patch
 from resilient.system_calls import memfd_create
@@ -37,6 +44,7 @@ _SUFFIXES = (
 )
 # An old content of such a file may name a checkpoint that the script has removed since.
 _OUTPUT = re.compile(r"(?<![a-z])(logs?|results?|metrics|history|latest|last|state)(?![a-z])")
+_ON_THE_WAY = __name__, "resilient.patches", "pathlib", "fsspec"
 
 
 class Keeping(NamedTuple):
@@ -63,6 +71,7 @@ class SetUpFiles:
         self._folders, self._keeping = folders, keeping
         self._patches = ExitStack()
         self._training, self._is_repeated = 0, False
+        self._began_ns = 0  # 0: no set-up runs
         self._opened: set[str] = set()
         self._written: set[str] = set()
         self._num_bytes = 0
@@ -71,7 +80,7 @@ class SetUpFiles:
     def begin(self, training: int, *, is_repeated: bool) -> None:
         """Watch the set-up of the training with this number, or the preamble for 0."""
         self.end()
-        self._training, self._is_repeated = training, is_repeated
+        self._training, self._is_repeated, self._began_ns = training, is_repeated, time.time_ns()
         self._opened, self._written, self._num_bytes = set(), set(), 0
         patch(builtins, "open", around(self._open), until=self._patches)
         patch(io, "open", around(self._open), until=self._patches)
@@ -79,6 +88,11 @@ class SetUpFiles:
     def end(self) -> None:
         """Let all further reads go to the disk."""
         self._patches.close()
+        is_first, self._began_ns = self._began_ns and not self._is_repeated, 0
+        if is_first and self._training and (keeping := self._keeping()) is not None:
+            with suppress(OSError):  # the files of this set-up are then suspected, too
+                ends = {str(self._training): str(time.time_ns())}
+                keeping.shelf.put(set_up_ends_of(keeping.digest), ends)
 
     def keep_preamble(self, keeping: Keeping) -> None:
         """Keep what the preamble has read before it had this version, unless it has changed."""
@@ -90,10 +104,24 @@ class SetUpFiles:
     def _open(self, below: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         kept = None
         with suppress(OSError, TypeError, ValueError):  # `open` itself names a wrong argument
-            kept = self._choose(os.fsdecode(file), is_read=set(mode) <= set("rbt"))
+            path, is_read = os.fsdecode(file), set(mode) <= set("rbt")
+            kept = self._choose(path, is_read=is_read)
+            if kept is None and is_read and self._is_repeated:
+                self._suspect_if_changed(path)
         if kept is None or "opener" in kwargs:
             return below(file, mode, *args, **kwargs)
-        return below(file, mode, *args, **kwargs, opener=lambda *_: _descriptor_with(kept))
+        return below(file, mode, *args, **kwargs, opener=lambda *_: descriptor_with(kept))
+
+    def _suspect_if_changed(self, path: str) -> None:
+        """Suspect a file that has changed between the first set-up and this one."""
+        keeping, modified_ns = self._keeping(), changed_ns(path)
+        if keeping is None or not keeping.taken_ns < modified_ns < self._began_ns:
+            return
+        end_ns = keeping.shelf.text(set_up_ends_of(keeping.digest), str(self._training))
+        is_log = path.endswith(_SUFFIXES) and _OUTPUT.search(os.path.basename(path).lower())
+        if modified_ns > int(end_ns or 0) and not is_log and not _is_read_by_runtime():
+            why = "the set-up reads this file, which has changed since the training began"
+            suspect(path, why, "Let the set-up read a file that nothing overwrites")
 
     def _choose(self, path: str, *, is_read: bool) -> bytes | None:
         """Return the content that takes the place of a file, or None if the disk counts."""
@@ -140,7 +168,25 @@ def _read(path: str) -> tuple[bytes | None, int]:
         return file.readall() if status.st_size <= MAX_FILE_BYTES else None, status.st_mtime_ns
 
 
-def _descriptor_with(content: bytes) -> int:
+def changed_ns(file: Any) -> int:
+    """Return the time of day at which the ordinary file with this name was written, or 0."""
+    with suppress(OSError, TypeError, ValueError):
+        if not os.fsdecode(file).startswith(("/proc/", "/sys/")):
+            status = os.stat(file)
+            return status.st_mtime_ns * stat.S_ISREG(status.st_mode)
+    return 0
+
+
+def _is_read_by_runtime() -> bool:
+    """Return whether this package has called `open`, for example to read a checkpoint."""
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    modules = (str(frame.f_globals.get("__name__")) for frame in frames)
+    caller = next((name for name in modules if not name.startswith(_ON_THE_WAY)), "")
+    return caller.startswith(("resilient.", "resilient_run."))
+
+
+def descriptor_with(content: bytes) -> int:
+    """Return a new file descriptor, from which this content can be read."""
     descriptor = memfd_create("resilient-input")
     os.pwrite(descriptor, content, 0)
     return descriptor

@@ -37,9 +37,10 @@ from resilient.code.inputs import Keeping, SetUpFiles
 from resilient.code.shelf import GENERATED, IMPORTED, SOURCES, Shelf, additions_to, source_key
 from resilient.code.version import CodeVersion, Folders, checksum, read_file, version_on
 from resilient.errors import ConfigError
+from resilient.evidence.suspicions import suspect
 from resilient.imports import is_library
+from resilient.notices import warn
 from resilient.patches import around, patch
-from resilient.stderr import say
 
 NOT_KEPT = "# resilient: read from disk"
 _ADVICE = f"If the script writes this file, give it the line `{NOT_KEPT}`"
@@ -112,7 +113,8 @@ class ProcessCode:
                 digest, version = self._take(self.digest)
                 self._use(digest, version)
             except OSError as error:
-                say(f"the code cannot be kept, so do not edit it while the job runs: {error}")
+                text = f"the code cannot be kept, so do not edit it while the job runs: {error}"
+                warn("code not kept", text)
 
     def enter(self, digest: str) -> bool:
         """Begin the set-up of a generation. Return False if its version needs a new process."""
@@ -185,9 +187,10 @@ class ProcessCode:
             own = self._own_files()
             version = versions.take(shelf, self._folders, roots, own, sys.argv[1:], releases)
             if version.gap:
-                self._say_once(
+                warn(
+                    "code not kept",
                     f"the search for the script's modules is incomplete: {version.gap}. An edit "
-                    "may reach a module that the job has not imported yet"
+                    "may reach a module that the job has not imported yet",
                 )
             version.put_on(shelf, lost or version.digest)
             shelf.put(tables.FIRST, {"": lost or version.digest})
@@ -280,7 +283,7 @@ class ProcessCode:
             return None if on_disk is None else self._take_unknown(name, path, on_disk)
         if kept != on_disk:
             text = f"{name} is different on disk, but the job keeps its own version of each module"
-            self._say_once(f"{text}. {_ADVICE}", topic="" if is_first else "edits")
+            warn(f"edit of {name}" if is_first else "edits", f"{text}. {_ADVICE}")
         return kept
 
     def _is_generated(self, module: str, path: str, on_disk: bytes, kept: bytes | None) -> bool:
@@ -293,9 +296,10 @@ class ProcessCode:
             is_again = (module, path) in self._loads or _is_reloading(module)
             has_changed = is_again and on_disk != self.loaded.get(path, kept)
         if has_changed:
-            self._say_once(
+            warn(
+                f"reload of {name}",
                 f"{name} has changed, and is read from disk because the script seems to write or "
-                "to reload it. The ranks may run different versions of this file"
+                "to reload it. The ranks may run different versions of this file",
             )
         return bool(first) or has_changed
 
@@ -304,29 +308,22 @@ class ProcessCode:
         assert self._version is not None
         if wanted := self._checksum_of(name):
             if wanted != checksum(on_disk):
-                self._say_once(f"this node runs another {name} than the job, which cannot send it")
+                why = "this node has another version of it than the job, which cannot send it"
+                suspect(name, why, "Give all nodes the same files")
             else:
                 self._add(self.digest, name, on_disk)
         elif _times_ns(path)[0] < self._version.taken_ns:
             self._add(self.digest, name, on_disk)
         elif os.path.dirname(self._folders.path_of(name)) in self._kept_folders:
             self._note(tables.loads_of(name), {checksum(on_disk): ""})
-            self._say_once(
-                f"{name} is newer than the job's code, and is read from disk. {_ADVICE}", "new"
-            )
+            text = f"{name} is newer than the job's code, and is read from disk. {_ADVICE}"
+            warn("new module", text)
         return on_disk
 
     def _checksum_of(self, name: str) -> str:
         """Return the checksum that a file has in the version, or ""."""
         assert self._version is not None
         return self._version.files.get(name) or self._shelf.text(additions_to(self.digest), name)
-
-    def _say_once(self, line: str, topic: str = "") -> None:
-        """Print a line, unless a process of this node has printed one on the same topic."""
-        task = f"{self.digest} {topic or line}"
-        with suppress(OSError):
-            if not self._shelf.has(tables.CLAIMS, task) and self._shelf.claim(task) == os.getpid():
-                say(line)
 
     # ------------------------------------------------------------ Python's ways to a source
 
@@ -365,11 +362,8 @@ class ProcessCode:
         if self._version is None or _times_ns(path)[0] <= self._version.taken_ns:
             return
         if self._shelf.has(tables.FIRST, ""):  # a later node may have installed all packages later
-            self._say_once(
-                f"the package {package} was installed while the job ran, so old and new processes "
-                "may have different versions of it",
-                "packages",
-            )
+            why = "this package was installed while the job ran"
+            suspect(package, why, "Install its old version again, or start the job again")
 
     def find_spec(self, module: str, path: Sequence[str] | None, target: Any = None) -> Any:
         """Find a module of the version, even if its file was deleted or has become a package."""

@@ -53,6 +53,11 @@ def changed_inputs_of(digest: str) -> str:
     return f"changed inputs of {digest}"
 
 
+def set_up_ends_of(digest: str) -> str:
+    """Return the table with the time of day at which the first set-up of each training ended."""
+    return f"set-up ends of {digest}"
+
+
 class Shelf:
     """Tables of bytes. It keeps no file open, because a script may close all descriptors."""
 

@@ -247,7 +247,7 @@ def train(
             with deterministic_kernels() if exact else nullcontext():
                 worker = _run(function, init_process_group, exact, meshes, (fn, arguments))
                 if worker is not None:
-                    _trainings.end(result, worker.step, worker.first_values)
+                    result = _trainings.end(result, worker.step, worker.first_values)
                     del worker
                     heap.return_freed_memory()
         except ConfigError as error:

@@ -195,11 +195,6 @@ class CodeVersions:
             refusal = f"node {self._node} cannot run this code: {why}"
             self.shelf.put(tables.REFUSALS, {digest: refusal}, replaces=True)
             self._refused.add(digest)
-        elif names := await _call(self._changed_configuration, digest):
-            self._say_once(
-                f"the job has begun with another {_some(names)}. If the script reads it, a new "
-                "process gets other values than the old ones"
-            )
 
     def _say_once(self, line: str) -> None:
         if line not in self._said:
@@ -343,18 +338,6 @@ class CodeVersions:
         content of any file."""
         is_code = name.endswith(".py") or name == folders.name_of(self._launch.target)
         return is_code or self._others.are_trusted
-
-    def _changed_configuration(self, digest: str) -> list[str]:
-        names = []
-        with suppress(OSError):  # the working directory may be gone
-            version, folders = version_on(self.shelf, digest), Folders(first_path(self._launch))
-            for name, wanted in version.configuration.items() if version is not None else ():
-                content = read_file(folders.path_of(name), versions.MAX_BYTES)
-                names += [name] if content is not None and checksum(content) != wanted else []
-            kept = self.shelf.keys(tables.inputs_of(digest))
-            kept -= self.shelf.keys(tables.changed_inputs_of(digest))
-            names = sorted(set(names) - {key.partition(" ")[2] for key in kept})
-        return names
 
     def _take(self, like: str, ignored: Collection[str]) -> str:
         if (old := version_on(self.shelf, like)) is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import msgspec
@@ -23,7 +23,8 @@ MAX_BYTES = 16 << 20
 
 RESULTS = "results"
 
-_ITEM_BYTES = 16
+_ITEM_BYTES, _MAX_DEPTH = 16, 8
+_PLAIN = bool, int, float, str
 
 Content = TypeVar("Content", bound=msgspec.Struct)
 
@@ -102,6 +103,47 @@ def unpack(node: encoding.Node, tensors: dict[str, Any], device: torch.device) -
         return tensor if kind == "cpu" else tensor.to(device)
 
     return encoding.unpack(node, get)
+
+
+def pack_plain_parts(value: Any) -> encoding.Node:
+    """Return the node of the numbers and strings of a value, with None for each other part.
+
+    Raises:
+        ConfigError: see `pack`.
+    """
+    budget = iter(range(MAX_BYTES // _ITEM_BYTES))  # a container may contain itself
+    return pack(_plain_parts(value, _MAX_DEPTH, budget), "its result", {})
+
+
+def _plain_parts(value: Any, depth: int, budget: Iterator[int]) -> Any:
+    if next(budget, None) is None:
+        raise ConfigError(f"its result has more than {MAX_BYTES >> 20} MiB")
+    if isinstance(value, dict) and depth:
+        items = (item for item in value.items() if type(item[0]) in _PLAIN)
+        return {key: _plain_parts(part, depth - 1, budget) for key, part in items}
+    if isinstance(value, list | tuple) and depth:
+        return [_plain_parts(part, depth - 1, budget) for part in value]
+    return value if type(value) in _PLAIN else None
+
+
+def with_parts_of(value: Any, first: Any) -> Any:
+    """Return a value with the numbers and strings that another one has at the same places.
+
+    Lists and dictionaries are changed in place, because the script may have further names for them.
+    """
+    if type(first) in _PLAIN and (value is None or type(value) in _PLAIN):
+        return first
+    if isinstance(value, dict) and isinstance(first, dict):
+        for key in value.keys() & first.keys():
+            if (part := with_parts_of(value[key], first[key])) is not value[key]:
+                value[key] = part
+    elif isinstance(value, list | tuple) and isinstance(first, list | tuple):
+        parts = [*map(with_parts_of, value, first), *value[len(first) :]]
+        if isinstance(value, list):
+            value[:] = parts
+        elif type(value) is tuple or hasattr(value, "_make"):
+            return getattr(value, "_make", tuple)(parts)
+    return value
 
 
 def _is_large(value: Any) -> bool:

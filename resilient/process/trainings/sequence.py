@@ -22,31 +22,31 @@ single training that gives no answer may get other options, but not as the begin
 
 from __future__ import annotations
 
-import builtins
-import io
 import itertools
 import os
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import msgspec
+import torch
 
 from resilient.devices import groups
 from resilient.errors import CheckpointCorrupt, ConfigError
-from resilient.patches import around, patch
+from resilient.notices import warn
 from resilient.process import preamble
 from resilient.process.trainings import files
 from resilient.process.trainings.calls import Call, Digests, digests_of, first_difference
+from resilient.process.trainings.reads import ReadsBetween
 from resilient.protocol import startup
 from resilient.setup import switches
 from resilient.setup.first_values import FirstValues
 from resilient.setup.holders import MISSING
 from resilient.state import encoding
 from resilient.state.small_state.rng import Generators, RandomState
-from resilient.stderr import say
 
 _LAST_CALL = "last-call"
+_CPU = torch.device("cpu")
 
 IN_TRAINER = "this result is the state of its trainer"
 """The reason for which a job with --adapt has no result files."""
@@ -61,8 +61,9 @@ class _ResultFile(msgspec.Struct, frozen=True):
     Attributes:
         returned: the plain parts of the return value.
         next_call: the call of the next training.
-        lack: why this file cannot stand for the training. The fields below are empty then.
-        value: the return value as a node, whose tensors are in `tensors`.
+        lack: why this file cannot stand for the training. The further fields are empty then.
+        value: the return value as a node, whose tensors are in `tensors`. With a lack, it is the
+            result of `files.pack_plain_parts`.
         switched: the new values of the switches as a node; see `FirstValues.left_behind`.
         start: the temporary directory of the job that has written the file.
     """
@@ -111,10 +112,9 @@ class Trainings:
     def __init__(self) -> None:
         self.num_passed = 0
         self._last: _ResultFile | None = None
-        self._has_named_lack = False
         self._call = Call()
         self._refusal_of_sequel: ConfigError | None = None  # it holds if a further call follows
-        self._between = ExitStack()  # until the next call
+        self._reads = ReadsBetween()
 
     @property
     def is_at_finished(self) -> bool:
@@ -130,12 +130,12 @@ class Trainings:
         Returns:
             The error with which the job must end, if the call would get the result of another one.
         """
-        self._between.close()
+        self._reads.end()
         self._call, settings = call, startup.read_settings()
-        if self._refusal_of_sequel is not None:
-            return self._refusal_of_sequel
-        if self._last is not None:
-            self._write_result()
+        if refusal := self._refusal_of_sequel or self._reads.refusal:
+            return refusal
+        if self._last is not None and (refusal := self._write_result()):
+            return refusal
         number = self.num_passed + 1
         has_sequel = settings.checkpoints is not None and settings.checkpoints.has_sequel
         if is_first_job and not has_sequel and not self.is_at_finished:
@@ -203,10 +203,20 @@ class Trainings:
 
     # ------------------------------------------------------------ in a rank that has trained
 
-    def end(self, value: Any, step: int, first_values: FirstValues | None) -> None:
-        """Note the result of the training that has just returned, before the script changes it."""
+    def end(self, value: Any, step: int, first_values: FirstValues | None) -> Any:
+        """Note the result of the training that has just returned, before the script changes it.
+
+        Returns:
+            The value for the script. If the training had finished before, the value gets its first
+            numbers and strings, because the last loss or a duration may follow from no checkpoint.
+        """
         self.num_passed += 1
         settings = startup.read_settings()
+        is_repeated = settings.checkpoints is not None and settings.checkpoints.has_sequel
+        if is_repeated:
+            with suppress(OSError, CheckpointCorrupt):
+                first = _read_result(self.num_passed, int(os.environ.get("RANK", "0")))
+                value = files.with_parts_of(value, files.unpack(first.value, first.tensors, _CPU))
         is_own = self._refusal_of_sequel is None
         if is_own and settings.checkpoints is not None and os.environ.get("RANK") == "0":
             is_answer = self.num_passed > 1 or (value is not None and len(self._call.arguments) > 1)
@@ -216,44 +226,56 @@ class Trainings:
         empty = _ResultFile(self._call, _world_size(), start=settings.job_directory)
         try:
             empty = msgspec.structs.replace(empty, returned=digests_of({"result": value}))
+            parts = files.pack_plain_parts(value)
+            empty = msgspec.structs.replace(empty, value=parts)
             self._last = _with_result(empty, value, first_values)
         except Exception as error:  # an odd value must not end a script that has trained
             self._last = msgspec.structs.replace(empty, lack=str(error))
+        self._reads.begin(self.num_passed, is_repeated=is_repeated)
+        return value
 
-    def _write_result(self) -> None:
-        """Write the file of the last training, because another one follows."""
+    def _write_result(self) -> ConfigError | None:
+        """Write the file of the last training, because another one follows.
+
+        Returns:
+            The error with which the job must end, if the training had another result before.
+        """
         result, self._last = self._last, None
         rank = preamble.read_rank("the script has trained")
         assert result is not None
         result = msgspec.structs.replace(result, next_call=self._call)
-        if rank == 0:
-            self._compare_with_first_time(result)
+        if rank == 0 and (path := self._difference_from_first_time(result)):
+            return ConfigError(
+                f"training {self.num_passed} has run again without a step, and its {path} differs "
+                "from the first time. Give job.protect() what this value follows from. If the new "
+                f"value is right, remove {files.places_of(self.num_passed)[0] / files.RESULTS}"
+            )
         try:
             files.store(self.num_passed, f"rank-{rank}", result)
         except OSError as error:
             result = msgspec.structs.replace(result, lack=f"it cannot be written ({error})")
-        if rank == 0 and result.lack and not self._has_named_lack:
-            self._has_named_lack = True
-            self._name_lack(result.lack)
+        if rank == 0 and result.lack:
+            self._warn_of_lack(result.lack)
+        return None
 
-    def _compare_with_first_time(self, result: _ResultFile) -> None:
+    def _difference_from_first_time(self, result: _ResultFile) -> str:
         with suppress(OSError, CheckpointCorrupt):
-            if path := first_difference(_read_result(self.num_passed, 0).returned, result.returned):
-                say(
-                    f"training {self.num_passed} has run again without a step, and its {path} "
-                    "differs from the first time. Give job.protect() what this value follows from"
-                )
+            return first_difference(_read_result(self.num_passed, 0).returned, result.returned)
+        return ""
 
-    def _name_lack(self, lack: str) -> None:
+    def _warn_of_lack(self, lack: str) -> None:
         settings = startup.read_settings()
-        line = f"a new process cannot get the result of training {self.num_passed}, because {lack}"
+        text = f"a new process cannot get the result of training {self.num_passed}, because {lack}"
         if settings.checkpoints is None:
-            say(f"{line}. So the loss of a process ends the job from now on: add --checkpoint-dir")
-        elif not settings.adapts and not settings.checkpoints.has_sequel:
-            say(
-                f"{line}. So each new process makes all ranks start the script again. To avoid "
-                "this delay, let a training hand on only files and a return value of plain values"
+            effect = "the loss of a process ends the job from now on: add --checkpoint-dir"
+        elif settings.adapts or settings.checkpoints.has_sequel:
+            return
+        else:
+            effect = (
+                "each new process makes all ranks start the script again. To avoid this delay, let "
+                "a training hand on only files and a return value of plain values"
             )
+        warn("result of a training", f"{text}. So {effect}")
 
     # ------------------------------------------------------------ in a process that starts later
 
@@ -276,27 +298,8 @@ class Trainings:
                 holder.write(name, MISSING if value is None else value)
         RandomState().write(result.generators)
         self.num_passed = number
-        with suppress(OSError):
-            (place,) = files.places_of(number)
-            self._watch_reads(place.status(f"{files.RESULTS}/rank-0").written_unix_s)
+        self._reads.begin(number, is_repeated=True)
         return files.unpack(result.value, result.tensors, device)
-
-    def _watch_reads(self, next_began_s: float) -> None:
-        """Name a file that the script reads now, and that a later training has changed."""
-
-        def read(below: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-            opened = below(file, mode, *args, **kwargs)
-            if mode.startswith("r") and next_began_s < _changed_s(file) < preamble.began_s:
-                self._between.close()
-                _tell(
-                    f"the script reads {file} after training {self.num_passed}, but the file is "
-                    "newer than that. So this process may get other values than the first one. "
-                    "Give the files of each training names of their own"
-                )
-            return opened
-
-        patch(builtins, "open", around(read), until=self._between)
-        patch(io, "open", around(read), until=self._between)
 
 
 def note_finish() -> None:
@@ -327,9 +330,10 @@ def _refusal(call: Call, number: int, path: str) -> ConfigError:
 
 
 def _tell_difference(call: Call, stored: Call, number: int) -> None:
-    _tell(
+    warn(
+        "call of a finished training",
         f"this call of {call.name} gets the result of the finished training {number}, although it "
-        f"differs in {call.difference_from(stored)}"
+        f"differs in {call.difference_from(stored)}",
     )
 
 
@@ -342,20 +346,6 @@ def _known_calls(number: int, rank: int) -> Iterator[Call]:
             yield result.call
     if result is not None:
         yield result.next_call
-
-
-def _changed_s(file: Any) -> float:
-    """Return the time of day at which the ordinary file with this name was written, or 0."""
-    with suppress(OSError, TypeError):
-        if not os.fsdecode(file).startswith(("/proc/", "/sys/", "/dev/")):
-            return os.path.getmtime(file)
-    return 0.0
-
-
-def _tell(line: str) -> None:
-    """Print a line on rank 0 if the whole job starts, or in this process if it starts late."""
-    if preamble.is_late or os.environ.get("RANK") == "0":
-        say(line)
 
 
 def _with_result(empty: _ResultFile, value: Any, first_values: FirstValues | None) -> _ResultFile:

@@ -109,8 +109,24 @@ import time; time.sleep(0.02)  # the clock of files is coarse
 make('marked'); make('fresh'); make('again', lambda name: importlib.reload(again))
 print(comparison.own_description().decode())"""
     first = node.run(preamble, training)
-    assert re.findall(r"resilient: (\S+py)", node.lines) == ["fresh.py", "again.py"]
+    assert re.findall(r"warning: (\S+py)", node.lines) == ["fresh.py", "again.py"]
     compare([first.encode(), node.run(preamble, training).encode()])
+
+
+def test_a_file_that_has_changed_since_the_first_set_up_is_suspected(tmp_path):
+    node = Node(tmp_path)
+    node.write({"teacher.pt": "old", "data.bin": "old"})
+    training = """
+import time; from pathlib import Path; from resilient.code import inputs
+inputs.suspect = lambda name, *_: print(name)
+time.sleep(0.02); CODE.begin_set_up(1, is_repeated={0}); time.sleep(0.02)
+{0} or Path('download.bin').write_text('new')
+for name in 'teacher.pt', 'data.bin', 'download.bin':
+    Path(name).read_bytes()
+CODE.end_set_up(); time.sleep(0.02)  # the clock of files is coarse
+Path('teacher.pt').write_text('new')"""
+    assert node.run("", training.format(False)) == ""
+    assert node.run("", training.format(True)) == "teacher.pt"
 
 
 def test_ranks_compare_only_what_both_have_loaded(tmp_path):

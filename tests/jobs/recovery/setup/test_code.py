@@ -49,7 +49,7 @@ def test_an_edit_reaches_no_later_process(launcher, command):
     launcher.script("1", "factor.txt")
     run = launcher(*KILL, *command.split(), "edit")
     assert (run.wait(), run.stdout) == (0, 2 * RIGHT), run.stderr
-    assert run.stderr.count("is different on disk") == run.stderr.count("another run.yaml") == 1
+    assert run.stderr.count("is different on disk") == 1
 
 
 @pytest.mark.slow

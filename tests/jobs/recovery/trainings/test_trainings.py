@@ -167,14 +167,15 @@ def main(job, config):
         optimizer.step()
         job.commit()
         num_steps += 1
-    Path("last").write_text(str(job.step))
+    Path("last").write_text(f"{model.weight.item():g}" + " " * ("large" in sys.argv) * (17 << 20))
     return (model, num_steps) if "model" in sys.argv else model.weight.item()
 for lr in 1, 2, 3:
     if "skips" in sys.argv and os.path.exists(f"lr-{lr}"):
         continue
     result = main({} if "alike" in sys.argv else {"lr": lr, "tag": sys.argv[-1]})
     Path(f"lr-{lr}").write_text(str(result))
-    "reads" in sys.argv and Path("last").read_text()
+    last = Path("last").read_text().strip() if "reads" in sys.argv else ""
+    print(f"{lr}: {result[1] if 'model' in sys.argv else last}")
 """
 
 
@@ -394,14 +395,24 @@ def test_a_name_may_differ_in_a_recovery_and_with_consent(sweep, tmp_path, hands
     ("arguments", "code", "line"),
     [
         (("skips", "alike", "model"), 70, "has ended without training 3, which had begun"),
-        (("model",), 0, "its result[1] differs from the first time"),
-        (("reads",), 0, "reads last after training 1, but the file is newer"),
+        (("reads", "large"), 2, "reads last after training 1, but a later training has"),
     ],
 )
-def test_a_new_process_that_goes_another_way_is_named(launch, launcher, arguments, code, line):
+def test_a_new_process_that_goes_another_way_is_refused(launch, launcher, arguments, code, line):
     options = "--checkpoint-dir=state", "--inject=kill:step=2,training=3"
     run = launch(*options, script=launcher.script(SWEEP), arguments=arguments, num_ranks=1).wait()
     assert run.code == code and line in run.stderr, run.text()
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+@pytest.mark.parametrize(("habit", "values"), [("model", (4, 4)), ("reads", (4, 8))])
+def test_a_new_process_gets_the_first_values_and_files(launch, launcher, habit, values):
+    """No checkpoint has the count of the steps, and each training overwrites the file."""
+    options = "--checkpoint-dir=state", "--inject=kill:step=2,training=3"
+    run = launch(*options, script=launcher.script(SWEEP), arguments=(habit,), num_ranks=1).wait()
+    right = [f"{lr}: {value}" for lr, value in enumerate(values, 1)]
+    assert run.code == 0 and run.stdout.splitlines()[:4] == 2 * right, run.text()
 
 
 def test_a_train_function_needs_no_name(launch, launcher):
