@@ -9,9 +9,9 @@ optimizer* takes this average as the gradient of the parameters with which the r
 can be restored like those of DDP. But the inner steps overwrite them. Therefore, the committed
 state is a copy in host memory (`LiveState.keeps_copy`), which also gives the beginning of a round.
 
-The state of the inner optimizer differs between the groups, and is never exchanged in a healthy
-job. A surviving rank keeps its own. A new rank gets that of another rank, from its group if
-possible. So the loss of a node loses no round, and needs no copy over the slow links.
+The state of the inner optimizer differs between the groups, so each group has a shard of its own.
+A new rank gets it from its group. If a whole group is lost, the job returns to a checkpoint, as
+with any shard. The copies for the next node travel during a round, while the slow links are idle.
 """
 
 from __future__ import annotations

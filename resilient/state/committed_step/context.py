@@ -36,7 +36,6 @@ class RankContext:
         needs_first_weights: whether a set-up of any rank has needed the weights that DDP
             broadcasts. It is None before the first call of `protect`.
         local_group: with DiLoCo, a number that the ranks with the same optimizer state share.
-        old_group: see `RankOptions`.
         arena: the memory that outlives this process, or None if there is none.
         group: returns the process group of all ranks, or None. It is a weak reference, because the
             group must not outlive its generation.
@@ -63,7 +62,6 @@ class RankContext:
     holder: ImageHolder
     needs_first_weights: bool | None = None
     local_group: int | None = None
-    old_group: int | None = None
     arena: Arena | None = None
     start_id: int = 0
     # The current generation.
@@ -106,8 +104,7 @@ class RankContext:
         if checkpoints is not None:
             intervals = checkpoints.every, AUTOMATIC if copy_every is None else copy_every
         needs_first_weights |= bool(self.needs_first_weights)
-        groups = self.local_group, self.old_group
-        return RankOptions(*place, *intervals, self.verify_every, needs_first_weights, *groups)
+        return RankOptions(*place, *intervals, self.verify_every, needs_first_weights)
 
     def agree(self, options: Sequence[RankOptions]) -> None:
         """Take the options of all ranks, whose nodes may have been started with different ones."""

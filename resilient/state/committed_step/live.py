@@ -103,7 +103,6 @@ class LiveState:
     ) -> None:
         """Begin to keep the objects, which now have the state of the resume point."""
         self.registry, self.placements, self.num_commits = registry, placements, 0
-        self._context.old_group = self._context.local_group
         self._open, self.withheld_step = None, -1
         self._late_writes = LateWrites(registry, self.known_writes)
         self._keep_names()
@@ -127,8 +126,7 @@ class LiveState:
     @property
     def keeps_copy(self) -> bool:
         """Whether each commit copies the tensor state to host memory, because the script changes it
-        all through a step. The optimizer state may then differ between the groups, and that of any
-        group can serve a new rank; see loop/diloco.py."""
+        all through a step. See loop/diloco.py."""
         return self._context.local_group is not None
 
     def has_step(self, step: int) -> bool:

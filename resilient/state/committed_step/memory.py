@@ -162,9 +162,6 @@ class MemorySaver:
         """Make the committed step a memory checkpoint, and wait until the next nodes have it.
         Return whether each node has all of its shards. Collective."""
         context, live, checkpoints = self._context, self._live, self._context.memory_checkpoints
-        groups = {(options.node, options.local_group) for options in context.options}
-        if len(groups) > len(dict(groups)):
-            return False  # a checkpoint has the optimizer of only one group of DiLoCo on each node
         self.end_training()
         self.checkpoint_now()
         if checkpoints is None or live.committed is None or not self.is_on:

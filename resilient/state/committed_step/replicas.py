@@ -19,6 +19,7 @@ from typing import NamedTuple
 import msgspec
 
 from resilient.errors import CheckpointMissing, ConfigError
+from resilient.evidence.suspicions import suspect
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.disk import DiskSaver
@@ -45,11 +46,13 @@ class _DigestReport(NamedTuple):
 
     Attributes:
         is_live: its state has not come from a checkpoint.
+        has_own: it has not come from another rank either.
         digests: see `RankState.restored_digests`.
     """
 
     suspect_step: int
     is_live: bool
+    has_own: bool
     shard: int
     digests: list[tuple[StateDigest, ...]]
 
@@ -74,7 +77,6 @@ class Replicas:
         self.suspect_step = 0
         self._unused: rank_shards.UnusedStates | None = None
         self._layouts: Layouts | None = None  # of a mesh whose replicas the script keeps equal
-        self._has_named_large = False
         self._said: set[str] = set()
 
     def release(self) -> None:
@@ -104,6 +106,7 @@ class Replicas:
 
         Raises:
             CheckpointMissing: they were not, and the next generation begins at a checkpoint.
+            ConfigError: they were not, and no checkpoint can bring back the lost values.
         """
         context, live, point = self._context, self._live, self._context.resume_point
         if (group := context.peers()) is None or not live.takes_digests or live.committed is None:
@@ -113,7 +116,8 @@ class Replicas:
         first_step = live.placement.divided_step + 1  # earlier digests cover other components
         own = [tuple(one for one in digests if one.step >= first_step) for digests in records]
         is_live = point.kind is ResumeKind.MEMORY and not restoration.reads_memory
-        data = encode(_DigestReport(self.suspect_step, is_live, live.placement.shard, own))
+        has_own = is_live and context.rank in point.source_ranks
+        data = encode(_DigestReport(self.suspect_step, is_live, has_own, live.placement.shard, own))
         reports = [decode(other, _DigestReport) for other in gather_merged(data, group)]
         self.suspect_step = max(report.suspect_step for report in reports)
         by_shard: dict[int, list[tuple[StateDigest, ...]]] = {}
@@ -128,10 +132,11 @@ class Replicas:
             self.suspect_step, live.committed.is_dirty = point.step, True
             raise CheckpointMissing(f"{text}, so the job returns to a checkpoint", step=point.step)
         self.suspect_step = max(self.suspect_step, point.step + 1)
-        if context.rank == 0:
-            context.note(
-                f"{text}. A rank that was replaced now has the parameters, the optimizer state and "
-                "the large values of another one, so the job may end with other bits"
+        if not all(report.has_own for report in reports):
+            live.committed.is_dirty = True  # no later start may continue with this state
+            raise ConfigError(
+                f"{text}, and a rank has lost its own values. Keep the replicas equal. If they are "
+                "meant to differ, use no mesh for them, and keep the memory checkpoints on"
             )
 
     def digests_differ(self) -> bool:
@@ -227,13 +232,12 @@ class Replicas:
         elif object_of(key) in registry.of_some:
             if not placement.has_mesh:  # else `check_mesh` knows whether this rank has a replica
                 raise _unshardable(object_of(key))
-        elif context.rank == 0 and not self._has_named_large:
-            # This is no error: a device may be faulty, or only different shards may differ.
-            self._has_named_large = True
-            context.note(
-                f"{key.partition(' #')[0]} differs between the ranks, and is larger than "
-                f"{MAX_SMALL_BYTES >> 20} MiB. In this job, a rank that is replaced would get that "
-                "of a replica. Make it equal on all replicas, or smaller"
+        else:  # this is no error: a device may be faulty, or only different shards may differ
+            suspect(
+                key.removeprefix(PREFIX).partition(" #")[0],
+                f"it differs between the ranks, and is larger than {MAX_SMALL_BYTES >> 20} MiB, so "
+                "a rank that is replaced gets that of a replica",
+                "Make it equal on all replicas, or smaller",
             )
 
     def compare_tensors(self, *, has_ddp: bool) -> None:
@@ -251,13 +255,13 @@ class Replicas:
         if registry is None or committed is None or group is None:
             return
         self._compare_on_own_mesh(registry, committed.step)
-        if not self._is_whole:
-            if self._has_common and self._common_differs(registry):
-                self._divide_again(self._context.shard_map.without_common())
-            return
         if live.keeps_copy:
             if names := registry.of_some.intersection(map(object_of, registry.parameters)):
                 raise _unshardable(min(names))
+            return
+        if not self._is_whole:
+            if self._has_common and self._common_differs(registry):
+                self._divide_again(self._context.shard_map.without_common())
             return
         owned = self._find_owned(registry)
         # With --verify-every, a later difference is a fault of the hardware, for the verifier.

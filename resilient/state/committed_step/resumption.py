@@ -91,7 +91,9 @@ class Resumption:
             rank_state.begin(point.step)
         registry, owners = self._find_owners(registry, on_disk)
         place = msgspec.structs.replace(place, owners=owners)
-        restoration = Restoration(registry, place, old_id, context.rank, group, link)
+        restoration = Restoration(
+            registry, place, old_id, context.rank, group, link, context.local_group
+        )
         holdings = self._sources.holdings(point)
         if on_disk is not None:
             shards = restoration.shards_to_read(on_disk.num_shards)

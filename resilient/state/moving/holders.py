@@ -148,6 +148,13 @@ def by_rank(mesh: Mesh, world_size: int) -> ShardMap:
     return ShardMap.of(mesh, StateDivision.BY_RANK, tuple(range(world_size)))
 
 
+def by_group(mesh: Mesh, groups: Pieces) -> ShardMap:
+    """Return the map of DiLoCo, where each group of ranks has its own optimizer state."""
+    if not max(groups):
+        return whole(mesh, len(groups), {})
+    return ShardMap.of(mesh, StateDivision.BY_RANK, groups)
+
+
 class TensorHolders(NamedTuple):
     """The ranks that have the same elements of a parameter or of a buffer.
 

@@ -44,7 +44,6 @@ from resilient.state.moving.routes import (
     Givers,
     Need,
     Route,
-    in_groups,
     inherit,
     rounds_of,
 )
@@ -75,8 +74,6 @@ class RankOptions(NamedTuple):
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
         verify_every: see `RankContext`.
         needs_first_weights: a set-up has needed the weights that DDP broadcasts.
-        local_group: see `RankContext`.
-        old_group: the `local_group` in which this process has made its own part.
         late_writes: see `KnownWrites.late`, which a survivor may have learned from the fault.
     """
 
@@ -86,8 +83,6 @@ class RankOptions(NamedTuple):
     copy_every: int
     verify_every: int
     needs_first_weights: bool
-    local_group: int | None
-    old_group: int | None
     late_writes: int = 0
 
 
@@ -185,6 +180,7 @@ class Restoration:
         place: a placement with only the new mesh, the new generation and the owners.
         old_id: the `Placement.sharding_id` of the old state. None: the job begins at step 0.
         group: the process group of all ranks, or None if there is only one rank.
+        local_group: see `RankContext`.
 
     Raises:
         ConfigError: an object cannot be sharded.
@@ -198,6 +194,7 @@ class Restoration:
         rank: int,
         group: Any,
         link: Link,
+        local_group: int | None = None,
     ) -> None:
         self._registry, self._old_id, self._rank, self._link = registry, old_id, rank, link
         self._group, self._has_peers = group, group is not None and place.world_size > 1
@@ -208,6 +205,9 @@ class Restoration:
             self._divide_by_layouts()
         elif registry.shards:
             self._divide_as_declared()
+        elif local_group is not None:
+            self.shard_map = holders.by_group(place.mesh, pieces_of(self._gather_word(local_group)))
+        self._has_groups = local_group is not None
         self._old_division: StateDivision | None = None  # see `_Report`
         self._old = Placement()  # of any old part, after `load`
         self.options: list[RankOptions] = []
@@ -314,7 +314,7 @@ class Restoration:
         """
         optimizers = len(self._registry.hooked), self._orders
         old = None
-        if self._old_id and not self._is_cut and holdings.copies:
+        if self._old_id and not (self._is_cut or self._has_groups) and holdings.copies:
             placement = next(iter(holdings.copies.values()))().manifest.placement
             old = _OldDivision(
                 placement.main.division, placement.owned_names, placement.divided_step
@@ -447,7 +447,7 @@ class Restoration:
         if is_start:
             self._name_lost_modules(part, note)
         snapshot = self._load(part, may_lack=is_start or not step)
-        if self._division is StateDivision.BY_RANK:
+        if self._division is StateDivision.BY_RANK and not self._has_groups:
             self._spread(part.manifest.placement, parts, note)
         return snapshot
 
@@ -548,10 +548,7 @@ class Restoration:
         # If this rank sends one of its own parts, the new parameters may still have its memory.
         sends_own = any(chosen[shard][rank].is_live for shard in parts)
         memory = new_memory if sends_own else memory_for
-        if self.options[0].local_group is not None and not self._old_id:
-            found = {0: self._copy_within_groups(parts.get(0), chosen[0], memory)}
-        else:
-            found = self._copy(parts, chosen.need_of(wanted), memory)
+        found = self._copy(parts, chosen.need_of(wanted), memory)
         if sends_own and not all(offer and offer.is_live for offer in offers):
             holdings.give_up_own()
             if self.is_divided_alike or self._division is not StateDivision.BY_RANK:
@@ -571,6 +568,11 @@ class Restoration:
             For the main component and for each of `owned_names`, the shard of each rank, or -1.
         """
         old, ranks, had = self._old, range(self._size), self._had
+        if self._has_groups:  # the moments of two groups do not fit together
+            members = self.shard_map.holders.values()
+            of_groups = [next((had[rank] for rank in its if had[rank] >= 0), -1) for its in members]
+            of_groups = inherit(of_groups, old.main.num_shards, {})
+            return [[of_groups[group] for group in self.shard_map.shards[0]]]
         heirs = self.heirs if old.world_size != self._size else {rank: rank for rank in ranks}
         found = [inherit(had, old.main.num_shards, heirs)]
         if old.owned_names:
@@ -626,21 +628,6 @@ class Restoration:
         if rounds:
             self._link.confirm()
         return parts
-
-    def _copy_within_groups(
-        self, part: Part | None, offers: Mapping[int, StateCopy], memory: Memory
-    ) -> Part:
-        """Return this rank's state with DiLoCo, where each group has its own optimizer state."""
-        # A checkpoint on disk is the same for all ranks, and one in memory for those of a node.
-        origins = {
-            rank: (label.generation, self.options[rank].old_group if label.is_live else None)
-            for rank, label in offers.items()
-        }
-        for need in in_groups(origins, [options.local_group or 0 for options in self.options]):
-            held = dict.fromkeys(need.givers, part) if part else {}
-            part = self._copy(held, need, memory).get(need.wanted[0][self._rank], part)
-        assert part is not None
-        return part
 
     # ------------------------------------------------------------ loading
 

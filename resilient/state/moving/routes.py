@@ -6,7 +6,7 @@ All ranks compute this from the same labels, so they need no further message to 
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
-from itertools import cycle, groupby, product
+from itertools import groupby, product
 from operator import itemgetter
 from typing import NamedTuple
 
@@ -165,30 +165,3 @@ def _wanting(wanted: Sequence[Sequence[int]]) -> Iterator[tuple[int, list[int]]]
     pairs = (pair for shards in wanted for pair in enumerate(shards) if pair[1] >= 0)
     for shard, of_shard in groupby(sorted(pairs, key=itemgetter(1)), key=itemgetter(1)):
         yield shard, [rank for rank, _ in of_shard]
-
-
-def in_groups(origins: Mapping[int, object], groups: Sequence[int]) -> list[Need]:
-    """Return the two transfers that give all ranks of a group the same state.
-
-    The states of different groups have one label, but must not be mixed. So each group counts as
-    the holder of a shard of its own, and takes that of its first rank with a state. If it has none,
-    its first rank gets the state of one other group first. This is the only copy between groups.
-
-    Args:
-        origins: for each rank that has the state, a value that is equal if the states are equal.
-        groups: the group of each rank.
-    """
-    members: dict[int, list[int]] = {}
-    for rank, group in enumerate(groups):
-        members.setdefault(group, []).append(rank)
-    givers, donors, newcomers = {}, [], []
-    for group, ranks in members.items():
-        if having := [rank for rank in ranks if rank in origins]:
-            givers[group] = [rank for rank in having if origins[rank] == origins[having[0]]]
-            donors.append(having[0])
-        else:
-            givers[group] = ranks[:1]
-            newcomers.append(ranks[0])
-    donor_of = dict(zip(newcomers, cycle(donors)))
-    between = [donor_of.get(rank, -1) for rank in range(len(groups))]
-    return [Need({donor: [donor] for donor in donors}, [between]), Need(givers, [groups])]

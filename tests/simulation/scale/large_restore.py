@@ -74,7 +74,7 @@ class LargeRestore:
 
     def _options(self, rank: int) -> restore.RankOptions:
         node = rank // NUM_SLOTS
-        return restore.RankOptions(node, node, AUTOMATIC, AUTOMATIC, 0, False, None, None)
+        return restore.RankOptions(node, node, AUTOMATIC, AUTOMATIC, 0, False)
 
     def _copies(self, rank: int) -> list[StateCopy]:
         places = [("live", rank)] if rank != self.dead else []

@@ -64,23 +64,6 @@ def test_the_shards_of_all_components_move_in_the_same_round() -> None:
     assert routes.rounds_of(need, [0, 0]) == [{0: ([1], [0]), 1: ([1], [0])}]
 
 
-def rounds_in_groups(origins: dict, groups: list[int]) -> list:
-    needs = routes.in_groups(origins, groups)
-    return [list(one.values()) for need in needs for one in routes.rounds_of(need, groups)]
-
-
-def test_a_new_group_gets_the_state_of_one_other_group_once() -> None:
-    origins = {rank: rank // 3 for rank in range(6)}
-    rounds = rounds_in_groups(origins, [rank // 3 for rank in range(12)])
-    assert rounds[:2] == [[([0], [6]), ([3], [9])], [([6], [7]), ([9], [10])]]
-    assert rounds[2:] == [[([6, 7], [8]), ([9, 10], [11])]]
-
-
-def test_a_group_of_ranks_from_different_groups_takes_the_state_of_its_first_holder() -> None:
-    rounds = rounds_in_groups({1: "a", 2: "b", 3: "a", 4: "b"}, [0, 0, 0, 0, 4])
-    assert rounds == [[([1, 3], [0, 2])]]
-
-
 def test_leaving_out_the_ranks_that_have_their_shards_changes_no_route() -> None:
     sources, num_left_out = ["live", "live", "copy", "arena", "memory"], 0
     for draw in map(random.Random, range(300)):

@@ -1,4 +1,4 @@
-"""DiLoCo trains what its paper and torchft train, and a fault repeats at most one round."""
+"""DiLoCo trains what its paper and torchft train, also after any fault."""
 
 from __future__ import annotations
 
@@ -103,10 +103,9 @@ def test_another_group_notices_a_fault_within_one_inner_step(launch):
 
 
 @pytest.mark.slow
-def test_a_lost_group_gets_the_whole_optimizer_state_of_one_other_group(launch):
-    """The moments of two groups do not fit together, and can make the updates huge."""
-    run = train(launch, "--group-size 1 --kill 2 0 6", num_ranks=3)
-    assert moments(run, 2) == moments(run, 0) != moments(run, 1)
+def test_a_lost_group_returns_with_its_own_optimizer_state(launch):
+    run = train(launch, "--group-size 1 --kill 1 0 6", num_ranks=2)
+    assert_final(run, simulate([[0], [1]]), num_ranks=2)
 
 
 @pytest.mark.slow
@@ -134,18 +133,18 @@ def test_the_outer_momentum_does_not_move_a_frozen_parameter(launch):
 
 @pytest.mark.parametrize(("cause", "step"), [gpu_sample("signal", 5), slow("call", 5)])
 def test_a_stop_within_a_round_saves_a_whole_round(launch, tmp_path, cause, step):
-    """Both a signal and job.stop() finish the round. One group can save its whole state."""
+    """Both a signal and job.stop() finish the round. Each group saves its optimizer state."""
     option = f"--checkpoint-dir={tmp_path / 'checkpoints'}"
-    job = launch(option, script=SCRIPT, arguments=("--stop", cause), num_ranks=4)
+    job = launch(option, script=SCRIPT, arguments=("--group-size=2", "--stop", cause), num_ranks=4)
     if cause == "signal":
         job.wait_until((job.out / "waits").exists, "a rank is within the round")
         job.signal(signal.SIGTERM)
     first = job.wait()
     assert first.code == 75, first.text()
     assert (tmp_path / f"checkpoints/step-{step:08}").exists(), first.text()
-    second = train(launch, "", option)
+    second = train(launch, "--group-size=2", option)
     assert_each_sample_once(first, second)
-    assert_final(second, simulate([[0, 1, 2, 3]]))
+    assert_final(second, simulate(PAIRS))
 
 
 @pytest.mark.slow
