@@ -199,7 +199,8 @@ def _metadata_to_7(value: dict[str, Any]) -> None:
         objects["job.epochs"] = _with_items(objects["job.epochs"], is_over=False)
     if "job.first_call" in objects:  # no code has this digest, so these steps are never repeated
         script = {"code": "unknown", "arguments": 0, "mesh": ""}
-        objects["job.history"] = script | {"first_step": 0, "is_deterministic": True, "age": 0}
+        learned = {"first_step": 0, "is_deterministic": True, "clocks": "", "age": 0}
+        objects["job.history"] = script | learned
 
 
 # ---------------------------------------------------------------- from format 5 to 6

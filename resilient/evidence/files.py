@@ -1,8 +1,9 @@
 """Lets the suspicions outlive the process that has found them, and the job.
 
 Only a survivor can see what its objects have lost, and it may continue in a new process. So each
-suspicion goes at once to a file in the temporary directory of the node. When the job ends before
-its training does, the suspicions also go to the checkpoint directory, for the next start.
+suspicion goes at once to a file in the temporary directory of the node. With each checkpoint on
+disk, and when the job ends before its training does, new suspicions also go to the checkpoint
+directory.
 
 Each file belongs to one code version, because another version may protect these values.
 """
@@ -43,16 +44,6 @@ def append(path: str, suspicion: Suspicion) -> None:
     """Add a suspicion to a file of the node. If the disk is full, only this process knows it."""
     with suppress(OSError), open(path, "ab", buffering=0) as file:
         file.write(msgspec.json.encode(suspicion) + b"\n")
-
-
-def read_appended(path: str) -> list[Suspicion]:
-    """Return the suspicions in a file of the node, except for those that are not complete."""
-    found = []
-    with suppress(OSError), open(path, "rb") as file:
-        for line in file:
-            with suppress(msgspec.MsgspecError):
-                found.append(msgspec.json.decode(line, type=Suspicion))
-    return found
 
 
 def path_on_node(directory: str, training: int, code: str) -> str:

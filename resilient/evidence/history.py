@@ -28,6 +28,7 @@ class History(Replicated):
     Attributes:
         first_step: the steps can be repeated from each copy with at least this many steps.
         is_deterministic: False: two repetitions of the same steps have differed.
+        clocks: the small values that have differed in this way, although the model has not.
         earlier_code: the code version that has made the restored step, if it is another one.
         change: what is new in this generation, for people; "" if nothing is.
     """
@@ -36,6 +37,7 @@ class History(Replicated):
 
     def __init__(self, place: GenerationContext) -> None:
         self.first_step, self.is_deterministic = 0, True
+        self.clocks: list[str] = []
         self.earlier_code = self.change = ""
         self._point = place.resume_point
         arguments = [its for its in sys.argv[1:] if not _NO_SETTING.search(its)]
@@ -62,6 +64,7 @@ class History(Replicated):
             "mesh": self._mesh,
             "first_step": self.first_step,
             "is_deterministic": self.is_deterministic,
+            "clocks": "\n".join(self.clocks),
             "age": self._age + int(time.monotonic() - self._loaded_s) // _AGE_UNIT_S,
         }
 
@@ -76,5 +79,6 @@ class History(Replicated):
             self.cut("the arguments of the script have changed")
         else:
             self.is_deterministic &= state["is_deterministic"]
+            self.clocks = sorted({*self.clocks, *state["clocks"].splitlines()})
         if state["mesh"] != self._mesh:
             self.cut("the number of ranks or the mesh has changed")

@@ -11,11 +11,13 @@ process** (`RankContext.withholds`), so they cannot replace a good copy. Then it
 
 * If the states are equal, the lost values do not matter, or the steps have rebuilt them. The
   generation trains on.
-* If they differ, the job repeats the steps a second time. A value that differs in the same way
-  again ends the job. A small value that differs in another way is a clock or the like.
-* If the model differs in another way, the steps are not deterministic, and no comparison can show
-  anything. The job warns, and goes on. It does the same if it has no checkpoint from which it could
-  repeat the steps; see history.py.
+* If they differ, the job repeats the steps again, in new processes. A value that differs in the
+  same way twice in a row ends the job. The first run may have had old processes, so there may be a
+  third.
+* A small value that differs in another way each time is a clock or the like, and does not count.
+* If the model does so, the steps are not deterministic, and no comparison can show anything. The
+  job warns, and goes on. It does the same if it has no checkpoint from which it could repeat the
+  steps; see history.py.
 
 A job that starts from step 0 again has lost nothing. So a difference never ends it.
 """
@@ -42,14 +44,17 @@ from resilient.loop.steps import Steps
 from resilient.notices import warn
 from resilient.protocol import startup
 from resilient.protocol.anomalies import Checksums, Recomputation, RecomputationStage, Suspicion
-from resilient.protocol.check_records import SUSPICIONS
+from resilient.protocol.check_records import SUSPICIONS, read_suspicions
 from resilient.protocol.model import ResumeKind
 from resilient.state.copies.checkpoint_catalog import steps_in
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather_merged
+from resilient.state.threads import start_thread
 
 MAX_IN_PLAN = 20
 """A plan has only so many suspicions. Messages list all that the ranks know."""
+
+MAX_RUNS = 3
 
 _LAST_STEP = "the last step of the training"
 _NO_CHECKPOINT = "no earlier checkpoint was made by the same script on the same number of ranks"
@@ -94,7 +99,7 @@ class Evidence:
         self._is_on = context.client.has_agent and context.trial is None
         self.history = History(place)
         self._earlier: list[Suspicion] = []  # from the leader, other ranks and other code versions
-        self._has_changes = False
+        self._has_changes, self._num_stored = False, 0
         self._finding: Recomputation | ConfigError | None = None  # of the restore
         self._problem = ""  # why the recovery stays unverified; see `_warn`
         self._is_open = False  # a new suspicion would still count for this recovery
@@ -147,9 +152,10 @@ class Evidence:
         """Take in the suspicions of other processes. Return the files that this code has stored."""
         context, point, earlier_code = self._context, self._point, self.history.earlier_code
         self._earlier = list(self._order.suspicions if self._order else ())
-        _read_node(context)
+        for suspicion in read_suspicions(_path_of(context, CODE.digest)):
+            suspicions.found.setdefault(suspicion.name, suspicion)
         if earlier_code and (path := _path_of(context, earlier_code)):
-            self._earlier += files.read_appended(path)
+            self._earlier += read_suspicions(path)
         if self._place.rank or context.checkpoints is None or point.kind is not ResumeKind.DISK:
             return []
         stored = files.read_stored(context.checkpoints.directory)
@@ -177,14 +183,15 @@ class Evidence:
         """Return the request to compute the restored step again. Collective."""
         point, place, options = self._point, self._place, self._context.checkpoints
         values, group = checksums.read(self._protected.live), self._protected.context.peers()
-        sums = checksums.of_all(values, checksums.names_of_all(values, group), place.rank, group)
+        names = checksums.names_of_all(values, group)
+        sums = checksums.of_all(values, names, place.rank, group)
         on_disk = steps_in(options.directory) if options and not place.rank else []
         return Recomputation(
             RecomputationStage.REQUESTED,
             point.step,
             known.suspicions[:MAX_IN_PLAN],
             num_sections=self._protected.rank_state.num_sections,
-            checksums=sums,
+            checksums=tuple(its for its in sums if its[0] not in self.history.clocks),
             mesh=place.sizes,
             first_step=known.first_step,
             has_older_on_disk=any(known.first_step <= step < point.step for step in on_disk),
@@ -198,9 +205,11 @@ class Evidence:
         steps, running = self._steps, self._running
         if self._finding is not None:
             self._leave(self._finding)
-        steps.after_commit.insert(0, self._after_commit)
+        self._protected.disk.after_persist.append(self._store_in_background)
+        if self._problem or running is not None:
+            steps.after_commit.insert(0, self._after_commit)
         if running is None and self._is_open:
-            steps.before_optimizer.append(self._close_recovery)
+            steps.before_optimizer.append(self._at_first_vote)
             suspicions.listeners["recovery"] = self._note_late
             for suspicion in self._own().suspicions[:1]:
                 self._note_late(suspicion)
@@ -227,7 +236,16 @@ class Evidence:
             late = Recomputation(RecomputationStage.SUSPECTED, self._point.step, (suspicion,))
             self._steps.finding = self._steps.finding or late
 
-    def _close_recovery(self, _: Any = None) -> None:
+    def _store_in_background(self) -> None:
+        """Store new suspicions beside a checkpoint, because all nodes may be lost at once."""
+        if len(suspicions.found) > self._num_stored:
+            self._num_stored = len(suspicions.found)
+            start_thread("resilient-suspicions", keep_for_next_start, self._context)
+
+    def _at_first_vote(self, _: Any) -> None:
+        """Let further suspicions count only for the next recovery."""
+        hooks = self._steps.before_optimizer  # the steps iterate over this list
+        self._steps.before_optimizer = [its for its in hooks if its != self._at_first_vote]
         suspicions.listeners.pop("recovery", None)
 
     # ------------------------------------------------------------ in the repeated steps
@@ -297,16 +315,19 @@ class Evidence:
         if not differing:
             return
         known = self._of_all()
-        again = [name for name, its in differing if (name, its) in running.first_difference]
-        of_model = {name for name, _ in differing} & {*checksums.OF_MODEL, _LAST_STEP}
+        again = [name for name, its in differing if (name, its) in running.difference]
+        varying = {name for name, _ in differing}.difference(again)
+        is_model_steady = varying.isdisjoint((*checksums.OF_MODEL, _LAST_STEP))
         if (problem := self._why_inexact(running, known)) or not known.suspicions:
             self._end(replace(running, problem=problem, is_lasting=problem == _NOT_DETERMINISTIC))
-        elif not running.first_difference:
-            self._leave(replace(running, first_difference=differing))
-        elif of_model.difference(again):
-            self._end(replace(running, problem=_NOT_DETERMINISTIC, is_lasting=True))
-        elif again:
+        elif again and is_model_steady:
             self._refuse(running, known, again)
+        elif running.num_runs + 1 < MAX_RUNS:
+            self._leave(replace(running, num_runs=running.num_runs + 1, difference=differing))
+        elif is_model_steady:
+            self.history.clocks = sorted({*self.history.clocks, *varying})
+        else:
+            self._end(replace(running, problem=_NOT_DETERMINISTIC, is_lasting=True))
 
     def _why_inexact(self, running: Recomputation, known: _Knowledge) -> str:
         """Return why the repeated steps may differ although no value is lost, or ""."""
@@ -316,7 +337,7 @@ class Evidence:
             return "the settings of the script have changed"
         if self._steps.rounds is not None:
             return "a checkpoint lacks the optimizer state of some groups of DiLoCo"
-        # Each process then chooses its kernels by their speed, and keeps them for both repetitions.
+        # Each process then chooses its kernels by their speed, and may choose alike in all runs.
         is_timed = self._device.type == "cuda" and torch.backends.cudnn.benchmark
         return _NOT_DETERMINISTIC if is_timed else ""
 
@@ -338,8 +359,8 @@ class Evidence:
             kept = f"The corrected script will continue from the checkpoint of step {running.step}"
         text = (
             f"the training depends on a value that a recovery does not restore. The job has "
-            f"repeated the steps from {self._point.step} to {running.step} twice, and both times "
-            f"got another result for {', '.join(differing[:MAX_IN_PLAN])}. "
+            f"repeated the steps from {self._point.step} to {running.step} several times, and "
+            f"each time got another result for {', '.join(differing[:MAX_IN_PLAN])}. "
             f"{_list_of(known.suspicions)} {kept}"
         )
         if self._place.rank == 0 and running.is_saved:
@@ -349,16 +370,16 @@ class Evidence:
         self._leave(ConfigError(text))
 
     def close(self) -> None:
-        """Let further suspicions count only for the next recovery."""
-        self._close_recovery()
+        """Remove the hooks that would outlive the call."""
+        suspicions.listeners.pop("recovery", None)
         self._protected.sections.after_end.clear()
+        self._protected.disk.after_persist.clear()
 
 
 def _list_of(found: tuple[Suspicion, ...]) -> str:
-    return (
-        f"These values may be lost. {suspicions.describe(found)} To accept the loss of a value, "
-        f'call job.mark_handled("{found[0].name}") before job.protect().'
-    )
+    accept = f'job.mark_handled("{found[0].name}") before job.protect()'
+    texts = " ".join(suspicions.describe(found))
+    return f"These values may be lost. {texts} To accept the loss of a value, call {accept}."
 
 
 def _refusal_in(stored: list[StoredSuspicions], step: int, known: _Knowledge) -> str:
@@ -381,11 +402,6 @@ def _path_of(context: ProcessContext, code: str) -> str:
     return context.node_directory and files.path_on_node(context.node_directory, training, code)
 
 
-def _read_node(context: ProcessContext) -> None:
-    for suspicion in files.read_appended(_path_of(context, CODE.digest)):
-        suspicions.found.setdefault(suspicion.name, suspicion)
-
-
 def _store(context: ProcessContext, content: StoredSuspicions) -> None:
     if context.checkpoints is not None and context.client.may_persist and content.suspicions:
         with suppress(OSError):  # the write of the checkpoint has failed, too, and has said so
@@ -393,11 +409,11 @@ def _store(context: ProcessContext, content: StoredSuspicions) -> None:
 
 
 def keep_for_next_start(context: ProcessContext) -> None:
-    """Store the suspicions of this node, because the job ends before its training does."""
+    """Store the suspicions of this node in the checkpoint directory. Any thread may call this."""
     if context.step and context.trial is None:
-        _read_node(context)
-        found = suspicions.without(suspicions.found.values(), suspicions.handled)
-        _store(context, StoredSuspicions(CODE.digest, found))
+        found = [*suspicions.found.values(), *read_suspicions(_path_of(context, CODE.digest))]
+        unhandled = suspicions.without(found, [*suspicions.handled])
+        _store(context, StoredSuspicions(CODE.digest, unhandled))
 
 
 def end_training(context: ProcessContext, rank: int) -> None:

@@ -49,15 +49,15 @@ def without(suspicions: Iterable[Suspicion], names: Collection[str]) -> tuple[Su
     return tuple(by_name.values())
 
 
-def describe(suspicions: Iterable[Suspicion]) -> str:
-    """Return sentences about these values. Those with the same reason share them."""
+def describe(suspicions: Iterable[Suspicion]) -> list[str]:
+    """Return a text for each reason, with the names of its values."""
     names: dict[tuple[str, str], list[str]] = {}
     for name, why, advice in suspicions:
         names.setdefault((why, advice.rstrip(".")), []).append(name)
-    return " ".join(
+    return [
         f"{', '.join(its)}: {why}." + (advice and f" {advice}.")
         for (why, advice), its in names.items()
-    )
+    ]
 
 
 def clear() -> None:

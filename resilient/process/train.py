@@ -46,7 +46,7 @@ from resilient.errors import (
     ResilientError,
     UnsupportedFormat,
 )
-from resilient.evidence import recomputation
+from resilient.evidence import recomputation, suspicions
 from resilient.host_memory import private_bytes
 from resilient.loop import sections
 from resilient.loop.batch_hooks import bad_batch_of
@@ -923,6 +923,7 @@ class _Worker:
             client.page.act(Activity.REHEARSING)
             state = functools.partial(_state, exact=context.exact, parallel=None)
             self._rehearsed = rehearse(self._call, order, client.has_order, state, context)
+            suspicions.clear()  # they are not about the real training
             client.page.act(Activity.WAITING)
 
     def wait_for_start(self) -> wire.Start:

@@ -201,7 +201,8 @@ class Recomputation(Struct, frozen=True, tag=True, omit_defaults=True):
         skipped: the steps that the state has skipped. An older checkpoint may lack them.
         is_start: an earlier start of the job has made the state.
         is_saved: the state is on disk.
-        first_difference: the checksums that have differed after the first repetition.
+        num_runs: how often the repeated steps have differed so far.
+        difference: the checksums that have differed in the last of these runs.
         problem: why it has ended without evidence, for people; "" if no warning is due.
         is_lasting: each later recomputation would have this problem, too.
     """
@@ -218,14 +219,15 @@ class Recomputation(Struct, frozen=True, tag=True, omit_defaults=True):
     skipped: StepSpans = ()
     is_start: bool = False
     is_saved: bool = False
-    first_difference: Checksums = ()
+    num_runs: int = 0
+    difference: Checksums = ()
     problem: str = ""
     is_lasting: bool = False
 
     def __str__(self) -> str:
         if self.stage is RecomputationStage.ENDED:
             return f"returning to the checkpoint of step {self.step} after the repeated steps"
-        if self.first_difference:
+        if self.num_runs:
             return "the repeated steps have differed, so the job repeats them once more"
         return f"repeating steps to verify the recovery to step {self.step}"
 

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from enum import IntEnum
 from pathlib import Path
 
 import msgspec
+
+from resilient.protocol.anomalies import Suspicion
 
 VARIABLE = "RESILIENT_CHECK"
 """The environment variable in which the ranks get their `TrialRun`, as JSON."""
@@ -137,12 +140,14 @@ class Recording:
         steps: for each call of `optimizer.step()`, the records by rank.
         is_cut: the run has ended before the train function would have returned.
         paths: the rows of the file `PATHS`.
+        suspicions: those of all ranks. They may have repetitions.
     """
 
     headings: list[Heading]
     steps: list[dict[int, StepRecord]]
     is_cut: bool = False
     paths: tuple[tuple[str, str, str], ...] = ()
+    suspicions: tuple[Suspicion, ...] = ()
 
 
 def read_recording(*directories: Path) -> Recording:
@@ -171,4 +176,17 @@ def read_recording(*directories: Path) -> Recording:
     is_cut = (directories[-1] / CUT).exists()
     table = directories[-1] / PATHS
     paths = tuple(map(tuple, msgspec.json.decode(table.read_bytes()))) if table.exists() else ()
-    return Recording(list(headings.values()), [steps[key] for key in sorted(steps)], is_cut, paths)
+    suspicions = tuple(one for its in directories for one in read_suspicions(its / SUSPICIONS))
+    in_order = [steps[key] for key in sorted(steps)]
+    return Recording(list(headings.values()), in_order, is_cut, paths, suspicions)
+
+
+def read_suspicions(path: str | Path) -> list[Suspicion]:
+    """Return the suspicions in a file with one on each line. A killed rank may leave half a
+    line."""
+    found = []
+    with suppress(OSError), open(path, "rb") as file:
+        for line in file:
+            with suppress(msgspec.MsgspecError):
+                found.append(msgspec.json.decode(line, type=Suspicion))
+    return found

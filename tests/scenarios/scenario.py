@@ -71,6 +71,9 @@ of each that is inside on these nodes (on all, if none is named).
     failed w0 mismatch step=36   the states of the replicas differ
     failed w0 way=1 step=36      a kept loader needs this way
     failed w0 empty step=36      a NameError has followed an empty pass; oldest=: the step on disk
+    failed w0 recomputation=requested step=36
+                                 a stage of a `Recomputation`. "older": the disk has an older step;
+                                 "young": it may begin at step 0; first=: see `first_step`
     fixed w0                     its loader allows no other size
     room n0                      the node has memory for spares; "none": it has none
 
@@ -96,6 +99,8 @@ from resilient.protocol.anomalies import (
     Partners,
     Poison,
     Precautions,
+    Recomputation,
+    RecomputationStage,
     Rereading,
     WrongStep,
     describe_steps,
@@ -164,6 +169,8 @@ def show_precautions(precautions: Precautions) -> str:
     text += f"; way {precautions.way}" * bool(precautions.way)
     text += "; verifies at once" * precautions.verifies_at_once
     text += "; without partners" * (precautions.partners is Partners.RANK_BOUND)
+    if (its := precautions.recomputation) is not None:
+        text += f"; recomputation of {its.step} {its.stage.value}" + ", saved" * its.is_saved
     first = precautions.first_result
     text += f"; verifies {first.step}" if first else ""
     text += f" on the {first.then.value}" if first and first.then is not NextRun.LAST else ""
@@ -381,6 +388,22 @@ def _error(line: Line) -> ErrorInfo:
     return ErrorInfo(name, where, harm=harm, checkpoint=bad, outage=_outage(line), **flags)
 
 
+def _recomputation(line: Line, state: JobState) -> ErrorInfo:
+    stage = RecomputationStage(line.options["recomputation"])
+    assert state.plan is not None
+    if running := state.plan.resume_point.precautions.running_recomputation:
+        found = replace(running, stage=stage, num_runs=running.num_runs + 1)
+    else:
+        flags = {
+            "has_older_on_disk": "older" in line.words,
+            "may_begin_again": "young" in line.words,
+        }
+        found = Recomputation(
+            stage, line.number("step"), (), first_step=line.number("first", 0), **flags
+        )
+    return ErrorInfo("", "", recomputation=found)
+
+
 def _outage(line: Line) -> str:
     return "OSError: stale" * ("outage" in line.words)
 
@@ -390,7 +413,8 @@ def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
         step = line.number("step", 0)
         more = {}
         if cls is ev.WorkerFailed:
-            more = {"error": _error(line), "in_collective": "collective" in line.words}
+            error = _recomputation(line, state) if "recomputation" in line.options else _error(line)
+            more = {"error": error, "in_collective": "collective" in line.words}
         event: ev.Event = cls(
             worker=line.worker(),
             generation=_generation(line, state),

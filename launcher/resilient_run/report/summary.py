@@ -75,6 +75,11 @@ from resilient_run.decisions.members.placement import is_chosen, show
 from resilient_run.report.journal import GaveUp, InBucket, Journal, Record, StepSeen, TookOver
 from resilient_run.report.pace import PaceCurve, PaceMarks
 
+_VERIFIED = (
+    "the steps were repeated to find out whether the training depends on a value that a recovery "
+    "may not restore; resilient check lists these values"
+)
+
 
 class Site(NamedTuple):
     """A node, and the name of its machine for the scheduler. This is "" if it is not known."""
@@ -848,6 +853,7 @@ class Summarizer:
             self.open.step = max(self.open.step, plan.resume_point.step)
             self.open.world_size = self.world_size
             self.open.attempts.append(_RecoveryFaults(plan=plan))
+            self.open.notes += [_VERIFIED] * bool(point.precautions.running_recomputation)
 
     def _launch(self, plan: Plan, now_s: float) -> None:
         """Note the start of the workers before any train function was called."""

@@ -45,7 +45,11 @@ class DiskSurvey(NamedTuple):
 
 
 class DiskSaver:
-    """The share of this rank in the checkpoints on disk."""
+    """The share of this rank in the checkpoints on disk.
+
+    Attributes:
+        after_persist: functions that are called when `persist` has begun a checkpoint.
+    """
 
     def __init__(
         self,
@@ -60,6 +64,7 @@ class DiskSaver:
         self._memory = memory
         self._sources = sources
         self._poison = poison
+        self.after_persist: list[Callable[[], None]] = []
         self._shards: list[int] = []  # those that this rank writes, in this order
         self._publishes = False  # this rank publishes the complete checkpoints
 
@@ -141,6 +146,8 @@ class DiskSaver:
             self._memory.copy(step)
         else:
             self._memory.store_record(step)
+        for call in self.after_persist:
+            call()
 
     def persist_last(
         self, order: Persist, request: DiskRequest, is_stale: Callable[[], bool] = lambda: False

@@ -17,6 +17,7 @@ from msgspec import structs
 
 from resilient.protocol import events as ev
 from resilient.protocol.activity import ServiceUse
+from resilient.protocol.anomalies import Suspicion
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
     Config,
@@ -205,6 +206,8 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
         return st.sampled_from(args)
     if issubclass(hint, enum.Enum):
         return st.sampled_from(hint)
+    if hint is Suspicion:
+        return st.builds(hint, _text, _text, _text)
     if hint is ServiceUse:
         return st.builds(hint, _any(int), _any(int), _any(float))
     assert issubclass(hint, msgspec.Struct), hint

@@ -43,6 +43,17 @@ def note_finding(draft: DecisionDraft, recomputation: Recomputation) -> None:
     end_without_fault(draft, str(recomputation))
 
 
+def is_requested(state: JobState) -> bool:
+    current = state.precautions.recomputation
+    return current is not None and current.stage is RecomputationStage.REQUESTED
+
+
+def renews(state: JobState) -> bool:
+    """Return whether the next generation needs new processes, because it repeats steps that have
+    differed. A value that outlives a call of the train function would differ in each run."""
+    return state.recomputation is not None and state.recomputation.num_runs > 0
+
+
 def end_if_passed(draft: DecisionDraft) -> None:
     """Forget the recomputation if the training has got beyond its step, or takes another way."""
     state, current = draft.state, draft.state.precautions.recomputation
@@ -90,7 +101,7 @@ def _begin(draft: DecisionDraft, request: Recomputation) -> None:
         return
     _put(draft, replace(request, stage=RecomputationStage.SAVING))
     if state.config.persists:
-        ending.save_first(draft, "the repeated steps might differ")
+        ending.save_first(draft, "the job keeps its newest state while it repeats steps")
 
 
 def _has_older(state: JobState, request: Recomputation) -> bool:

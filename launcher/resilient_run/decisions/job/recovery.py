@@ -749,7 +749,7 @@ def _next_plan(
         return Ending(Outcome.UNRECOVERABLE, "no store could be opened for the ranks to meet at")
     # Nothing overwrites the wrong weights of a model outside of the train function.
     begins_again = state.has_anomaly and resume_point.kind is ResumeKind.INITIAL
-    renews = begins_again or is_too_full_to_recover(state.root_cause)
+    renews = begins_again or is_too_full_to_recover(state.root_cause) or evidence.renews(state)
     seed = last.seed or round(1e9 * now_s)  # the nanoseconds of a clock are random enough for this
     plan = Plan(generation, (), store, resume_point, in_new_processes=renews, seed=seed)
     plan = replace(plan, renewed=tuple(filter(state.worker, state.recovery.renewed)))

@@ -339,7 +339,8 @@ def _decide(draft: DecisionDraft) -> None:
     if verdict.outcome is None and _renews_last_copy(draft):
         ending.save_first(draft, "the new processes might fail to start")
     elif verdict.outcome is None:
-        draft.why(verdict.reason)
+        if not evidence.is_requested(draft.state):
+            draft.why(verdict.reason)
         slow_remedies.replace_node(draft)
         slow_links.order_test(draft)
     elif verdict.outcome is not Outcome.DRAINED:

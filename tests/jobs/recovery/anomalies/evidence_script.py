@@ -74,11 +74,16 @@ def main(job, args: argparse.Namespace) -> None:
     job.protect(model=model, optimizer=optimizer, stats=stats)
     if job.step:
         report("first batch")
-    counter = itertools.count()
+    # The job sets back the variables of a script, but not those of a library.
+    counter = (
+        vars(os).setdefault("counter", itertools.count()) if args.outside else itertools.count()
+    )
     try:
         for step in range(job.step, NUM_STEPS):
             make_step(model, optimizer, stats, step, next(counter), args.effect)
             stats.clock = time.time() if args.clock else 0.0
+            if step == 1:
+                report("step")
             if step + 1 == args.stop:
                 job.stop()
             job.commit()
@@ -98,4 +103,5 @@ if __name__ == "__main__":
     parser.add_argument("--stop", type=int)
     parser.add_argument("--fsdp", action="store_true")
     parser.add_argument("--clock", action="store_true")
+    parser.add_argument("--outside", action="store_true")
     main(parser.parse_args())

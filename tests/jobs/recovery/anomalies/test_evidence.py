@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 
 import pytest
@@ -47,6 +48,7 @@ def test_a_harmless_value_costs_only_repeated_steps_even_with_a_further_fault(la
     run = run_job(launcher, f"{KILL} --inject=kill:rank=0,step=13,generation=2 --max-restarts=0")
     assert_right(run)
     assert resumed_steps(run) == [0, 14, 12, 12], run.text()
+    assert "the steps were repeated to find out" in run.stderr
 
 
 def test_a_harmful_value_ends_each_start_until_it_is_handled(launcher, tmp_path):
@@ -68,7 +70,10 @@ def test_a_harmful_value_ends_each_start_until_it_is_handled(launcher, tmp_path)
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", ["--moment=restore --rank=1", "--fsdp --moment=restore"])
 def test_a_clock_is_no_difference_and_does_not_hide_that_of_a_metric(launcher, arguments):
-    assert_right(run_job(launcher, KILL, f"--clock {arguments}"))
+    run = run_job(launcher, f"{KILL} --inject=kill:rank=0,step=22", f"--clock {arguments}")
+    assert_right(run)
+    runs = [plan.resume_point.precautions.running_recomputation for plan in run.plans()]
+    assert [its.step for its in runs if its] == [14, 14, 14, 22], "the job remembers the clock"
     run = run_job(launcher, KILL, f"--clock --effect=metric {arguments}")
     assert_refused(run, "another result for stats.total.")
 
@@ -89,6 +94,31 @@ def test_a_suspicion_at_the_first_batch_still_counts_for_its_recovery(launcher):
 @pytest.mark.slow
 def test_a_suspicion_outlasts_its_process(launcher):
     assert_refused(run_job(launcher, f"{KILL} --new-processes", "--effect=weights"))
+
+
+@pytest.mark.slow
+def test_a_value_that_the_survivors_keep_does_not_look_like_noise(launcher):
+    assert_refused(run := run_job(launcher, KILL, "--effect=weights --outside"))
+    assert resumed_steps(run) == [0, 14, 12, 12, 12]
+
+
+@pytest.mark.slow
+def test_the_next_start_knows_the_suspicions_of_a_job_that_was_killed(launcher, tmp_path):
+    options = f"--checkpoint-dir={tmp_path / 'saved'} --checkpoint-every=8"
+    words = "--effect=weights", "--moment=step", "--rank=1"
+    stuck = "--inject=hang-in-python:rank=0,step=10"
+    job = Launch(launcher, *options.split(), stuck, script=SCRIPT, arguments=words, num_ranks=2)
+
+    def is_written() -> bool:
+        saved = tmp_path / "saved"
+        return steps_in(saved) == [8] and any(saved.glob(".suspicions-*.json"))
+
+    job.wait_until(is_written, "the checkpoint and the suspicion are on disk")
+    job.signal(signal.SIGKILL)
+    job.wait()
+    job.assert_nothing_left()
+    assert_right(run := run_job(launcher, options, " ".join(words)), "weights")
+    assert resumed_steps(run) == [8, 0]
 
 
 @pytest.mark.slow
@@ -131,7 +161,7 @@ def test_steps_that_are_not_deterministic_get_one_warning(launcher, tmp_path, ha
     assert run.code == 0 and not run.missed, run.text()
     (warning,) = run.warnings
     assert "not deterministic" in warning and "helper.count" in warning
-    assert resumed_steps(run) == [0, 14, 12, 12, *[14] * has_disk, 22]
+    assert resumed_steps(run) == [0, 14, 12, 12, 12, *[14] * has_disk, 22]
 
 
 @pytest.mark.slow
