@@ -1,6 +1,7 @@
 """Finds out by repeated steps whether a value that a recovery does not restore has any effect.
+Begin to read at recomputation.py.
 
-Begin to read at recomputation.py. Other packages need only `suspicions.suspect`.
+Other packages need only `suspicions.suspect`.
 
     suspicions.py     collects the values that a recovery may lose
     files.py          lets them outlive the process and the job

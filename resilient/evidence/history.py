@@ -22,7 +22,7 @@ _NO_SETTING = re.compile(r"/|^--local[-_]rank=")
 _AGE_UNIT_S, _MAX_YOUNG_AGE = 600, 2
 
 
-class History(Replicated):
+class TrainingHistory(Replicated):
     """The circumstances under which the steps of a state were made. This is a protected object.
 
     Attributes:

@@ -38,7 +38,7 @@ from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.evidence import checksums, files, suspicions
 from resilient.evidence.files import StoredSuspicions
-from resilient.evidence.history import History
+from resilient.evidence.history import TrainingHistory
 from resilient.loop.context import ProcessContext
 from resilient.loop.steps import Steps
 from resilient.notices import warn
@@ -65,7 +65,7 @@ class _Knowledge(NamedTuple):
     """What one rank knows, or what all ranks know together.
 
     Attributes:
-        first_step: see `History`.
+        first_step: see `TrainingHistory`.
         has_changes: the script has other objects or hyperparameters than its checkpoint.
     """
 
@@ -97,7 +97,7 @@ class Evidence:
         self._order = self._point.precautions.recomputation
         self._running = self._point.precautions.running_recomputation  # until its conclusion
         self._is_on = context.client.has_agent and context.trial is None
-        self.history = History(place)
+        self.history = TrainingHistory(place)
         self._earlier: list[Suspicion] = []  # from the leader, other ranks and other code versions
         self._has_changes, self._num_stored = False, 0
         self._finding: Recomputation | ConfigError | None = None  # of the restore
@@ -105,7 +105,7 @@ class Evidence:
         self._is_open = False  # a new suspicion would still count for this recovery
         self._values: dict[str, bytes] | None = None  # of the repeated step
         if path := _path_of(context, CODE.digest):
-            suspicions.listeners["file"] = partial(files.append, path)
+            suspicions.listen("file", partial(files.append, path))
 
     @property
     def repeats_last_start(self) -> bool:
@@ -146,7 +146,7 @@ class Evidence:
         self._has_changes, committed = True, self._protected.live.committed
         self.history.cut("the protected objects have changed")
         assert committed is not None
-        committed.snapshot.metadata.objects[History.NAME] = self.history.state_dict()
+        committed.snapshot.metadata.objects[TrainingHistory.NAME] = self.history.state_dict()
 
     def _read_files(self) -> list[StoredSuspicions]:
         """Take in the suspicions of other processes. Return the files that this code has stored."""
@@ -210,7 +210,7 @@ class Evidence:
             steps.after_commit.insert(0, self._after_commit)
         if running is None and self._is_open:
             steps.before_optimizer.append(self._at_first_vote)
-            suspicions.listeners["recovery"] = self._note_late
+            suspicions.listen("recovery", self._note_late)
             for suspicion in self._own().suspicions[:1]:
                 self._note_late(suspicion)
         if running is None:
@@ -246,7 +246,7 @@ class Evidence:
         """Let further suspicions count only for the next recovery."""
         hooks = self._steps.before_optimizer  # the steps iterate over this list
         self._steps.before_optimizer = [its for its in hooks if its != self._at_first_vote]
-        suspicions.listeners.pop("recovery", None)
+        suspicions.listen("recovery", None)
 
     # ------------------------------------------------------------ in the repeated steps
 
@@ -371,7 +371,7 @@ class Evidence:
 
     def close(self) -> None:
         """Remove the hooks that would outlive the call."""
-        suspicions.listeners.pop("recovery", None)
+        suspicions.listen("recovery", None)
         self._protected.sections.after_end.clear()
         self._protected.disk.after_persist.clear()
 

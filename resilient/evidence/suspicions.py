@@ -16,8 +16,7 @@ found: dict[str, Suspicion] = {}
 handled: set[str] = set()
 """The arguments of `job.mark_handled` in this process."""
 
-listeners: dict[str, Callable[[Suspicion], None]] = {}
-"""The functions that get each new suspicion, by their purpose."""
+_listeners: dict[str, Callable[[Suspicion], None]] = {}
 
 
 def suspect(name: str, why: str, advice: str) -> None:
@@ -34,8 +33,16 @@ def suspect(name: str, why: str, advice: str) -> None:
     if name in found or is_covered(name, handled):
         return
     suspicion = found[name] = Suspicion(name, why, advice)
-    for listener in list(listeners.values()):
+    for listener in list(_listeners.values()):
         listener(suspicion)
+
+
+def listen(purpose: str, listener: Callable[[Suspicion], None] | None) -> None:
+    """Pass each new suspicion to a function, which replaces the last one with this purpose."""
+    if listener is None:
+        _listeners.pop(purpose, None)
+    else:
+        _listeners[purpose] = listener
 
 
 def is_covered(name: str, names: Collection[str]) -> bool:
@@ -62,5 +69,5 @@ def describe(suspicions: Iterable[Suspicion]) -> list[str]:
 
 def clear() -> None:
     """Forget everything, because the training has finished."""
-    for known in found, handled, listeners:
+    for known in found, handled, _listeners:
         known.clear()

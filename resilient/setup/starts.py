@@ -58,8 +58,11 @@ def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
     Raises:
         CheckpointUnreadable: the directory cannot be changed.
     """
-    if point.precautions.running_recomputation:  # the newer checkpoint is the good one
-        return
+    if not point.precautions.running_recomputation:  # else the newer checkpoint is the good one
+        _leave_newer(options, point)
+
+
+def _leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
     is_chosen, spike = bool(options.chosen_step()), point.precautions.spike
     if is_chosen or spike or point.damaged_steps:
         try:

@@ -443,7 +443,7 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
     assert state.plan is not None
     chosen = without_waiting(state, chosen)
     found = find_state(state, chosen)
-    wait = _for_lost_nodes(state, now_s, found, by_s)
+    wait = _for_newer_step(state, now_s, found, by_s)
     # Two generations that train at the same time would write different states for the same step.
     for_orphans = waits.for_orphans(state, now_s)
     is_settled = not (wait or for_orphans)
@@ -581,6 +581,14 @@ def _scanner(state: JobState, chosen: Membership) -> Worker | None:
     return next(iter(ready or state.workers_of(chosen.filled) or chosen.idle.values()), None)
 
 
+def _for_newer_step(state: JobState, now_s: float, found: Found, by_s: float) -> Wait | None:
+    """Return the result of `_for_lost_nodes`, unless the job looks for an older step and has it."""
+    running = state.recomputation
+    if running is not None and (found.resume_point or running.may_begin_again):
+        return None
+    return _for_lost_nodes(state, now_s, found, by_s)
+
+
 def _for_lost_nodes(state: JobState, now_s: float, found: Found, by_s: float) -> Wait | None:
     """Return the wait for lost nodes, if their workers may have a newer step than the resume point.
 
@@ -588,8 +596,6 @@ def _for_lost_nodes(state: JobState, now_s: float, found: Found, by_s: float) ->
     may still be unreachable.
     """
     point, config = found.resume_point, state.config
-    if (running := state.recomputation) is not None and (point or running.may_begin_again):
-        return None  # repeated steps leave no copy
     step, kind = (0, None) if point is None else (point.step, point.kind)
     is_live = kind is ResumeKind.MEMORY and not found.is_checkpoint
     is_sure = is_live or (kind is not None and not state.generation.commit_status_unknown)
