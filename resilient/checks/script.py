@@ -18,8 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.optim.swa_utils import AveragedModel
 
-from resilient.checks.carried import CarriedVariables
-from resilient.checks.corrections import refusal_of
+from resilient.checks.carried import CarriedVariables, refusal_of
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.evidence.suspicions import suspect
@@ -70,8 +69,8 @@ class ScriptChecks:
         self._is_first_rank = generation_context.rank == generation_context.generation == 0
         carried = CarriedVariables(objects.values(), is_restored, handled)
         # A fault may have come before the check was complete.
-        is_new = self._is_first_rank or generation_context.resume_point.step <= 2
-        self._carried = carried if is_new and generation_context.rank == 0 else None
+        is_new = generation_context.generation == 0 or generation_context.resume_point.step <= 2
+        self._carried = carried if is_new else None
         self._hook = None
         if all(isinstance(value, _WITHOUT_OPTIMIZERS) for value in objects.values()):
             self._hook = register_optimizer_step_pre_hook(self._check_optimizer)

@@ -154,7 +154,7 @@ def noisy(job, loader, protect, step, model, groups):
 
 
 def test_what_is_printed_counts_but_no_clock_and_no_counter_that_follows_the_job(capfd):
-    assert names_in(said_by(capfd, noisy)) == ["index", "num_lines", "num_samples", "rate"]
+    assert names_in(said_by(capfd, noisy)) == ["index", "num_lines", "rate"]
 
 
 class Warmup:

@@ -1,20 +1,34 @@
-"""Reads from the source of a loop whether a fault would reset its variables; see carried.py."""
+"""Reads from the source of a loop whether a fault would reset its variables."""
 
 from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from resilient.checks.liveness import Loop, Names, filled_by, read_by, stored
-from resilient.checks.source_writes import FORMS, POSITION, places_in, positions_in, used_by
+from resilient.checks.carried.source_writes import (
+    FORMS,
+    POSITION,
+    caches_in,
+    places_in,
+    positions_in,
+    positions_of,
+    used_by,
+    written_in,
+)
+from resilient.checks.liveness import FUNCTIONS, Loop, Names, filled_by, read_by, stored
 
 _HANDLE = re.compile(r"\.submit\(|(Thread|Process|Popen|async_save)\(|async_op=True")
 _ENDS_STEP = re.compile(r"step_due|sync_gradients|zero_grad\(|opt\w*\.step\(|\.step\(opt")
 _EMPTY = re.compile(
     r"(0|0\.0|None|False|\[\]|\{\})$|(\w+\.)?(zeros\w*|list|dict|set|Counter|defaultdict)\(|torch\.tensor\(0"
 )
+_RANDOM = re.compile(r"\b(rand\w*|normal_?|uniform_?|choices?|permutation|multinomial)\(")
+_REFERS = re.compile(
+    r"[A-Z]\w*|\w*(parameters|modules|optimizer|wrap|compile|shard)\w*|list|to|sum|numel|len"
+)
+_RANK = re.compile(r"rank|is_main|master")
 _WEIGHTS = frozenset(
     {"parameters", "named_parameters", "buffers", "named_buffers", "state_dict", "weight", "bias"}
 )
@@ -26,9 +40,11 @@ def first_value(function: ast.FunctionDef, name: str, loop: Loop, tree: ast.Modu
 
     A value from `job.step` or from `loader.num_done` is right after a fault, too.
     """
-    values = _values_before(function, name, loop, tree)
-    positions = positions_in(function)
-    if not values or any(POSITION.search(its) or its in positions for its in values):
+    values = _values_before(function, name, loop, tree) or ["None"] * _is_read_later(name, loop)
+    if not values:
+        return None
+    positions = positions_of(function, tree)
+    if any(POSITION.search(its) or its in positions for its in values):
         return None
     if _is_stop_flag(name, function, loop) or _is_handle(name, loop):
         return None
@@ -49,6 +65,53 @@ def _values_before(function: ast.FunctionDef, name: str, loop: Loop, tree: ast.M
     ]
     values += [name] if name in stored(function.args) else []
     return values
+
+
+def _is_read_later(name: str, loop: Loop) -> bool:
+    """Return whether a loop surely reads a variable in a later turn than it has set it.
+
+    Liveness alone would also name a variable that two `if` with the same condition set and read.
+    """
+    uses = list(_uses(name, loop.body))
+    if uses and isinstance(uses[0].ctx, ast.Load):
+        return True
+    users = [its for its in loop.body if name in read_by(its) | stored(its)]
+    first, others = next(iter(users), None), users[1:]
+    if not isinstance(first, ast.If) or first.orelse or name not in stored(first):
+        return False
+    is_simple = (ast.Assign, ast.AugAssign, ast.Expr)
+    direct = (
+        its for its in others if isinstance(its, is_simple) and " if " not in ast.unparse(its)
+    )
+    return name not in stored(*others) and name in read_by(*direct)
+
+
+def _uses(name: str, nodes: Iterable[ast.AST]) -> Iterator[ast.Name]:
+    """Yield the uses of a variable in the order in which they run, without nested functions."""
+    for node in nodes:
+        if isinstance(node, ast.Name) and node.id == name:
+            yield node
+        elif isinstance(node, (ast.Assign, ast.NamedExpr)):
+            yield from _uses(name, reversed(list(ast.iter_child_nodes(node))))
+        elif name in read_by(node) | stored(node) and not isinstance(node, FUNCTIONS):
+            yield from _uses(name, ast.iter_child_nodes(node))
+
+
+def is_warm_up(name: str, function: ast.FunctionDef, loop: Loop) -> bool:
+    """Return whether only the first steps set a variable, as in `if job.step < 100: rate = ...`.
+    Its last value may well be the one with which it begins."""
+    counters = positions_in(function).union(
+        *(stored(its.target) for its in ast.walk(loop) if isinstance(its, ast.For))
+    )
+    left = set(_assignments(name, loop))
+    for node in (its for its in ast.walk(loop) if isinstance(its, ast.If)):
+        test, changing = node.test, stored(loop) - counters - stored(*node.body) | {name}
+        if isinstance(test, ast.Compare) and isinstance(test.ops[0], (ast.Lt, ast.LtE)):
+            is_counted = POSITION.search(ast.unparse(test.left)) or places_in(test.left) & counters
+            inside = {its for top in node.body for its in ast.walk(top)} & left
+            if is_counted and not read_by(test, *inside) & changing:
+                left -= inside
+    return not left
 
 
 def _assignments(name: str, loop: Loop) -> list[ast.AST]:
@@ -83,7 +146,8 @@ def _sets(name: str, node: ast.AST, of_loop: Names, counters: Names) -> bool:
     """
     if isinstance(node, ast.If) and ast.unparse(node.test).startswith(f"{name} is None"):
         is_changing = used_by(node.test, *node.body) & (of_loop | counters) - {name}
-        return name in stored(*node.orelse) or (name in stored(node) and bool(is_changing))
+        is_other = bool(is_changing or _RANDOM.search(ast.unparse(node)))
+        return name in stored(*node.orelse) or (name in stored(node) and is_other)
     if isinstance(node, ast.For) and name not in stored(node.target):
         of_loop, counters = stored(node), counters | stored(node.target)
     elif not isinstance(node, (ast.If, ast.With, ast.While, ast.Try, ast.ExceptHandler)):
@@ -118,6 +182,48 @@ def ends_with_step(name: str, loop: Loop) -> bool:
     return False
 
 
+def later_loops(function: ast.FunctionDef, running: Loop) -> list[Loop]:
+    """Return the loops over `job.epochs` that follow the running one in the body of a function."""
+    loops = (
+        its for its in function.body if isinstance(its, ast.For) and its.lineno > running.lineno
+    )
+    return [its for its in loops if ".epochs(" in ast.unparse(its.iter)]
+
+
+def loops_over(loader: str, outer: Loop) -> list[ast.For]:
+    loops = (its for its in outer.body if isinstance(its, ast.For))
+    return [its for its in loops if loader in read_by(its.iter)][:1]
+
+
+def empty_containers(function: ast.FunctionDef, first: Loop, second: Loop) -> dict[str, Any]:
+    """Return the lists and dicts that a function will create between two of its loops."""
+    between = (its for its in function.body if first.lineno < its.lineno < second.lineno)
+    pairs = (pair for its in between if isinstance(its, ast.Assign) for pair in written_in(its))
+    texts = ((ast.unparse(place), ast.unparse(value)) for place, value in pairs)
+    return {name: ast.literal_eval(text) for name, text in texts if text in ("[]", "{}")}
+
+
+def in_each_step(block: Sequence[ast.stmt]) -> Iterator[ast.stmt]:
+    """Yield the simple statements of a block that run in each step, if only on one rank."""
+    for node in block:
+        is_due = isinstance(node, ast.If) and (
+            _ends_step(node) or _RANK.search(ast.unparse(node.test))
+        )
+        if is_due or isinstance(node, ast.With):
+            yield from in_each_step(node.body)  # type: ignore[attr-defined]
+        elif isinstance(node, (ast.Expr, ast.Assign, ast.Delete)):
+            yield node
+
+
+def emptied_by(node: ast.stmt) -> list[ast.expr]:
+    """Return the places that a statement such as `self.lines.clear()` or `total = 0` empties."""
+    if isinstance(node, ast.Expr):
+        called: Any = getattr(node.value, "func", None)
+        return [called.value] if getattr(called, "attr", "") == "clear" else []
+    places = [its for top in getattr(node, "targets", ()) for its in getattr(top, "elts", [top])]
+    return [its.value if ast.unparse(its).endswith("[:]") else its for its in places]
+
+
 def _ends_step(node: ast.If) -> bool:
     direct = (its for its in node.body if isinstance(its, ast.Expr))
     return any(_ENDS_STEP.search(ast.unparse(its)) for its in (node.test, *direct))
@@ -127,13 +233,32 @@ def from_weights(statements: Iterable[ast.stmt], models: Names) -> list[str]:
     """Return the variables that these statements compute from the weights of these models."""
     derived: set[str] = set()
     for node in (its for top in statements for its in ast.walk(top)):
-        if isinstance(node, ast.Assign) and (
-            _reads_weights(node.value, models) or used_by(node.value) & derived
-        ):
-            derived |= stored(node)
+        if isinstance(node, ast.Assign):
+            for place, value in written_in(node):
+                if _reads_weights(value, models) or used_by(value) & derived:
+                    derived |= stored(place)
         elif filled_by(node) and _reads_weights(node, models):
             derived |= filled_by(node)
     return sorted(derived)
+
+
+def is_result(name: str, statements: Iterable[ast.stmt]) -> bool:
+    """Return whether a variable gets a copy of the weights or a result of the model, and not an
+    object that only refers to them, such as a wrapper or a list of parameters."""
+    given = (value for top in statements for its, value in written_in(top) if name in stored(its))
+    calls = (its for node in given for its in ast.walk(node) if isinstance(its, ast.Call))
+    called = {ast.unparse(its.func).rpartition(".")[2] for its in calls}
+    return not called or not all(map(_REFERS.fullmatch, called))
+
+
+def unsteady_caches(loop: Loop, models: Names) -> set[str]:
+    """Return the caches that a loop fills with random numbers or from these models. To fill them
+    again may give other values."""
+    return {
+        name
+        for name, node in caches_in(loop)
+        if _RANDOM.search(ast.unparse(node)) or _reads_weights(node, models)
+    }
 
 
 def _reads_weights(node: ast.AST, models: Names) -> bool:
@@ -166,43 +291,3 @@ def _holds_from_now_on(node: ast.stmt, loop: Loop) -> bool:
     counter = getattr(loop.target, "elts", [loop.target])[0]
     is_counted = ast.unparse(test.left) == ast.unparse(counter)
     return is_counted and not read_by(*test.comparators, *node.body) & stored(loop)
-
-
-def restarting(
-    function: ast.FunctionDef, loop: Any, live: Names, loader: str
-) -> tuple[str, str] | None:
-    """Return the count of the batches of a loop that begins again at 0, and the call to write in
-    its place. `loader` is the name of the protected loader."""
-    positions = positions_in(function)
-    for call in _calls_behind(function, loop):
-        if POSITION.search(ast.unparse(call)) or places_in(call) & positions:
-            continue
-        name, first = ast.unparse(call.func).rpartition(".")[2], ast.unparse(call.args[0])
-        counter = ast.unparse(getattr(loop.target, "elts", [loop.target])[0])
-        rest = [ast.unparse(getattr(its, "value", its)) for its in call.keywords]
-        rest, done = [*map(ast.unparse, call.args[1:]), *rest], f"{loader}.num_done"
-        if name == "enumerate" and counter in live:
-            return counter, f"enumerate({first}, {' + '.join([done, *rest])})"
-        if name == "islice" and len(rest) == 1:
-            return name, f"islice({first}, {rest[0]} - {done})"
-        if name == "zip" and (count := re.fullmatch(r"(range|[\w.]*count)\(([^,]*)\)", first)):
-            numbers = [done, count[2]] if count[1] == "range" else [f"{done} + {count[2] or 0}"]
-            return name, f"zip({count[1]}({', '.join(numbers)}), {', '.join(rest)})"
-    return None
-
-
-def _calls_behind(function: ast.FunctionDef, loop: ast.For) -> list[ast.Call]:
-    """Return the calls that make the iterable of a loop, as in `bar = tqdm(enumerate(loader))`."""
-    given = (its for its in ast.walk(function) if isinstance(its, ast.Assign))
-    sources = [loop.iter, *(its.value for its in given if stored(its) & read_by(loop.iter))]
-    nodes = (node for its in sources for node in ast.walk(its))
-    return [its for its in nodes if isinstance(its, ast.Call) and its.args]
-
-
-def moduli_of(counter: str, loop: Loop) -> list[ast.expr]:
-    """Return each `n` if the loop reads its count only as in `(counter + 1) % n`."""
-    nodes = [node for top in loop.body for node in ast.walk(top)]
-    rests = [its for its in nodes if isinstance(its, ast.BinOp) and isinstance(its.op, ast.Mod)]
-    rests = [its for its in rests if re.fullmatch(rf"{counter}( . \d+)?", ast.unparse(its.left))]
-    num_reads = sum(isinstance(its, ast.Name) and its.id == counter for its in nodes)
-    return [its.right for its in rests] if len(rests) == num_reads else []

@@ -3,28 +3,28 @@
 from __future__ import annotations
 
 import ast
+import copy
 import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
-from resilient.checks.liveness import FILLS, FUNCTIONS, Names, read_by
+from resilient.checks.liveness import FILLS, FUNCTIONS, Names, read_by, stored
 
 _CHANGING_CALLS = frozenset(
-    {
-        "append",
-        "appendleft",
-        "extend",
-        "add",
-        "update",
-        "pop",
-        "insert",
-        "step",
-        "update_parameters",
-    }
+    {"append", "appendleft", "extend", "add", "insert", "update", "step", "update_parameters"}
+    | {"pop", "popleft", "popitem", "remove", "discard", "reverse", "rotate"}
+)
+_CHANGE_ARGUMENT = frozenset({"shuffle", "heappush", "heappop", "heappushpop", "insort"})
+_OUTPUT = re.compile(
+    r"(.*\.)?(\w*print\w*|warn\w*|debug|info|error|set_description)|tqdm\.write|log\w*"
 )
 _IS_MISSING = re.compile(r"[^<>]*( in |is None|not hasattr)[^<>]*")
 _ARITHMETIC = frozenset({"abs", "float", "int", "max", "min", "round", "sum", "total_seconds"})
-_CLOCK = re.compile(r"(time|perf_counter|monotonic|now|timer)(_ns)?$")
+_CLOCK = re.compile(
+    r"(time|perf_counter|monotonic|now|timer)(_ns)?$|getrusage|mem_get_info"
+    r"|memory_(allocated|reserved|stats|info)$|(virtual|traced)_memory$"
+)
+"""The functions that measure the machine. No two runs get the same numbers from them."""
 POSITION = re.compile(r"(?<!args)\.step\b(?!\()|num_done")
 FORMS = frozenset({"device", "dtype", "shape", "size", "numel", "ndim", "dim", "requires_grad"})
 _ORDERS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
@@ -36,6 +36,11 @@ def positions_in(code: ast.AST) -> Names:
     pairs = [(ast.unparse(k), ast.unparse(v)) for its in assigned for k, v in written_in(its)]
     found = {place for place, value in pairs if POSITION.search(value)}
     return frozenset(found | {place for place, value in pairs if value in found})
+
+
+def positions_of(function: ast.FunctionDef, tree: ast.Module) -> Names:
+    """Return those of a function, and its parameters that have the name of one in this file."""
+    return positions_in(function) | (positions_in(tree) & stored(function.args))
 
 
 def used_by(*nodes: ast.AST) -> Names:
@@ -55,18 +60,99 @@ def _is_constant(value: ast.AST) -> bool:
     return not used_by(value) - read_by(*called)
 
 
-def clocks_in(function: ast.FunctionDef) -> Names:
-    """Return the variables into which a function puts nothing but times and constants."""
+def clocks_in(code: ast.AST) -> Names:
+    """Return the variables into which some code puts nothing but times and constants, and the
+    counts that it only divides by a time, or a time by them."""
     values: dict[str, list[ast.expr]] = {}
-    for place, value in written_in(function):
+    for place, value in written_in(code):
         if not _is_constant(value) or _is_time(value, frozenset()):
             values.setdefault(_variable_of(place), []).append(value)
     clocks: Names = frozenset()
     while True:
         found = {k for k, its in values.items() if all(_is_time(one, clocks) for one in its)}
         if found == clocks:
-            return clocks
+            return clocks | _counts_of_rates(code, clocks)
         clocks = frozenset(found)
+
+
+def _counts_of_rates(code: ast.AST, clocks: Names) -> Names:
+    """Return the variables that only enter a rate or a mean time, and decide when it is shown."""
+    if not clocks:
+        return clocks
+    nodes = list(ast.walk(code))
+    divisions = (its for its in nodes if isinstance(getattr(its, "op", None), ast.Div))
+    rates = [its for its in divisions if _is_time(its, clocks)]
+    counts = used_by(*rates) - clocks
+    parts = rates + [its.test for its in nodes if _is_time(its, clocks) and hasattr(its, "test")]
+    tests = (its for its in nodes if isinstance(its, ast.If))
+    parts += [its.test for its in tests if only_reports(its, clocks | counts)]
+    excused = {node for its in parts for node in ast.walk(its)}
+    reads = (its for its in nodes if isinstance(its, ast.Name) and isinstance(its.ctx, ast.Load))
+    return counts - {its.id for its in reads if its not in excused}
+
+
+def clock_attributes(methods: Sequence[ast.FunctionDef], user: ast.FunctionDef) -> Names:
+    """Return the attributes of a class that are clocks, such as the sum and the count of a timer.
+
+    Args:
+        user: a function that may read these attributes, too.
+    """
+    nodes = [node for method in methods for node in ast.walk(method)]
+    if not any(isinstance(its, ast.Call) and _is_time(its, frozenset()) for its in nodes):
+        return frozenset()
+    places = (its for its in nodes if isinstance(its, ast.Attribute))
+    own = {its.attr for its in places if isinstance(its.ctx, ast.Store)}
+
+    class AsVariables(ast.NodeTransformer):
+        def visit_Attribute(self, node: ast.Attribute) -> Any:
+            is_own = node.attr in own and isinstance(node.value, ast.Name)
+            return ast.Name(f".{node.attr}", node.ctx) if is_own else self.generic_visit(node)
+
+    code = AsVariables().visit(ast.Module(copy.deepcopy([*{*methods, user}]), []))
+    return frozenset(its[1:] for its in clocks_in(code) if its.startswith("."))
+
+
+def only_reports(node: ast.AST, names: Names) -> bool:
+    """Return whether a statement only prints, and changes nothing but these variables."""
+    if isinstance(node, ast.If):
+        return all(only_reports(its, names) for its in (*node.body, *node.orelse))
+    if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
+        called = node.value.func
+        return bool(_OUTPUT.fullmatch(ast.unparse(called))) or _variable_of(called) in names
+    if isinstance(node, ast.Assign):
+        return all(_variable_of(place) in names for place, _ in written_in(node))
+    if isinstance(node, ast.Return):
+        return isinstance(node.value, ast.Constant) and type(node.value.value) in (int, float)
+    return isinstance(node, ast.Pass)
+
+
+def is_reminder(name: str, function: ast.FunctionDef) -> bool:
+    """Return whether a flag or a set only keeps a message from being printed again."""
+    nodes = list(ast.walk(function))
+    reads = {its for its in nodes if isinstance(its, ast.Name) and its.id == name}
+    reads = {its for its in reads if isinstance(its.ctx, ast.Load)}
+    for node in nodes:
+        if isinstance(node, ast.AugAssign) and name in stored(node):
+            return False
+        if isinstance(node, ast.If) and name in read_by(node.test) and _asks_once(node.test):
+            others = read_by(*_variables_beside(node, function))
+            if only_reports(node, stored(node) - others | {name}):
+                reads -= set(ast.walk(node.test))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == f"{name}.add":
+            reads -= set(ast.walk(node.func))
+    values = (value for place, value in written_in(function) if ast.unparse(place) == name)
+    return not reads and all(map(_is_constant, values))
+
+
+def _asks_once(test: ast.AST) -> bool:
+    comparisons = (op for its in ast.walk(test) for op in getattr(its, "ops", ()))
+    return not any(isinstance(its, _ORDERS) for its in comparisons)
+
+
+def _variables_beside(statement: ast.stmt, function: ast.FunctionDef) -> Iterator[ast.AST]:
+    """Yield the variables in a function that are not a part of this statement."""
+    inside = set(ast.walk(statement))
+    return (its for its in ast.walk(function) if isinstance(its, ast.Name) and its not in inside)
 
 
 def _is_time(node: ast.AST, clocks: Names) -> bool:
@@ -75,6 +161,8 @@ def _is_time(node: ast.AST, clocks: Names) -> bool:
         name = ast.unparse(node.func).rpartition(".")[2]
         if _CLOCK.search(name) or name not in _ARITHMETIC:
             return bool(_CLOCK.search(name))
+    elif isinstance(node, ast.Subscript):
+        return _is_time(node.value, clocks)
     elif not isinstance(node, (ast.BinOp, ast.UnaryOp, ast.IfExp, ast.Attribute)):
         return isinstance(node, ast.Name) and node.id in clocks
     return any(_is_time(its, clocks) for its in ast.iter_child_nodes(node))
@@ -134,6 +222,11 @@ def _cached_by(node: ast.AST) -> list[ast.expr]:
     return [its for its in places if _variable_of(its) in names]
 
 
+def caches_in(code: ast.AST) -> Iterator[tuple[str, ast.AST]]:
+    """Yield the variable of each cache that some code fills, and the statement that does so."""
+    return ((_variable_of(its), node) for node in ast.walk(code) for its in _cached_by(node))
+
+
 def _key_of(place: ast.AST) -> Any:
     """Return the attribute or the constant key that follows the variable in a place, or None."""
     key = None
@@ -190,6 +283,8 @@ def written_parts(name: str, loop: ast.AST, followed: Collection[str] = ()) -> I
         if isinstance(node, ast.Call) and _changes(getattr(node.func, "attr", "")):
             is_followed = ast.unparse(node.func).removeprefix(f"{name}.") in followed
             target = None if is_followed else node.func
+        if isinstance(argument := _changed_argument(node), ast.Name):
+            target = argument
         if target is not None and _variable_of(target) == name:
             is_part = not isinstance(getattr(target, "value", None), ast.Name | None)
             yield _key_of(target) if is_part else None
@@ -230,6 +325,8 @@ def _updated_by(node: ast.AST, clocks: Names, tested: Names) -> set[str]:
     if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("append", "extend"):
         is_time = any(_is_time(its, clocks) for its in node.args)
         return set() if is_time else {ast.unparse(node.func).rpartition(".")[0]}
+    if (argument := _changed_argument(node)) is not None:
+        return {ast.unparse(argument)}
     if not isinstance(node, (ast.Assign, ast.AugAssign)):
         return set()
     if _is_time(node.value, clocks) or POSITION.search(ast.unparse(node.value)):
@@ -237,6 +334,15 @@ def _updated_by(node: ast.AST, clocks: Names, tested: Names) -> set[str]:
     if isinstance(node, ast.AugAssign):
         return {ast.unparse(node.target)}
     return _assigned_in(node) & (tested | places_in(node.value))
+
+
+def _changed_argument(node: ast.AST) -> ast.expr | None:
+    """Return the argument of a statement such as `random.shuffle(items)`."""
+    call = node.value if isinstance(node, ast.Expr) else None
+    if not isinstance(call, ast.Call) or not call.args:
+        return None
+    is_changed = ast.unparse(call.func).rpartition(".")[2] in _CHANGE_ARGUMENT
+    return call.args[0] if is_changed and _variable_of(call.args[0]) else None
 
 
 def _assigned_in(node: ast.Assign) -> set[str]:

@@ -1,0 +1,10 @@
+"""Refuses a training loop that carries variables without protection. Begin to read at variables.py.
+
+positions.py looks at the position of the loop itself, and corrections.py words the refusal. The
+other modules read the source.
+"""
+
+from resilient.checks.carried.corrections import refusal_of
+from resilient.checks.carried.variables import CarriedVariables
+
+__all__ = ["CarriedVariables", "refusal_of"]
