@@ -13,9 +13,11 @@ stand-ins runs our patch only once.
 from __future__ import annotations
 
 import functools
+import pkgutil
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
+from types import BuiltinFunctionType, ModuleType
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -48,6 +50,8 @@ def patch(owner: Any, name: str, wrap: Wrap, *, until: ExitStack | None = None) 
     switch = _switches.setdefault((id(owner), name), _Switch(owner))
     own = _own_value(owner, name)
     stand_in, made = switch.stand_in_for(below), {id(below): wrap(below)}
+    if isinstance(owner, ModuleType) and isinstance(below, BuiltinFunctionType | _LikeBuiltin):
+        stand_in = _LikeBuiltin(stand_in, f"{owner.__name__}:{name}")
     setattr(owner, name, stand_in)
     switch.wrap, switch.made = wrap, made
 
@@ -73,6 +77,23 @@ def around(function: Callable[..., Any]) -> Wrap:
     temporary patch.
     """
     return lambda below: functools.partial(function, below)
+
+
+class _LikeBuiltin:
+    """The stand-in of a function such as `open`. A class does not bind it, and pickle names it.
+
+    `datasets` pickles each function of `map`, together with the built-in functions that it uses.
+    """
+
+    def __init__(self, stand_in: Callable[..., Any], place: str) -> None:
+        functools.update_wrapper(self, stand_in)
+        self._stand_in, self._place = stand_in, place
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._stand_in(*args, **kwargs)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pkgutil.resolve_name, (self._place,)
 
 
 class _Switch:

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import os
 
+from resilient.adapter import ConfigError
+
 
 def absolute(path: str | os.PathLike[str]) -> str:
     """Return a name that does not depend on the working directory. A URL stays as it is."""
@@ -21,3 +23,16 @@ def absolute(path: str | os.PathLike[str]) -> str:
 def follow(own: str, chosen: str) -> str:
     """Return the chosen directory, as the script has written it if it is the same one."""
     return own if absolute(own) == chosen else chosen
+
+
+def refusal_of_lost_best(path: str) -> ConfigError:
+    """Return the error for a training that would end without the file of its best model.
+
+    The framework has removed the file in favour of a later model. The job has then repeated those
+    steps, and other kernels or other ranks have given them a worse score.
+    """
+    return ConfigError(
+        f"the training has ended, but its best model {path} is gone, because steps that the job "
+        "has repeated since had found a better one. Choose one of the remaining checkpoints, and "
+        "let the framework keep more of them"
+    )

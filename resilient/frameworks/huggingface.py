@@ -41,7 +41,7 @@ from resilient.adapter.data import (
 )
 from resilient.frameworks.accelerate import is_early, prepare
 from resilient.frameworks.attributes import NAME, OF_PROGRAM, by_class, script_attributes
-from resilient.frameworks.directories import absolute, follow
+from resilient.frameworks.directories import absolute, follow, refusal_of_lost_best
 from resilient.frameworks.names import packages_of
 from resilient.frameworks.rollouts import Rollouts, has_rollouts
 
@@ -174,6 +174,7 @@ class HuggingFaceAdapter(TrainerCallback):
         self._skips_data = True  # as the script has asked; `run_epoch` overwrites the argument
         self._wants_loader = False  # from the call of `train` until everything is protected
         self._has_evaluated = False  # before the restored step
+        self._restored_best: str | None = None  # the best checkpoint of a recovery
         # The original methods. Those of the trainer are replaced, and not those of its class.
         self._train = patch(trainer, "train", lambda _: self.train)
         self._make_loader = patch(
@@ -212,7 +213,7 @@ class HuggingFaceAdapter(TrainerCallback):
             if isinstance(callback, TensorBoardCallback) and callback.logging_dir is None:
                 callback.logging_dir = os.path.join(self._trainer.args.output_dir, chosen)
 
-    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def train(self, *args: Any, **kwargs: Any) -> Any:
         """Replaces `Trainer.train`. The state in memory is newer than any checkpoint on disk."""
         if self._loader is not None:
             raise ConfigError(
@@ -220,11 +221,13 @@ class HuggingFaceAdapter(TrainerCallback):
                 "without --adapt also its own call of a train function"
             )
         if self._continues:
-            resume_from_checkpoint = None
+            args = (None, *args[1:]) if args else ()
+            kwargs.pop("resume_from_checkpoint", None)
             self._trainer.args.eval_on_start = False
-        self._resume, self._wants_loader = resume_from_checkpoint, True
+        self._resume = args[0] if args else kwargs.get("resume_from_checkpoint")
+        self._wants_loader = True
         self._keep_run_directory()
-        return self._train(resume_from_checkpoint, *args, **kwargs)
+        return self._train(*args, **kwargs)
 
     def get_train_dataloader(self, *args: Any, **kwargs: Any) -> Any:
         """Replaces `Trainer.get_train_dataloader`. That of a subclass may take arguments."""
@@ -326,6 +329,7 @@ class HuggingFaceAdapter(TrainerCallback):
         self._has_evaluated = self._continues and any(key.startswith("eval_") for key in keys)
         self._follow_other_data()
         self._first_epoch = self._job.num_epochs
+        self._restored_best = None if self._job.is_start else trainer.state.best_model_checkpoint
 
     @property
     def _steps_per_epoch(self) -> int:
@@ -439,6 +443,7 @@ class HuggingFaceAdapter(TrainerCallback):
         """Replaces `Trainer._maybe_log_save_evaluate`. The trainer calls it after each step, and
         after each epoch."""
         job, trainer = self._job, self._trainer
+        is_due = not self._continues or bool(self._loader.num_done)
         if job.is_step_made:
             self._state.last = grad_norm, learning_rate
             job.commit()
@@ -458,6 +463,8 @@ class HuggingFaceAdapter(TrainerCallback):
                     section.end(keeps_random=True)
             finally:
                 section.leave()
+        elif is_due:  # it has nothing to do, unless a subclass has more work for it
+            self._log_save_evaluate(tr_loss, grad_norm, *arguments, learning_rate=learning_rate)
         if is_epoch_end:
             self._state.is_over = control.should_training_stop
             # After a recovery, only the number of batches shows that the loader is at its end.
@@ -467,8 +474,12 @@ class HuggingFaceAdapter(TrainerCallback):
             if self._state.is_over:
                 job.end_training()
 
-    def on_train_end(self, *_: Any, **__: Any) -> None:
+    def on_train_end(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         self._job.end_training()
+        best = state.best_model_checkpoint
+        is_needed = args.load_best_model_at_end and state.is_world_process_zero
+        if is_needed and best and best == self._restored_best and not os.path.exists(best):
+            raise refusal_of_lost_best(best)
 
 
 def _length_of(loader: Any) -> int:

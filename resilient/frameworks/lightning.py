@@ -36,6 +36,9 @@ from resilient.frameworks.attributes import NAME, by_class, script_attributes
 from resilient.frameworks.fabric import Devices, global_seed, has_deepspeed
 from resilient.frameworks.lightning_files import SavedModels, keep_versions
 
+_CKPT_PATH = 4
+"""The place of this argument of `Trainer.fit`."""
+
 _PACKAGES = ("lightning", "pytorch_lightning", "lightning_fabric")
 """This adapter restores the state of these packages. All other classes belong to the script."""
 
@@ -243,14 +246,17 @@ class LightningAdapter:
 
     # ------------------------------------------------------------ before the first step
 
-    def fit(self, *args: Any, ckpt_path: Any = None, **kwargs: Any) -> None:
+    def fit(self, *args: Any, **kwargs: Any) -> None:
         """Replaces `Trainer.fit`. The state in memory is newer than any checkpoint on disk."""
         if self._loader is not None:
             raise ConfigError(
                 "trainer.fit() was called a second time: give each training a new Trainer, and "
                 "without --adapt also its own call of a train function"
             )
-        self._fit(*args, ckpt_path=None if self._is_after_fault else ckpt_path, **kwargs)
+        if self._is_after_fault:
+            args = tuple(None if place == _CKPT_PATH else its for place, its in enumerate(args))
+            kwargs.pop("ckpt_path", None)
+        self._fit(*args, **kwargs)
 
     def process_dataloader(self, dataloader: Any) -> Any:
         """Replaces `Strategy.process_dataloader`. The trainer calls it for each of its loaders."""
@@ -346,6 +352,7 @@ class LightningAdapter:
             self._forget_restart()
         self._run()
         self._job.end_training()  # if no step was left, the trainer has not called `on_run_end`
+        self._state.models.check_best()
 
     def begin_training(self) -> None:
         """Replaces `on_run_start` of the loop over the epochs, which calls `on_train_start`."""

@@ -11,7 +11,7 @@ from typing import Any
 
 from resilient.adapter import Loop, around, patch
 from resilient.frameworks.attributes import by_class
-from resilient.frameworks.directories import absolute, follow
+from resilient.frameworks.directories import absolute, follow, refusal_of_lost_best
 
 _PLACE = ("_root_dir", "_save_dir")
 """The attributes with the directory in which a logger has its names and versions."""
@@ -159,6 +159,18 @@ class SavedModels:
             return True
         is_older = os.path.basename(path) in self._places[name]["older"]
         return is_older and bool(exists(path, trainer))
+
+    def check_best(self) -> None:
+        """Raise ConfigError if a best model is gone, and a file of abandoned steps has taken its
+        place. The script itself may remove files, too, as after an upload."""
+        is_recovered = self._job.is_repeated and not self._job.is_start
+        for name, callback in self._callbacks.items() if is_recovered else ():
+            best, files = callback.best_model_path, callback._fs
+            if self._trainer.is_global_zero and best in self._saved and not files.exists(best):
+                known = {*self._places[name]["older"], *map(os.path.basename, self._saved)}
+                found = map(os.path.basename, files.glob(f"{os.path.dirname(best)}/*.ckpt"))
+                if set(found) - known - {os.path.basename(callback.last_model_path)}:
+                    raise refusal_of_lost_best(best)
 
     def with_history(self, name: str, state: dict[str, Any]) -> dict[str, Any]:
         """Return the state of any callback, as it is to be loaded. `ModelCheckpoint` would forget

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from resilient.errors import ConfigError
 from resilient.protocol.mesh.axes import Axes
-from resilient.protocol.model import ResumePoint, StateCopy
+from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.page import Page
 from resilient.state.committed_step.changes import ScriptChanges
@@ -107,6 +107,7 @@ class Protected:
         self.replicas = Replicas(context, live, self.memory, self.disk)
         self._resumption = Resumption(context, live, self.changes, self.memory, self.sources)
         self._hooks: list[Any] = []
+        self._with_gradient: set[str] | None = None  # the parameters after the first set-up
 
     @property
     def own_objects(self) -> dict[str, Any]:
@@ -165,8 +166,8 @@ class Protected:
         self.context.own_axes = own_axes
         self.sections.include(resume_point.version)
         params = registry.parameters.values()
-        for param in () if registry.shards else params:  # a framework may keep buffers there
-            param.grad = None
+        if not registry.shards:  # a framework may keep buffers there
+            self._reset_gradients(registry.parameters, resume_point)
         num_trained = sum(its.numel() for its in params if its.requires_grad)
         is_whole = not (mesh or registry.shards)
         self.context.is_mostly_frozen = is_whole and 4 * num_trained < sum(
@@ -219,6 +220,21 @@ class Protected:
                 "are state_dict() and torch.save(). What else the script has written there may be "
                 "wrong: pass such code to job.every()"
             )
+
+    def _reset_gradients(self, params: Mapping[str, Tensor], resume_point: ResumePoint) -> None:
+        """Drop what an interrupted step has left in the gradients, but keep those of the set-up.
+
+        The script may have made them views of one buffer, or have captured them in a CUDA graph.
+        """
+        found = {name: param.grad for name, param in params.items() if param.grad is not None}
+        if self._with_gradient is None:
+            self._with_gradient = set(found)
+        for name, grad in found.items():
+            is_old, vars(grad)["_was_protected"] = "_was_protected" in vars(grad), True
+            if name not in self._with_gradient:
+                params[name].grad = None
+            elif is_old or resume_point.kind is not ResumeKind.INITIAL:
+                grad.detach().zero_()
 
     def _before_step(self, *_: Any) -> None:
         self.live.begin_change()

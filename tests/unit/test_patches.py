@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import math
+import pickle
 import re
 import traceback
 import weakref
@@ -74,6 +76,14 @@ def test_an_ended_patch_leaves_nothing_behind() -> None:
     assert weak_wrap() is None
     del owner, kept
     assert weak_owner() is None
+
+
+def test_a_patched_builtin_is_pickled_by_its_name_and_never_bound() -> None:
+    with ExitStack() as set_up:
+        patch(math, "floor", lambda below: lambda number: -below(number), until=set_up)
+        data, holder = pickle.dumps(math.floor), type("Holder", (), {"round": math.floor})()
+        assert holder.round(1.5) == pickle.loads(data)(1.5) == -1
+    assert holder.round(1.5) == 1 and pickle.loads(data) is math.floor
 
 
 def test_a_missing_name_is_refused() -> None:

@@ -126,7 +126,7 @@ def as_inputs(items):
     return {"batch": default_collate(items)}
 
 
-def fit_with_trainer(job, model, data, held_out=None, rebuild=None, **options):
+def fit_with_trainer(job, model, data, held_out=None, rebuild=None, kind=None, **options):
     from transformers import Trainer, TrainingArguments
 
     with tempfile.TemporaryDirectory() as directory:
@@ -142,7 +142,7 @@ def fit_with_trainer(job, model, data, held_out=None, rebuild=None, **options):
             use_cpu=True,
             **options,
         )
-        trainer = Trainer(model, arguments, as_inputs, data, held_out)
+        trainer = (kind or Trainer)(model, arguments, as_inputs, data, held_out)
         if isinstance(data, DataLoader):
             trainer.get_train_dataloader = lambda: data
         job.adapt(trainer, rebuild=rebuild)
@@ -153,6 +153,21 @@ def fit_with_trainer(job, model, data, held_out=None, rebuild=None, **options):
 @row("rank=0,step=14", also_on=3, needs=TRAINER)
 def trainer(job):
     return fit_with_trainer(job, WithLoss(), Points(), warmup_steps=4)
+
+
+@row("rank=0,step=7 rank=1,step=12", needs=TRAINER)
+def trainer_with_methods_of_its_own(job):
+    from transformers import Trainer
+
+    class Decaying(Trainer):
+        def train(self):
+            return super().train()
+
+        def _maybe_log_save_evaluate(self, *args, **kwargs):
+            self.optimizer.param_groups[0]["weight_decay"] += 0.01
+            super()._maybe_log_save_evaluate(*args, **kwargs)
+
+    return fit_with_trainer(job, WithLoss(), Points(), kind=Decaying)
 
 
 @row("rank=1,step=5,at=second-batch", needs=TRAINER)

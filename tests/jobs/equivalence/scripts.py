@@ -204,6 +204,23 @@ def gradient_as_bucket_view(job):
     return fit(job, DDP(net(), gradient_as_bucket_view=True))
 
 
+@row("rank=1,step=0 rank=0,step=7,at=optimizer", is_stopped=True, without=("fewer", "resize"))
+def gradients_in_one_buffer(job):
+    model, loader = DDP(net()), job.loader(Points(), 4)
+    params, optimizer = list(model.parameters()), adam(model)
+    flat = torch.zeros(sum(map(torch.numel, params)), dtype=torch.float64)
+    for param, part in zip(params, flat.split(list(map(torch.numel, params))), strict=True):
+        param.grad = part.view_as(param)
+    job.protect(model=model, optimizer=optimizer, loader=loader, flat=flat)
+    for _ in job.epochs(NUM_EPOCHS):
+        for batch in loader:
+            loss_of(model, batch).backward()
+            flat.clamp_(-0.05, 0.05)
+            optimizer.step()
+            flat.zero_()
+    return {"model": model, "optimizer": optimizer}
+
+
 @row("rank=1,step=1 rank=0,step=7", also_on=4)
 def small_buckets(job):
     layers = [nn.Linear(8, 8) for _ in range(3)]
