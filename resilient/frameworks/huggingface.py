@@ -383,7 +383,7 @@ class HuggingFaceAdapter(TrainerCallback):
         if epoch < self._job.num_epochs or self._state.is_over:
             trainer.control.should_training_stop = self._state.is_over
             if self._state.is_over:
-                self._job.end_training()
+                self._end_training()
             return
         if epoch == self._first_epoch:
             kwargs["epochs_trained"] = epoch
@@ -472,10 +472,15 @@ class HuggingFaceAdapter(TrainerCallback):
             is_whole = loader.is_at_end or 0 < _length_of(loader) <= loader.num_done
             job.end_epoch(loader, is_cut_short=self._state.is_over and not is_whole)
             if self._state.is_over:
-                job.end_training()
+                self._end_training()
 
-    def on_train_end(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
+    def on_train_end(self, *_: Any, **__: Any) -> None:
         self._job.end_training()
+
+    def _end_training(self) -> None:
+        """Tell the job that the trainer may load its best model next, and check that it can."""
+        self._job.end_training()
+        args, state = self._trainer.args, self._trainer.state
         best = state.best_model_checkpoint
         is_needed = args.load_best_model_at_end and state.is_world_process_zero
         if is_needed and best and best == self._restored_best and not os.path.exists(best):

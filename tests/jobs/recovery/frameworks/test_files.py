@@ -15,6 +15,7 @@ from tests.jobs.recovery.frameworks.runs import (
     dies,
     finish,
     plain_under_torchrun,
+    script_of,
 )
 from tests.jobs.recovery.harness import final_state
 
@@ -79,3 +80,11 @@ def test_a_later_start_saves_to_the_directory_that_the_script_names(launch, tmp_
     assert re.search(r"dirpath is '\S*/other' and was '\S*/project'", run.stderr), run.text()
     assert sorted(tmp_path.glob("project/all/*")) == before and len(before) == 10
     assert len(list(tmp_path.glob("other/all/*.ckpt"))) == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["trainer", "lightning"])
+def test_a_training_whose_best_model_is_gone_does_not_end_with_0(launch, name):
+    options = "--arena=no", "--memory-checkpoint-every=6", "--inject=kill:step=10"
+    run = launch(*options, script=script_of("best"), arguments=(name,), num_ranks=1).wait()
+    assert run.code == 2 and "its best model" in run.stderr, run.text()
