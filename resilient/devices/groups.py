@@ -29,12 +29,12 @@ from resilient.devices import nccl, timeouts
 from resilient.devices.mesh import poison_meshes, watch_meshes
 from resilient.errors import ConfigError, DeviceFault
 from resilient.imports import with_group_functions
+from resilient.notices import warn
 from resilient.patches import around, patch
 from resilient.protocol.footprint import Footprint
 from resilient.protocol.startup import read_settings
 from resilient.resolver import without_name_servers
 from resilient.state.threads import start_thread
-from resilient.stderr import say
 from resilient.torch_private import gloo, lazy_gloo, waits
 from resilient.torch_private.process_groups import (
     backend_of,
@@ -201,13 +201,14 @@ def join(store: dist.Store, rank: int, world_size: int, device: torch.device) ->
     watch_meshes()
     shared = False
     if device.type == "cuda":
-        if rank == 0 and (setting := nccl.undone_by()):
-            say(
+        if setting := nccl.undone_by():
+            warn(
+                "watchdog of NCCL",
                 f"with {setting}, torch ends each process whose collective fails. After a fault, "
-                "these processes are replaced, which takes longer"
+                "these processes are replaced, which takes longer",
             )
-        for line in nccl.unsafe_settings() if rank == 0 else ():
-            say(line)
+        for text in nccl.unsafe_settings():
+            warn(text.partition(",")[0], text)
         shared = _agree_on_sharing(store, rank, shares_device())
     _unstack_excepthook()
     backend = _backend(device, shared=shared)
@@ -242,9 +243,10 @@ def warn_if_not_abortable(device: torch.device) -> None:
         why = "/proc does not show the connections of gloo"
     elif isinstance(backend, dist.ProcessGroupGloo) or not (why := nccl.why_not_abortable(backend)):
         return
-    say(
+    warn(
+        "no abort",
         f"this machine cannot abort a blocked collective, because {why}. After a fault, blocked "
-        "ranks are replaced, which takes some seconds longer"
+        "ranks are replaced, which takes some seconds longer",
     )
 
 
@@ -260,10 +262,11 @@ def _agree_on_sharing(store: dist.Store, rank: int, shared: bool) -> bool:
     if rank == 0:
         store.set(_SHARED_KEY, "1" if shared else "0")
         if shared:
-            say(
+            warn(
+                "shared device",
                 f"{os.environ['LOCAL_WORLD_SIZE']} ranks share "
                 f"{torch.cuda.device_count()} device(s) here: they exchange gradients through "
-                "gloo, because NCCL does not support two ranks on one device"
+                "gloo, because NCCL does not support two ranks on one device",
             )
         return shared
     agreed = store.get(_SHARED_KEY) == b"1"

@@ -11,7 +11,6 @@ rank, while the same vote waits for them on another rank.
 from __future__ import annotations
 
 import functools
-import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -20,8 +19,8 @@ from typing import Any
 import torch
 
 from resilient import cuda_driver
+from resilient.notices import warn
 from resilient.patches import patch
-from resilient.stderr import say
 from resilient.torch_private import waits
 
 
@@ -39,10 +38,9 @@ def follow_all_streams(event: torch.cuda.Event, device: torch.device) -> None:
         event.wait(torch.cuda.current_stream(device.index))
 
 
-@functools.cache  # each reason is said once
 def _name_fallback(reason: str) -> None:
-    if os.environ.get("LOCAL_RANK", "0") == "0":  # the ranks of a node share their driver
-        say(f"each step waits for the GPU ({reason}): a driver for CUDA 12.5 or newer avoids this")
+    advice = "a driver for CUDA 12.5 or newer avoids this"
+    warn("old driver", f"each step waits for the GPU ({reason}): {advice}")
 
 
 class SideStreams:

@@ -254,7 +254,8 @@ class Replicas:
         is_first, self.must_compare = self.must_compare, False
         if registry is None or committed is None or group is None:
             return
-        self._compare_on_own_mesh(registry, committed.step)
+        if self._layouts is not None:  # no checkpoint could have the values of all replicas
+            shard_checks.check_replicas(registry, self._layouts, live.placement.mesh, group)
         if live.keeps_copy:
             if names := registry.of_some.intersection(map(object_of, registry.parameters)):
                 raise _unshardable(min(names))
@@ -274,19 +275,6 @@ class Replicas:
                 return
         if owned.difference(live.placement.owned_names):
             self._set_owned(owned)
-
-    def _compare_on_own_mesh(self, registry: ProtectedObjects, step: int) -> None:
-        """Refuse replicas that differ in the first steps, and name them later. Collective."""
-        if (layouts := self._layouts) is None:
-            return
-        try:
-            mesh = self._live.placement.mesh
-            shard_checks.check_replicas(registry, layouts, mesh, self._context.peers())
-        except ConfigError as error:
-            if step <= FIRST_STEPS:
-                raise
-            self._layouts = None
-            self._say([f"{error}. Otherwise a checkpoint lacks values, and a fault ends the job"])
 
     def _find_owned(self, registry: ProtectedObjects) -> set[str]:
         """Return the objects of some ranks that do not fit into their records. Collective."""

@@ -121,12 +121,12 @@ def test_a_stopped_job_continues_from_its_components_on_any_mesh(launch, plain, 
 
 
 @pytest.mark.slow
-def test_replicas_that_drift_apart_get_one_line(launch) -> None:
+def test_replicas_that_drift_apart_are_refused(launch) -> None:
     run = launch(script=SCRIPT, arguments=("dense", "forgetful"), num_ranks=2).wait()
     assert run.code == 2 and "differs between the replicas" in run.stderr, run.text()
     assert "average their gradients" in run.stderr and "Traceback" not in run.stderr
     late = launch(script=SCRIPT, arguments=("dense", "late"), num_ranks=2).wait()
-    assert late.code == 0 and late.stderr.count("differs between the replicas") == 1, late.text()
+    assert late.code == 2 and "differs between the replicas" in late.stderr, late.text()
 
 
 @pytest.mark.slow
