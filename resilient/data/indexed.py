@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 import msgspec
 from torch.utils.data import BatchSampler, DataLoader
 
+from resilient.data.beside.passes import NO_CYCLE
 from resilient.data.contents import BatchChecksum, describe_samples
 from resilient.data.interfaces import Division, Hooks, Position
 from resilient.data.lookahead import LoadInputs, Window, own_copy
@@ -593,6 +594,31 @@ class Indexed:
             with suppress(Exception):  # torch drops the errors of these batches, too
                 _, workers = self._workers.get(request, current.requests, workers)
         self._keep(_Random(workers))
+
+    @property
+    def has_lost_draws(self) -> bool:
+        """Whether the batches of this pass depend on generators that `load_earlier` would lack."""
+        workers = self._random.workers
+        is_carried = self._is_persistent and workers is not None and bool(workers.states)
+        return is_carried or (any(self._left) and not self.division.exact)
+
+    def load_earlier(self, num_steps: int) -> list[Any]:
+        """Return the microbatches of the first steps of the pass again. All generators stay."""
+        current, workers, writes = self._pass, self._random.workers, self._hooks.writes
+        if current is None or not num_steps:
+            return []
+        if changed := writes.changed_since(PASS):
+            why = "the steps have changed it since a cycle has kept the first batches"
+            suspect(writes.listed(changed), why, f"To avoid this, {NO_CYCLE}.")
+        current, found, before = replace(current, stop=num_steps), [], self._generators.read()
+        workers = workers and workers._replace(states={})
+        with writes.as_at(writes.moments.get(PASS, {})):
+            for request in current.requests(0):
+                self._hooks.progress()
+                data, workers = self._get(request, current.requests, workers)
+                found.append(data)
+        self._generators.write(before)
+        return found
 
     def _keep(self, random: _Random) -> None:
         self._random = random = random._replace(draw=self._own_draw)

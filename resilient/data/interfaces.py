@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
+from resilient.data.beside.passes import Passes
 from resilient.data.variables import Writes
 from resilient.gradients.batches import GlobalBatch, Microbatch
 
@@ -136,13 +137,17 @@ class Hooks(Protocol):
         is_on_trial: an epoch has created the loader, and no optimizer has used its batches yet.
         own_state: what a protected loader needs to continue on this rank, such as the random state
             of its data workers. It is a part of the small state, and b"" if there is none.
+        own_passes: `passes` of a kept loader in the small state, as the ranks may differ in them.
         writes: what the script has changed in the pipeline of a protected loader.
+        passes: those of a loader that repeats beside another one.
     """
 
     trains: bool
     is_on_trial: bool
     own_state: bytes
+    own_passes: bytes
     writes: Writes
+    passes: Passes
 
     @property
     def protected(self) -> bool:
@@ -150,7 +155,11 @@ class Hooks(Protocol):
 
     @property
     def epoch(self) -> int:
-        """The number of the epoch that the loader must read."""
+        """The number of the epoch that the loader must read. A pass may outlast its epoch."""
+
+    @property
+    def current_epoch(self) -> int:
+        """The value of `epoch` for a new pass."""
 
     @property
     def newest_epoch(self) -> int:
@@ -217,6 +226,17 @@ class Hooks(Protocol):
         Args:
             num_ahead: they belong to a step that is so much later. None: the data cannot go on.
         """
+
+    @property
+    def may_join(self) -> bool:
+        """Whether the step in progress is made, and a rank may now wait in `join()` of DDP."""
+
+    def meet_joining(self, *, has_ended: bool) -> bool:
+        """End the batches of the epoch if any rank has no further one, and return whether this is
+        so. Collective, if `may_join`."""
+
+    def ask_in_tail(self) -> None:
+        """Handle a request for a batch after `meet_joining` has ended the batches."""
 
     def withdraw_end(self) -> None:
         """Handle a further batch after the step that was announced as the last one."""

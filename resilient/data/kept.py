@@ -6,6 +6,9 @@ ranks. reader.py finds the position after a fault.
 
 The last step of an epoch is announced if the loader has the same length on all ranks. The ranks
 compare this after the first step of each pass, which is the only collective of a healthy epoch.
+
+In `join()` of DDP, the ranks also find out before each commit whether all have a further batch. If
+not, the batches of the epoch end there. The *tail* of a longer loader belongs to the later code.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from torch.utils.data import (
 )
 
 from resilient.data import libraries
+from resilient.data.beside.passes import NO_CYCLE
 from resilient.data.contents import describe_samples
 from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, PassIterator, check_numbers
 from resilient.data.lookahead import NOT_PREPARED, as_lists, check_lookahead, num_in_sight
@@ -180,9 +184,10 @@ class KeptLoader(StandIn, Replicated):
         self._way: Way | None = None  # until the position in the epoch is found
         self._num_done = self._num_given = 0  # batches before the newest step, and with it
         self._before_step = Reads()
-        self._is_looping = self._was_dropped = False
+        self._is_looping = self._was_dropped = self._has_tail = False
         self._is_last = False  # the newest step ends the pass, at least on this rank
-        self._ahead: tuple[Any, Generators] | None = None  # a batch beyond the announced length
+        self._ahead: tuple[Any, Generators] | None = None  # a batch that was read before a commit
+        self._before_ahead = Reads()
         self._saved_identity: Mapping[str, Any] = {}
         self._is_divided = (num_replicas or context.replica[1]) > 1
         # These four values are equal on all ranks; see `_compare_ranks`.
@@ -200,6 +205,10 @@ class KeptLoader(StandIn, Replicated):
     @property
     def is_last_batch(self) -> bool:
         return (self.is_at_end or self._is_last) and self.step_due
+
+    @property
+    def is_beside(self) -> bool:
+        return self._hooks.passes.is_beside
 
     @property
     def batch_weight(self) -> float:
@@ -221,8 +230,11 @@ class KeptLoader(StandIn, Replicated):
         if not self._hooks.protected:
             return self._evaluation(as_lists(iterator_of(self.iterable, 0), self._lookahead))
         # Torch draws a seed in this call, and not at the first batch.
-        opened = [] if self.num_done or self._is_looping else [self._reader.open()]
-        return _KeptPass(_raise_if_failed, PassIterator(self._batches(opened), self._hooks))
+        passes = self._hooks.passes
+        is_begun = passes.open() or not passes.is_beside
+        opened = [] if is_begun and (self.num_done or self._is_looping) else [self._reader.open()]
+        batches = PassIterator(self._batches(opened), self._hooks)
+        return passes.watch(_KeptPass(_raise_if_failed, batches))
 
     def _evaluation(self, batches: Iterator[Any]) -> Iterator[Any]:
         self._hooks.begin_pass()
@@ -257,6 +269,17 @@ class KeptLoader(StandIn, Replicated):
         finally:
             self._is_looping &= reader is not self._reader or log is not reader.passes[-1]
         hooks.end_pass()
+        yield from self._tail()
+
+    def _tail(self) -> Iterator[Any]:
+        """Yield the batches that this rank has beyond those of a rank in `join()` of DDP."""
+        index = 0
+        while self._has_tail and (data := self._read()) is not END:
+            self._hooks.ask_in_tail()
+            index += not isinstance(data, ReadError)
+            is_last = self._reader.num_read == self._reader.passes[-1].length
+            self.step_due = is_last or not index % self._accumulate
+            yield self._item_of(data)
 
     def _look(self, opened: list[NewPass]) -> Iterator[Any]:
         """Yield the batches of a new pass, on which the script does not train.
@@ -273,7 +296,12 @@ class KeptLoader(StandIn, Replicated):
             yield from () if batch is END else [self._item_of(batch)]
             raise ConfigError(READ_TWICE)
         if self._way is not None or (self._num_given and reader.iterator is not None):
-            batches = iterator_of(self.iterable, self._hooks.epoch)
+            is_opened = bool(opened) and self.is_beside
+            batches = (
+                opened.pop().iterator
+                if is_opened
+                else iterator_of(self.iterable, self._hooks.epoch)
+            )
             for _ in range(reader.passes[-1].num_early):
                 with suppress(Exception):  # the batch belongs to a skipped step
                     next(batches)
@@ -304,29 +332,41 @@ class KeptLoader(StandIn, Replicated):
     def _ask(self) -> bool:
         """Commit or hold the last step. Return whether the job may make another one."""
         if self.is_at_end:
-            self._look_beyond_end()
+            if self._read_ahead():  # the announced length was wrong
+                self.is_at_end = False
+                self._hooks.withdraw_end()
+        elif self._hooks.may_join:
+            has_next = self._read_ahead()
+            self.is_at_end = self._hooks.meet_joining(has_ended=not has_next)
+            self._has_tail = self.is_at_end and has_next
         if not self._hooks.ask() or self.is_at_end:
             return False
         self._compare_ranks()
         self._name_long_pass()
         return True
 
-    def _look_beyond_end(self) -> None:
-        """Find out whether the announced length was right, before the last step is held. If not,
-        its commit must not include the next batch."""
+    def _read_ahead(self) -> bool:
+        """Return whether a batch follows. The commit of the last step must not include it."""
         self._keep()
-        generators = RandomState()
+        self._reader.add_up()
+        generators, self._before_ahead = RandomState(), self._reader.passes[-1].reads
         before = generators.read()
-        if (batch := self._reader.read()) is not END:
-            self._ahead, self.is_at_end = (batch, generators.read().without(before)), False
+        self._hooks.show_step(self._hooks.step + 1)
+        try:
+            batch = self._reader.read()
+        finally:
+            self._hooks.show_step(None)
+        if batch is not END:
+            self._ahead = batch, generators.read().without(before)
             generators.write(before)
-            self._hooks.withdraw_end()
+        return batch is not END
 
     def _step(self) -> Iterator[Any]:
         """Yield the batches of one step, and the errors of the loader."""
         hooks, reader, log = self._hooks, self._reader, self._reader.passes[-1]
         reader.add_up()
-        before, index, size = log.reads, 0, self._accumulate
+        before = log.reads if self._ahead is None else self._before_ahead
+        index, size = 0, self._accumulate
         while index < size:
             data = reader.for_loop(self._read())
             if data is END:
@@ -394,7 +434,9 @@ class KeptLoader(StandIn, Replicated):
             ConfigError: all ranks get the same batches.
         """
         log, step = self._reader.passes[-1], self._hooks.step
-        is_due = self._compared_epoch != log.epoch or self._num_shared < NUM_SHARED
+        # The ranks may begin the later passes of a loader beside another one in different steps.
+        is_new = self._compared_epoch < 0 if self.is_beside else self._compared_epoch != log.epoch
+        is_due = is_new or self._num_shared < NUM_SHARED
         if not is_due or step in (log.step, self._compared_step) or self._hooks.is_after_batches:
             return
         self._reader.add_up()
@@ -477,12 +519,15 @@ class KeptLoader(StandIn, Replicated):
         place = self._context.rank, self._context.world_size
         libraries.check_sets(name, self._parts, *place, self._is_divided)
         if hooks.step and self._saved_identity:
+            hooks.passes.restore(hooks.own_passes)
             self._restore_log()
         elif hooks.is_on_trial:
             pass  # it may be an evaluation, even on one rank
         elif self._num_shared < NUM_SHARED and hooks.has_peers and not is_group_fake():
             self._refuse_same_samples()
         if (trained := reader.trained) is not None:
+            if hooks.passes.is_cycled:
+                reader.collect_batches()
             way, log = reader.possible(hooks.way), reader.passes[trained]
             if log.epoch == hooks.epoch:
                 self._way = way = min(way, Way.START)
@@ -495,6 +540,8 @@ class KeptLoader(StandIn, Replicated):
                     "its batches show no tensor, number or string that could verify its position",
                     "Let the batches be tuples, dicts or dataclasses.",
                 )
+            if hooks.epoch != hooks.current_epoch:  # the code of the later epoch must come after it
+                self.seek()
         hooks.call_before_records(self._keep)
 
     def _restore_log(self) -> None:
@@ -574,6 +621,8 @@ class KeptLoader(StandIn, Replicated):
             if self._num_given and not self._is_looping:
                 self._reader.end_batches()
             self._hooks.own_state = self._reader.encode()
+        if self.is_beside or self._hooks.own_passes:
+            self._hooks.own_passes = self._hooks.passes.encode()
 
     def why_fixed(self) -> str:
         return (
@@ -620,12 +669,29 @@ class KeptLoader(StandIn, Replicated):
                 f"Give each epoch a multiple of {self.update_size} batches.",
             )
             self.update_size = 1
-        if self._reader is not None:
-            self._reader.end_epoch()
+        if not self._hooks.passes.end_epoch():
+            if self._reader is not None:
+                self._reader.end_epoch()
+            self._forget_position()
         self._hooks.writes.end_epoch()
+
+    def _forget_position(self) -> None:
         self._num_done = self._num_given = 0
         self.is_at_end = self._is_last = self._was_dropped = self._is_looping = False
-        self._ahead = self._way = None
+        self._ahead, self._way, self._has_tail = None, None, False
+
+    def restart(self) -> None:
+        self.seek()
+        self._reader.end_pass()
+        self._forget_position()
+
+    def check_cycled(self) -> None:
+        if self._lookahead is not None:
+            raise ConfigError(f"{self._name} has lookahead=, so {NO_CYCLE}")
+
+    def earlier_batches(self) -> list[Any]:
+        batches, self._reader.collected = self._reader.collected, None
+        return batches or []
 
     def steps_until(self, num_epochs: int) -> int | None:
         passes = self._reader.passes

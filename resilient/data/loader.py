@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch.utils.data import BatchSampler, DataLoader
 
+from resilient.data.beside.passes import NO_CYCLE
 from resilient.data.indexed import FOLLOWED, PASS, SAMPLES, SHARING, UNEQUAL_BATCHES, Indexed
 from resilient.data.interfaces import Division, Hooks, Position, Source
 from resilient.data.libraries import is_stateful, refuse_rebuilding
@@ -43,6 +44,7 @@ from resilient.stderr import say
 from resilient.torch_private.data_loader import pin_memory
 
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
+_PASSES = "passes"  # a key of the state, which only a loader beside another one has
 _OTHER_SAMPLES = "data has other samples or another order"
 _KEEP = ": pass your own DataLoader with rebuild=False, which keeps it"
 _EXACT_TOKENS = "multiply the loss by job.first_world_size, and count no tokens of padding"
@@ -253,6 +255,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if num_replicas is None and (saved := self._saved_size(context.saved)):
             self.source.division = replace(division, global_batch_size=saved)
         self._num_taken = 0  # number of global batches of this epoch that the loop has received
+        self._num_earlier = 0  # those that it had received when the newest iterator began
         self._batch_weight, self._knows_padding, self.is_at_end = 0.0, False, False
         self._is_first_of_replica = context.is_first_of_replica
         self._said: set[str] = set()
@@ -304,6 +307,11 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         return self.source.division.num_shards
 
     @property
+    def is_beside(self) -> bool:
+        """Whether the loader repeats beside another one, which ends the epoch."""
+        return self._hooks.passes.is_beside
+
+    @property
     def batch_weight(self) -> float:
         """Number of samples for which the current batch counts. It is 0 for padding, which a rank
         gets if it has fewer batches in a step than another rank."""
@@ -339,9 +347,10 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if self.wrapper is not None and (batches := self.wrapper.evaluation()):
             return batches
         self._hooks.open_pass()
-        self._draw_seed()
+        if not self._hooks.passes.open() or self._hooks.passes.is_repeated:
+            self._draw_seed()
         batches = self._batches() if self.wrapper is None else self.wrapper.wrap(self._batches())
-        return PassIterator(batches, self._hooks)
+        return self._hooks.passes.watch(PassIterator(batches, self._hooks))
 
     def _draw_seed(self) -> None:
         """Draw the seed of the data workers, as each iterator of torch does, also without data
@@ -362,6 +371,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             yield from self._look()
             return
         loop = self._loop = object()
+        self._num_earlier = self._num_taken
         try:
             for position, batch in self._global_batches():
                 weighted = self._weighted(batch, self._normalization)
@@ -581,7 +591,12 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         Raises:
             ConfigError: a step has more batches already, and the script does not read `step_due`.
         """
-        if not self._must_ask or not self._hooks.protected:
+        if (
+            not self._must_ask
+            or not self._hooks.protected
+            or self._hooks.is_on_trial
+            or self.is_beside
+        ):
             return
         why = (
             "with exact=True, max_batch_size=, whole_batches=True or batch_size=None, a step has "
@@ -646,13 +661,31 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         return not isinstance(self.source, Indexed) or self.source.compare_data(has_peers)
 
     def end_epoch(self) -> None:
-        """Skip the remaining batches, because the next epoch begins."""
+        """Skip the remaining batches, because the next epoch begins, unless the pass goes on."""
+        if not self._hooks.passes.end_epoch():
+            self.restart()
+        self._hooks.writes.end_epoch()
+
+    def restart(self) -> None:
+        """See `Repeatable`, as for the next two methods."""
         if isinstance(self.source, Indexed) and self._num_taken:
             with self._hooks.writes.reading(is_batch=False):
                 self.source.load_prefetched(self._num_taken)
         self._num_taken, self.is_at_end, self._loop = 0, False, None
         self.source.end_epoch()
-        self._hooks.writes.end_epoch()
+
+    def check_cycled(self) -> None:
+        is_plain = not (self._gives_lists or self.prefetcher or self.wrapper)
+        if not is_plain or not isinstance(self.source, Indexed) or self.source.has_lost_draws:
+            raise ConfigError(
+                f"a recovery could not load the batches of {self._hooks.writes.name} again that a "
+                f"cycle has kept. Either {NO_CYCLE}, or pass your own DataLoader with rebuild=False"
+            )
+
+    def earlier_batches(self) -> list[Any]:
+        assert isinstance(self.source, Indexed)
+        with self._hooks.writes.reading(is_batch=False):
+            return [self._pin(data) for data in self.source.load_earlier(self._num_earlier)]
 
     def steps_until(self, num_epochs: int) -> int | None:
         """Return the number of steps until `num_epochs` epochs are complete, if it is known."""
@@ -702,6 +735,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             "substitute": self._substitute if self._num_taken else None,
             **self._identity(),
             **self.source.state_dict(),
+            **({_PASSES: passes} if (passes := self._hooks.passes.encode()) else {}),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -732,6 +766,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._num_taken, self.is_at_end = state["num_taken"], False
         self._first_substitute, self._substitute = state["first_substitute"], state["substitute"]
         self._first_num_later = state["first_num_later"]
+        self._hooks.passes.restore(state.get(_PASSES, b""))
         # The saved positions of iterable data count batches, so other batches begin without them.
         if not changes or (has_same_data and isinstance(self.source, Indexed)):
             self.source.load_state_dict(state)

@@ -65,7 +65,7 @@ A single batch can be equal by chance."""
 
 _OPENING = -1  # the index of the call of `iter`
 _MAX_CHANGES, _MAX_CHANGED_BYTES = 4096, 96 << 10  # of one input in one pass
-_MAX_EARLIER_BYTES = 64 << 10
+_MAX_EARLIER_BYTES, _MAX_PASSES = 64 << 10, 512
 _CLOSE_WAIT_S, _EXIT_WAIT_S = 1.0, 60.0
 
 
@@ -193,6 +193,7 @@ class LoaderReader:
         held: empty, or the result of the newest read if the loop gets each batch one read late.
             A recovery then produces it again.
         queue: the batches after the newest read, if there is a `lookahead`. A read fills it first.
+        collected: the batches of the newest pass that was repeated, after `collect_batches`.
 
     Args:
         begin: returns a new iterator of the loader for an epoch.
@@ -211,6 +212,7 @@ class LoaderReader:
         self.passes: list[PassLog] = []
         self.iterator: Any = None
         self.held: list[Any] = []
+        self.collected: list[Any] | None = None
         self.queue, self.lookahead = BatchQueue(lookahead), lookahead
         self.variables, self.why_no_state = Variables(loader), ""
         self._loader, self._begin, self._hooks = loader, begin, hooks
@@ -276,7 +278,7 @@ class LoaderReader:
 
     def open(self) -> NewPass:
         """Create an iterator. It becomes the newest pass with `adopt`."""
-        log = PassLog(self._hooks.epoch, self._hooks.step, self.variables.read())
+        log = PassLog(self._hooks.current_epoch, self._hooks.step, self.variables.read())
         before, threads = self._random.read(), frozenset(threading.enumerate())
         with self._watch.reading(), self._hooks.writes.reading(is_batch=False):
             iterator = self._begin(log.epoch)
@@ -300,6 +302,7 @@ class LoaderReader:
         self._early, self._substitute = deque(), END
         if 0 in (skips := self._hooks.next_skips):
             opened.log.num_early = skips.stop * self._per_step
+        opened.log.epoch = self._hooks.epoch  # the iterator may be older than its first read
         self.passes.append(opened.log)
         self.iterator, self._opened, self._left = opened.iterator, opened, opened.after
         self._scalars, self._next_state = None, 1
@@ -434,6 +437,16 @@ class LoaderReader:
     def end_batches(self) -> None:
         """Note the variables, with which the next epoch may begin."""
         self._after_batches = self.variables.read()
+
+    def end_pass(self) -> None:
+        """Release the iterator within an epoch. If each step begins a pass, the log must not grow
+        for ever. Without the old passes, only `Way.START` can fail."""
+        self.add_up()
+        self.drop()
+        self.collected = None
+        if len(self.passes) > 2 * _MAX_PASSES:
+            del self.passes[1 : 1 + _MAX_PASSES]
+            self._bookmark = self._unverified = None
 
     def end_epoch(self) -> None:
         self.drop()
@@ -584,6 +597,10 @@ class LoaderReader:
     def forget_state(self) -> None:
         self._bookmark = None
 
+    def collect_batches(self) -> None:
+        """Repeat the newest pass from its beginning, and keep its batches."""
+        self.collected, self._bookmark = [], None
+
     def borrow(self, data: bytes, first: int) -> None:
         """Take the log of another rank, with this rank's first checksum of the newest pass."""
         seeds, self._is_borrowed = self._seeds, True
@@ -602,9 +619,21 @@ class LoaderReader:
         goes_on = is_builtin_iterator(self._loader)
         if way == Way.STATE and self._bookmark is not None:
             return Way.STATE
-        if way <= Way.PASS and self.passes[0].epoch < self.passes[-1].epoch and not goes_on:
+        has_earlier = self.passes[0].epoch < self.passes[-1].epoch or self._used_in_epoch()[1:]
+        if way <= Way.PASS and has_earlier and not goes_on:
             return Way.PASS
         return Way(max(way, Way.START))
+
+    def _first_of(self, way: Way) -> int:
+        """Return the number of the first pass that this way repeats."""
+        if way is Way.STATE and self._bookmark is not None:
+            return self._bookmark.number
+        return {Way.PASS: self.trained or 0, Way.START: 0}.get(way, len(self.passes))
+
+    def _used_in_epoch(self) -> list[int]:
+        """Return the passes of the epoch that are no looks. A loader that repeats has several."""
+        epoch = self._hooks.epoch
+        return [n for n, log in enumerate(self.passes) if log.epoch == epoch and log.num_used]
 
     def repeat_epochs(self, way: Way) -> None:
         """Bring a new loader to the beginning of the current epoch, as far as this way needs it.
@@ -613,9 +642,7 @@ class LoaderReader:
             OtherBatches: the way has failed.
         """
         self.variables.begin_with(self._seeds)
-        first = {Way.PASS: self.trained or 0, Way.START: 0}.get(way, len(self.passes))
-        if way is Way.STATE and self._bookmark is not None:
-            first = self._bookmark.number
+        first = self._first_of(way)
         parts = self.variables.parts.values()
         if way is Way.PASS and any(getattr(part, "persistent_workers", False) for part in parts):
             self._repeat(0, way, 1)  # only the first pass draws the seed of these data workers
@@ -637,6 +664,13 @@ class LoaderReader:
         Raises:
             OtherBatches: the way has failed.
         """
+        first = self._first_of(way)
+        for number in self._used_in_epoch()[:-1]:
+            if number >= first:
+                self._repeat(
+                    number, way, self.passes[number].reads.num + self.passes[number].has_ended
+                )
+                self.drop()
         log, threads = self.passes[-1], frozenset(threading.enumerate())
         log.reads, log.used, log.has_ended = log.used or log.reads, None, log.has_ended and with_end
         log.failed = [index for index in log.failed if index < log.reads.num]
@@ -670,6 +704,7 @@ class LoaderReader:
         changes = self._open_again(log, bookmark)
         self._clear_queue()
         self._early, self._substitute = deque(), END
+        self.collected = None if self.collected is None else []
         for index in range(reads.num, stop):
             self._hooks.progress()
             self._hooks.check_interrupted()
@@ -708,6 +743,8 @@ class LoaderReader:
                 raise batch.error
             log.failed.append(index)
         self.held = [batch] * len(self.held)
+        if self.collected is not None and batch is not END and index not in log.failed:
+            self.collected.append(batch)
         num_given = log.reads.num - len(self.held)
         is_before_skip = index + 1 == num_given or has_step(log.skipped, index + 1)
         if is_before_skip and not is_skipped and 0 in self._hooks.next_skips:

@@ -16,7 +16,8 @@ from typing import Any
 import torch
 
 from resilient.checks.reads import NUM_STEPS
-from resilient.data.kept import AnyLoader
+from resilient.data.beside.passes import Passes
+from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.data.loader import READ_TWICE, JobLoader
 from resilient.data.processes import FirstPasses
 from resilient.data.reader import Way
@@ -34,6 +35,8 @@ from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.anomalies import Rereading, next_run
 from resilient.protocol.model import BadBatch
+from resilient.state.gather import maxima, reduce_words
+from resilient.torch_private import ddp
 
 _BLAMED = "_resilient_batch"  # the attribute of an error that `BatchHooks.blame` sets
 
@@ -44,6 +47,7 @@ class BatchHooks:
     Attributes:
         name: the name of the loader in `job.protect`; "" if it is not protected.
         is_on_trial: the loader counts as protected, but the steps do not know it yet.
+        has_tail: the ranks with further batches train on them after the batches of this epoch.
 
     Args:
         at_first_request: is called when the script requests its first protected batch.
@@ -65,7 +69,8 @@ class BatchHooks:
         handled: Collection[str],
     ) -> None:
         self.name, self.trains, self.is_on_trial = "", True, False
-        self._has_trial_batch = False
+        self.passes, self.has_tail = Passes(), False
+        self._num_on_trial = 0  # the global batches that the loop has received on trial
         self._updates: list[Callable[[], None]] = []  # see `call_before_records`
         self._steps, self._epochs, self._page = steps, epochs, context.page
         self._context, self._generation_context = context, generation_context
@@ -83,6 +88,10 @@ class BatchHooks:
 
     @property
     def epoch(self) -> int:
+        return self.current_epoch if self.passes.epoch is None else self.passes.epoch
+
+    @property
+    def current_epoch(self) -> int:
         return self._epochs.num_ended if self.protected else 0
 
     @property
@@ -96,6 +105,14 @@ class BatchHooks:
     @own_state.setter
     def own_state(self, data: bytes) -> None:
         self._rank_state.of_loaders = self._rank_state.of_loaders | {self.name: data}
+
+    @property
+    def own_passes(self) -> bytes:
+        return self._rank_state.of_loaders.get(f"{self.name} passes", b"")
+
+    @own_passes.setter
+    def own_passes(self, data: bytes) -> None:
+        self._rank_state.of_loaders = self._rank_state.of_loaders | {f"{self.name} passes": data}
 
     def call_before_records(self, update: Callable[[], None]) -> None:
         self._rank_state.before_record.append(update)
@@ -163,7 +180,9 @@ class BatchHooks:
 
     def end_trial(self) -> None:
         """Let the batches of the epoch begin, because the script trains on this pass."""
-        self.is_on_trial = self._has_trial_batch = False
+        if self._steps.rounds is not None:  # a group may have left out the first batches
+            self._steps.rounds.num_batches += self._num_on_trial - 1
+        self.is_on_trial, self._num_on_trial = False, 0
         self._epochs.may_train(self._place)
 
     def end_protection(self) -> None:
@@ -172,7 +191,7 @@ class BatchHooks:
             self._rank_state.before_record.remove(update)
         self.loader.end_epoch()
         self.name, self._updates = "", []
-        self.trains = self.is_on_trial = self._has_trial_batch = False
+        self.trains, self.is_on_trial, self._num_on_trial = False, False, 0
         self.writes.begin("", None, {})
 
     # ------------------------------------------------------------ a pass over a loader
@@ -183,7 +202,7 @@ class BatchHooks:
 
     def withdraw_end(self) -> None:
         steps = self._steps
-        if self._epochs.has_made(steps.step + steps.is_made):
+        if self._epochs.has_made(steps.step + steps.is_made) or self.passes.is_beside:
             return
         if steps.is_after_batches:
             raise ConfigError(
@@ -194,7 +213,7 @@ class BatchHooks:
 
     @property
     def has_unused_batch(self) -> bool:
-        return self._has_trial_batch or (
+        return self._num_on_trial > 0 or (
             self in self._steps.pending and not self._steps.has_trained
         )
 
@@ -205,6 +224,13 @@ class BatchHooks:
     def begin_pass(self) -> bool:
         if not self.protected:
             return True
+        may_train = not self.passes.is_look and (self.passes.has_leader or self._begin_batches())
+        if may_train:
+            self.passes.take_over()
+        return may_train
+
+    def _begin_batches(self) -> bool:
+        """Let the batches of the epoch begin or go on, unless this pass may only show batches."""
         if self._take_back() and not (self.loader.num_done and self._steps.has_committed):
             self._epochs.has_only_looked(self._place)
         frames = [its for its, _ in traceback.walk_stack(sys._getframe(1))]
@@ -231,7 +257,9 @@ class BatchHooks:
         return self._first_passes.must_not_draw(dataset)
 
     def end_pass(self) -> None:
-        if self._stays_on_trial():
+        if self.passes.is_beside:
+            self.passes.end(is_dropped=False)
+        elif self._stays_on_trial():
             self._epochs.new_loaders.withdraw(self)
         elif self.protected:
             self._epochs.has_ended_pass = True
@@ -239,11 +267,14 @@ class BatchHooks:
             self._verify_state()
 
     def ask_after_end(self) -> None:
-        if self.protected and not self.is_on_trial:
+        if self.protected and not self.is_on_trial and not self.passes.is_beside:
             self._steps.end_late_step()
 
     def abandon_pass(self) -> None:
         steps = self._steps
+        if self.passes.is_beside:
+            self.passes.end(is_dropped=True)
+            return
         if not self.protected or steps.phase is StepPhase.ENDED or steps.is_after_batches:
             return
         if self._stays_on_trial():
@@ -262,8 +293,15 @@ class BatchHooks:
         # Python ignores exceptions while it closes a generator. The next call of a method of the
         # job raises the error again.
         with suppress(Interrupted, ConfigError, RuntimeError):
+            if self.may_join:
+                self.meet_joining(has_ended=True)
             steps.end_batches()
             self._verify_state()
+
+    def leave_step(self) -> None:
+        """Let the newest batch neither own nor end a step, because another loader leads."""
+        self._steps.pending.discard(self)
+        self._steps.withdraw_end()
 
     def _take_back(self) -> bool:
         """Give the last batch back if no optimizer step has used it. Return whether this was so."""
@@ -280,6 +318,31 @@ class BatchHooks:
         self._steps.check()
         self._verify()
 
+    # ------------------------------------------------------------ uneven inputs
+
+    @property
+    def may_join(self) -> bool:
+        steps, loader = self._steps, self.loader
+        if not (isinstance(loader, KeptLoader) and self.has_peers and ddp.may_join()):
+            return False
+        is_last = loader.is_at_end or self._epochs.has_made(steps.step + 1)
+        return steps.is_made and steps.rounds is None and not (is_last or self.passes.is_beside)
+
+    def meet_joining(self, *, has_ended: bool) -> bool:
+        # A rank in `join()` casts no vote. So the later optimizer steps of the others cannot be
+        # committed one by one, and belong to the code after the batches, which a recovery repeats.
+        self._steps.check_in_evaluation()
+        with self._steps.clock.waiting():
+            self.has_tail = bool(reduce_words([has_ended], maxima, None)[0])
+        if self.has_tail:
+            self._steps.end_batches()
+        return self.has_tail
+
+    def ask_in_tail(self) -> None:
+        self._steps.check()
+        self._steps.allow_more_updates()
+        self.progress()
+
     # ------------------------------------------------------------ batches
 
     def ask(self) -> bool:
@@ -289,14 +352,18 @@ class BatchHooks:
             steps.check_in_evaluation()
             self._check_unprotected()
             return True
+        if self.passes.is_beside:
+            self._ask_beside()
+            return True
+        self.has_tail &= steps.is_after_batches
         if steps.rounds is not None and (steps.rounds.is_due or self.loader.is_at_end):
             steps.end_round()
         steps.end_step()
         if self in steps.pending and steps.is_after_batches:
             raise ConfigError(
                 "the script reads a protected loader after another one has ended. An epoch ends "
-                "with the shortest protected loader. To repeat this one, protect a single loader, "
-                "such as job.loader(lambda: zip(long_loader, itertools.cycle(short_loader)))"
+                "with the shortest loader that the `for` statement reads. To repeat a loader, "
+                "write zip(long_loader, itertools.cycle(short_loader)), or read it with next()"
             )
         if self in steps.pending:
             steps.extend_step(ends_epoch=self.loader.is_at_end)
@@ -304,6 +371,16 @@ class BatchHooks:
         self._at_first_request()
         steps.go_on()
         return not self._epochs.has_made(steps.step)
+
+    def _ask_beside(self) -> None:
+        """Commit the last step only if the `for` statement asks this loader before its leader."""
+        steps = self._steps
+        if self.passes.has_leader and not self.passes.is_at_head:
+            steps.check_in_evaluation()
+        elif not steps.pending or steps.is_made:
+            steps.end_step()
+            self._at_first_request()
+            steps.go_on()
 
     def _check_unprotected(self) -> None:
         """Check that these batches are for an evaluation.
@@ -331,7 +408,7 @@ class BatchHooks:
 
     def begin_step(self, batch: GlobalBatch) -> None:
         if self.is_on_trial:
-            self._has_trial_batch = True
+            self._num_on_trial += 1
         elif self.protected:
             self._epochs.new_loaders.check_continued()
             self.writes.suspect_missing()
@@ -342,7 +419,8 @@ class BatchHooks:
                     "a step cannot use iterable data together with another protected loader, "
                     "because their padding differs: combine the data in one data set"
                 )
-            self.announce_step(is_last=batch.is_last)
+            if not self.passes.is_beside:
+                self.announce_step(is_last=batch.is_last)
 
     def announce_step(self, *, is_last: bool) -> None:
         """Let the step in progress own the newest batch. is_last: of the loader."""
@@ -350,6 +428,9 @@ class BatchHooks:
         self._steps.begin_step(self, ends_epoch=is_last and self.loader in self._epochs.all_loaders)
 
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
+        if self.passes.is_beside:
+            self._steps.has_failed_read = False
+            return
         if index and self.protected and self._steps.optimizers and self._steps.has_trained:
             raise ConfigError(
                 "optimizer.step() was called too early, because more batches belong to this step: "
@@ -393,7 +474,8 @@ class BatchHooks:
 
     @property
     def next_skips(self) -> range:
-        return next_run(self._context.protected.skipped.steps if self.protected else (), self.step)
+        is_skipped = self.protected and not self.passes.is_cycled  # it would keep the substitute
+        return next_run(self._context.protected.skipped.steps if is_skipped else (), self.step)
 
     def blame(self, error: Exception, samples: str, num_ahead: int | None = 0) -> None:
         if not self.protected:

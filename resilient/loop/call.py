@@ -34,6 +34,7 @@ from resilient.data import libraries, samples
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.data.loader import SAME_DATA, JobLoader, LoaderContext
 from resilient.data.processes import FirstPasses
+from resilient.data.sources import Shards
 from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
@@ -291,6 +292,11 @@ class TrainCall:
             self.handled_names,
         )
         hooks.trains = not any(other.protected for other in self._batch_hooks)
+        own_shards: Shards | None = {} if self.epochs.loaders else None  # they end with the epoch
+
+        def claim_shards() -> Shards:
+            return context.streams.claim(hooks.name) if own_shards is None else own_shards
+
         of_job = LoaderContext(
             hooks,
             generation_context.replica,
@@ -298,7 +304,7 @@ class TrainCall:
             context.exact,
             next((its.first_world_size for its in self.epochs.loaders), context.first_world_size),
             self.saved_objects,
-            lambda: context.streams.claim(hooks.name),
+            claim_shards,
             context.protected.changes.note if generation_context.resume_point.is_start else None,
             is_shared=generation_context.replica[1] < generation_context.world_size,
             rank=generation_context.rank,
@@ -318,6 +324,17 @@ class TrainCall:
         else:
             self._batch_hooks.append(hooks)
         return loader
+
+    def _wait_in_join(self) -> None:
+        """Follow a backward pass of other ranks, or raise ConfigError if they would need a vote."""
+        if not any(hooks.has_tail for hooks in (*self._batch_hooks, *self._of_loop)):
+            raise ConfigError(
+                "this rank waits in join() of DDP, which works only directly after an optimizer "
+                "step, in a loop over your own loader that job.loader() keeps. Give each rank "
+                "whole steps and at least one of them, or pass throw_on_early_termination=True"
+            )
+        self.steps.check()
+        self.context.page.progress()
 
     def _is_in_protected(self, loader: DataLoader) -> bool:
         """Return whether a protected loader reads this one."""
@@ -526,7 +543,7 @@ class TrainCall:
     def _approach_loop(self, step: int) -> None:
         """Prepare for the code between `protect` and the first step."""
         steps = self.steps
-        ddp.refuse_uneven_joins()
+        ddp.watch_joins(self._wait_in_join)
         watched = self.epochs.new_loaders.watched
         watched += [hooks.writes for hooks in self._batch_hooks if hooks.protected]
         if steps.has_loaders:
@@ -542,6 +559,8 @@ class TrainCall:
                 hooks.loader.resume()
         if self.epochs.loaders:
             steps.claim_batches = self.epochs.new_loaders.adopt
+            if self.epochs.passes.members:
+                steps.before_optimizer.append(self._note_passes)
             self.context.protected.rank_state.before_record.append(
                 self.epochs.new_loaders.keep_writes
             )
@@ -550,6 +569,10 @@ class TrainCall:
         if not steps.has_loaders:  # the next call of the runtime comes after the next step
             self.monitors.run_tasks()
         self.context.injector.reached_loop(step)
+
+    def _note_passes(self, optimizer: Optimizer | None) -> None:
+        if optimizer is not None or not self.steps.optimizers:
+            self.epochs.passes.before_optimizer()
 
     def _name_back_end(self) -> None:
         """Say what the job trains on. A script with groups of its own has made them by now."""
@@ -597,6 +620,9 @@ class TrainCall:
         for loader in self.epochs.loaders:
             loader.end_epoch()  # the script may have read batches from it
             num_ranks = loader.first_world_size
+        for hooks in self._batch_hooks if len(self.epochs.loaders) > 1 else ():
+            if hooks.protected:
+                hooks.passes.join(self.epochs.passes, hooks.name, hooks)
 
         def unwrap(value: Any) -> Any:
             return ddp.unwrap(adapters.unwrap(ddp.unwrap(value), num_ranks))
@@ -929,6 +955,7 @@ class TrainCall:
                     hooks.writes.suspect_unrecorded()
             hooks.loader.release()
         self.epochs.new_loaders.close()
+        self.epochs.passes.close()
         self._first_passes.close(is_interrupted=is_interrupted)
         libraries.end_call(is_interrupted=is_interrupted)
         self.context.protected.rank_state.before_record.clear()

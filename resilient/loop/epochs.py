@@ -38,6 +38,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from resilient.checks.liveness import has_return, loops_around
+from resilient.data.beside.passes import PassGroup
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
@@ -107,6 +108,7 @@ class Epochs(Replicated):
         num_ended: the number of epochs that have ended on every rank.
         loaders: the protected loaders.
         new_loaders: those that take their place in the current epoch.
+        passes: those of the protected loaders, if one of them may repeat beside another one.
         has_returned: the train function has returned on every rank after the committed step.
         may_have_returned: the script has left the current epoch, and its loop has a `return`.
         at_ended_loop: functions that are called in place of a loop whose train function has
@@ -128,7 +130,11 @@ class Epochs(Replicated):
         self._result = result
         self.num_ended = 0
         self.loaders: list[AnyLoader] = []
-        self.new_loaders = NewLoaders(steps, context.protected.rank_state, exact=context.exact)
+        self.new_loaders = NewLoaders(steps, context.protected.rank_state)
+        self.passes = PassGroup(
+            lambda: self._is_in_epoch and steps.phase is not StepPhase.BEFORE_BATCHES,
+            exact=context.exact,
+        )
         self.repeated_step: int | None = None
         self.shown_step: int | None = None
         self._context, self._generation_context, self._steps = context, generation_context, steps
@@ -187,11 +193,16 @@ class Epochs(Replicated):
     @property
     def _is_within_batches(self) -> bool:
         """Whether the job has already trained on batches of the current epoch."""
-        return self.new_loaders.are_expected or any(its.num_done for its in self.all_loaders)
+        return self.new_loaders.are_expected or any(its.num_done for its in self._leaders)
 
     @property
     def all_loaders(self) -> list[AnyLoader]:
         return self.loaders + self.new_loaders.loaders
+
+    @property
+    def _leaders(self) -> list[AnyLoader]:
+        """The loaders whose end is that of the epoch."""
+        return [loader for loader in self.all_loaders if not loader.is_beside]
 
     def has_made(self, num_steps: int) -> bool:
         """Return whether the current loop over the epochs ends after this number of steps."""
@@ -202,7 +213,7 @@ class Epochs(Replicated):
         """Whether the current epoch has work left, with which a later loop continues."""
         if self._was_left and not self.has_ended_pass:
             return True  # even after the last batch, the code after the batches is missing
-        is_whole = any(loader.is_at_end for loader in self.all_loaders)
+        is_whole = any(loader.is_at_end for loader in self._leaders)
         return (self.has_made(self._steps.step) or self._was_left) and not is_whole
 
     @property
@@ -307,7 +318,7 @@ class Epochs(Replicated):
         """Tell the agent how many steps the job will have made after this loop, if possible."""
         totals = [] if max_steps is None else [max_steps]
         if num_epochs is not None:
-            left = [loader.steps_until(num_epochs) for loader in self.loaders]
+            left = [its.steps_until(num_epochs) for its in self.loaders if not its.is_beside]
             totals += [self._context.step + its for its in left if its is not None]
         if totals:
             self._context.page.set_total_steps(min(totals))
@@ -356,6 +367,7 @@ class Epochs(Replicated):
         self._knew_of_stop = None
         self._steps.begin_epoch()
         self.new_loaders.begin_epoch()
+        self.passes.begin_epoch(self.num_ended)
         self._protected.result.forget()
         self._replay.watch_writes()
         if self._context.exact:  # the generators are not a part of the state then
@@ -420,6 +432,7 @@ class Epochs(Replicated):
     def _begin_batches(self, start: EpochStart) -> None:
         """Handle the end of the code before the batches."""
         self.close()
+        self.passes.begin_batches()
         for loader in self.all_loaders:  # the rewind undoes what this does to protected objects
             if isinstance(loader, KeptLoader):
                 loader.seek()

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from resilient.data.indexed import Indexed
 from resilient.data.kept import AnyLoader, KeptLoader
@@ -40,10 +41,11 @@ class NewLoaders:
         rank_state: keeps the position of each rank.
     """
 
-    def __init__(self, steps: Steps, rank_state: RankState, *, exact: bool) -> None:
+    def __init__(self, steps: Steps, rank_state: RankState) -> None:
         self.protected: dict[int, Any] = {}
         self.watched: list[Writes] = []
-        self._steps, self._rank_state, self._exact = steps, rank_state, exact
+        self._steps, self._rank_state = steps, rank_state
+        self._hooks: list[RemovableHandle] = []
         self._names: dict[BatchHooks, str] = {}
         self._num_passes: dict[BatchHooks, int] = {}
         self._adopted: list[BatchHooks] = []
@@ -62,9 +64,12 @@ class NewLoaders:
     def add(self, hooks: BatchHooks) -> None:
         """Note a loader that the script has just created."""
         steps = self._steps
-        # With DiLoCo and with `exact`, a step differs from an evaluation before its optimizer.
-        is_usual = bool(steps.optimizers) and steps.rounds is None and not self._exact
-        if is_usual and steps.phase is StepPhase.BEFORE_BATCHES:
+        if steps.optimizers and steps.phase is StepPhase.BEFORE_BATCHES:
+            if steps.rounds is not None and not self._hooks:  # no vote precedes an inner step
+                self._hooks = [
+                    optimizer.register_step_pre_hook(lambda *_: self.adopt())
+                    for optimizer in steps.optimizers
+                ]
             self._names[hooks] = name = f"{_NAME}{len(self._names) + 1}"
             self._num_passes[hooks] = 0
             if name in self._saved:  # the script may ask for this number before the pass
@@ -81,9 +86,8 @@ class NewLoaders:
             return
         self._num_passes[hooks] += 1
         name, loader = self._names[hooks], hooks.loader
-        if not isinstance(loader, KeptLoader) and (
-            not isinstance(loader.source, Indexed) or loader.source.is_prepared
-        ):
+        source = None if isinstance(loader, KeptLoader) else loader.source
+        if isinstance(source, Indexed) and source.is_prepared:
             return  # an evaluation would read it in another way
         if name in self._saved and self._saved[name]["pass"] == self._num_passes[hooks]:
             self._protect(hooks, self._saved.pop(name)["state"])
@@ -168,7 +172,9 @@ class NewLoaders:
     def close(self) -> None:
         """Release the objects of the script, because the call of the train function is over."""
         self.protected, self._names, self._num_passes, self._adopted = {}, {}, {}, []
-        self.watched = []
+        for hook in self._hooks:
+            hook.remove()
+        self.watched, self._hooks = [], []
 
     # ------------------------------------------------------------ the state
 

@@ -666,6 +666,10 @@ class Steps:
         if self.gradients.are_local and self._num_local_steps < 2:
             self._protected.replicas.must_compare = True
 
+    def allow_more_updates(self) -> None:
+        """Note that the optimizers use the protected batches, although no commit is possible."""
+        self._num_uncommitted = 0
+
     def _count_uncommitted(self) -> None:
         self._num_uncommitted += 1
         if self._num_uncommitted <= MAX_UNCOMMITTED:

@@ -157,18 +157,22 @@ def comm_hooks_of(module: DistributedDataParallel) -> list[tuple[Any, Any]]:
     return list(module._comm_hooks)
 
 
-def refuse_uneven_joins() -> None:
-    """Raise ConfigError in `join()` if other ranks train on, until the end of the generation."""
+def may_join() -> bool:
+    """Return whether a rank may wait in `join()` of a DDP module while other ranks train on."""
+    configs = (module._join_config for module in _with_reducer)
+    return any(its.enable and not its.throw_on_early_termination for its in configs)
 
-    def refuse(*_: Any) -> NoReturn:
-        raise ConfigError(
-            "this rank has run out of batches in join() of DDP, but all ranks must make the same "
-            "steps: pass throw_on_early_termination=True to join(), or give job.loader() a batch "
-            "size and the whole data set, or a function make(shard, num_shards, epoch)"
-        )
 
-    kind = DistributedDataParallel
-    patch(kind, "_match_all_reduce_for_bwd_pass", around(refuse), until=_generation)
+def watch_joins(notice: Callable[[], None]) -> None:
+    """Call `notice` in `join()` for each backward pass of the other ranks in this generation."""
+
+    def match(usual: Any, module: Any) -> None:
+        notice()
+        usual(module)
+
+    patch(
+        DistributedDataParallel, "_match_all_reduce_for_bwd_pass", around(match), until=_generation
+    )
 
 
 def _make_reducer(

@@ -38,6 +38,7 @@ NEEDED: Names = {
     "torch.distributed:": "_register_comm_hook",
     "torch/nn/parallel/distributed": "_has_rebuilt_buckets _use_python_reducer "
     "_comm_hooks _static_graph_delay_allreduce_enqueued forward_sync_buffers",
+    "torch/distributed/algorithms/join": "_join_config",
     "torch.distributed:Reducer": "_push_all_rebuilt_params _rebuild_buckets _remove_autograd_hooks",
     "torch.distributed.utils:": "_sync_params_and_buffers",
     # elastic.py

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from resilient.data.beside.passes import Passes
 from resilient.data.kept import KeptLoader
 from resilient.data.loader import JobLoader, LoaderContext
 from resilient.data.sources import Shards
@@ -19,13 +20,14 @@ class Hooks:
     """Takes the place of the job for a protected loader, and records what it is told."""
 
     protected = trains = True
-    has_unused_batch = is_after_batches = has_peers = is_on_trial = is_accepted = False
+    has_unused_batch = is_after_batches = has_peers = is_on_trial = is_accepted = may_join = False
     step = way = 0
     may_resize, why_fixed = True, ""
     skipped: StepSpans = ()
 
     def __init__(self) -> None:
         self.epoch, self.own_state, self.writes = 0, b"", Writes()
+        self.passes, self.own_passes = Passes(), b""
         self.batches: list[GlobalBatch] = []
         self.num_skipped = self.num_passes = 0
         self.is_aborted = False
@@ -64,7 +66,7 @@ class Hooks:
 
     begin_microbatch = end_pass = abandon_pass = loaded = show_step = withdraw_end = _ignore
     ask_after_end = open_pass = ask_to_look = _ignore
-    newest_epoch = property(lambda self: self.epoch)
+    newest_epoch = current_epoch = property(lambda self: self.epoch)
 
     def call_before_records(self, update: Callable[[], None]) -> None:
         self.update = update

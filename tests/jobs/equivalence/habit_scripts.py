@@ -134,16 +134,33 @@ def fit_on_new_loaders(job, make, data):
         next(iter(loader))
         for batch in loader:
             (scale * loss_of(model, batch)).backward()
-            update(optimizer)
+            if loader.step_due:
+                update(optimizer)
     return {"model": model, "optimizer": optimizer}
 
 
 NEW_EPOCHS = "rank=1,step=14 rank=0,step=16 rank=1,step=17 rank=0,step=23,at=after-step"
 
 
-@row(NEW_EPOCHS, also_in=("fsdp",), is_stopped=True)
+@row(NEW_EPOCHS, also_in=("fsdp", "exact"), is_stopped=True)
 def new_loader_in_each_epoch(job):
     return fit_on_new_loaders(job, lambda data, size, _: job.loader(data, size, True), Points)
+
+
+class Share(torch.utils.data.IterableDataset):
+    def __init__(self, data, shard, num_shards):
+        self.data, self.indices = data, range(shard, len(data), num_shards)
+
+    def __iter__(self):
+        return map(self.data.__getitem__, self.indices)
+
+
+@row(NEW_EPOCHS, is_stopped=True)
+def new_stream_in_each_epoch(job):
+    def make(data, size, _):
+        return job.loader(lambda shard, num_shards, epoch: Share(data, shard, num_shards), size)
+
+    return fit_on_new_loaders(job, make, Points)
 
 
 @row(NEW_EPOCHS, without=("fewer", "resize"), is_stopped=True)
@@ -156,10 +173,71 @@ def new_kept_loader_in_each_epoch(job):
 
 @row("rank=1,step=2 rank=0,step=7 rank=1,step=20", without=("fewer",))
 def short_loader_repeated_in_a_kept_one(job):
-    """The refusal of two protected loaders recommends this form."""
     long, short = own_loader(Points(), 4), own_loader(Points(32), 4)
     loader = job.loader(lambda: zip(long, itertools.cycle(short)))
     return fit(job, DDP(net()), loader, loss=lambda m, two: loss_of(m, two[0]) + loss_of(m, two[1]))
+
+
+def fit_beside(job, pairs_of, short):
+    """Train on 12 batches in each epoch, and on those of a short loader beside them."""
+    model = DDP(net())
+    optimizer, long = adam(model), job.loader(Points(), 4, shuffle=True)
+    job.protect(model=model, optimizer=optimizer, long=long, short=short)
+    for _ in job.epochs(3):
+        for first, second in pairs_of(long, short):
+            loss_of(model, [torch.cat(two) for two in zip(first, second, strict=True)]).backward()
+            update(optimizer)
+    return {"model": model, "optimizer": optimizer}
+
+
+def forever(loader):
+    while True:
+        yield from loader
+
+
+BESIDE = "rank=1,step=3 rank=0,step=7 rank=1,step=12 rank=0,step=23,at=after-step rank=1,step=29"
+
+
+@row(BESIDE, without=("fewer", "resize"), is_stopped=True, is_quick=True)
+def short_loader_in_a_cycle(job):
+    short = job.loader(Points(40), 4, shuffle=True)
+    return fit_beside(job, lambda long, short: zip(long, itertools.cycle(short)), short)
+
+
+@row(BESIDE, also_in=("exact",), without=("fewer", "resize"), is_stopped=True)
+def short_loader_in_a_generator(job):
+    short = job.loader(Points(40), 4, shuffle=True, num_workers=1)
+    return fit_beside(job, lambda long, short: zip(forever(short), long, strict=False), short)
+
+
+@row(BESIDE, without=("fewer", "resize"), is_stopped=True)
+def short_kept_loader_across_epochs(job):
+    model = DDP(net(nn.Dropout(0.1)))
+    optimizer, long = adam(model), job.loader(Points(), 4, shuffle=True)
+    short = job.loader(own_loader(Noisy(40), 4), rebuild=False)
+    job.protect(model=model, optimizer=optimizer, long=long, short=short)
+    others = iter(short)
+    for epoch in job.epochs(3):
+        short.sampler.set_epoch(epoch)
+        for batch in long:
+            try:
+                other = next(others)
+            except StopIteration:
+                others = iter(short)
+                other = next(others)
+            (loss_of(model, batch) + loss_of(model, other)).backward()
+            update(optimizer)
+    return {"model": model, "optimizer": optimizer}
+
+
+@row("rank=1,step=15 rank=0,step=30", without=("fewer", "resize"), is_stopped=True)
+def more_data_workers_in_each_epoch(job):
+    own = own_loader(Noisy(), 4, num_workers=1)
+
+    def change(epoch):
+        own.num_workers = (own.num_workers + 1) % 3
+
+    return fit(job, DDP(net()), job.loader(own), before_epoch=change)
 
 
 def fit_and_update_statistics(job, loader):

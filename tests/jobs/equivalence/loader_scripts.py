@@ -149,14 +149,33 @@ def kept_generator(job):
     return {"model": model, "optimizer": optimizer, "num_read": stats.num_read}
 
 
-@kept(refusal="has run out of batches in join() of DDP")
-def kept_join(job):
-    model, data = parallel(net()), Subset(Points(), range(job.rank, 16 - 8 * job.rank, 2))
-    optimizer, loader = adam(model), job.loader(DataLoader(data, 4))
+def fit_with_join(job, make_optimizer, wrap):
+    """Rank 0 has 12 batches in each epoch, and rank 1 has 9."""
+    model = parallel(net())
+    data = Subset(Points(), range(job.rank, 96 - 24 * job.rank, 2))
+    optimizer, loader = make_optimizer(model), job.loader(wrap(DataLoader(data, 4)))
     job.protect(model=model, optimizer=optimizer, loader=loader)
-    for _ in job.epochs(NUM_EPOCHS):
+    for epoch in job.epochs(NUM_EPOCHS):
         with model.join():
             for batch in loader:
                 loss_of(model, batch).backward()
                 update(optimizer)
-    return {"model": model}
+        if epoch == 1:
+            reached("joined")
+    return {"model": model, "optimizer": optimizer}
+
+
+JOINED = "rank=1,step=5 rank=0,step=13 rank=0,at=joined rank=1,step=22"
+
+
+@kept(JOINED, is_stopped=True)
+def kept_join(job):
+    return fit_with_join(
+        job, lambda model: torch.optim.SGD(model.parameters(), 0.1), lambda own: own
+    )
+
+
+@kept(JOINED, is_stopped=True)
+def kept_join_without_a_length(job):
+    """The moments of Adam stay behind on a rank that has joined, so the ranks then differ."""
+    return fit_with_join(job, adam, lambda own: lambda: own)
