@@ -10,7 +10,7 @@ checksums of the batches decide whether this way was right.
 changed belongs to the data,** as a cache or an open file does. It is not restored,
 unless it is a generator. **The other changes come back together or not at all,** because a number
 may describe a large array beside it. Small values are copied. A large value has only a hash, so the
-code that runs again after a fault must make it again. Otherwise the value is suspected.
+code that runs again after a fault must make it again. Otherwise the job stops.
 """
 
 from __future__ import annotations
@@ -189,6 +189,11 @@ def _is_small(value: Any) -> bool:
 
 # ---------------------------------------------------------------- changes
 
+REMAKE = (
+    "Make it anew before the batches of each epoch, or pass each large value to job.protect() and "
+    "change it in place."
+)
+
 _ABSENT = object()
 _MUTABLE = list, dict, set, Tensor, numpy.ndarray
 _OF_EACH_MODULE = frozenset(vars(nn.Module())) - {"training", "_modules", "_buffers"}
@@ -339,6 +344,7 @@ class Writes(Fields):
         self.moments: dict[str, Values] = {}
         self.of_data: set[str] = set()
         self.missing: set[str] = set()
+        self._known_missing: set[str] = set()  # those of them whose hash shows a difference
         self.is_busy: Callable[[], bool] = bool
         self.is_elsewhere: Callable[[Any, str], bool] = lambda part, name: False
         self.draws_here = self.is_stream = self.is_kept = self.follows_reader = False
@@ -538,6 +544,7 @@ class Writes(Fields):
         now = self._changes
         other = {key for key, data in wanted.items() if now.get(key) != data or len(data) == 1}
         self.missing = set()
+        self._known_missing = {key for key in large & other if len(wanted[key]) > 1}
         if large & other:
             named = large & other if self.is_kept else other
             self.missing = {"" if wanted[key][:1] == _How.CACHE else key for key in named}
@@ -573,6 +580,10 @@ class Writes(Fields):
                 "Create a second loader for these reads.",
             )
 
+    def lost(self) -> list[str]:
+        """Return the names of the large values that the restore has certainly not brought back."""
+        return [self.listed([key]) for key in sorted(self.missing & self._known_missing)]
+
     def suspect_missing(self) -> None:
         """Note what the restore has not brought back, because the first step begins."""
         keys = self.generators_in(self._changes)
@@ -601,8 +612,7 @@ class Writes(Fields):
             suspect(
                 self.listed([key]),
                 "the training has changed the data, which continues without this change",
-                "Make it anew before the batches of each epoch, or pass each large value to "
-                "job.protect() and change it in place.",
+                REMAKE,
             )
 
     def listed(self, keys: Collection[str]) -> str:

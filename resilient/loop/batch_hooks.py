@@ -22,10 +22,11 @@ from resilient.data.loader import READ_TWICE, JobLoader
 from resilient.data.processes import FirstPasses
 from resilient.data.reader import Way
 from resilient.data.splitting import is_stream
-from resilient.data.variables import Writes
+from resilient.data.variables import REMAKE, Writes
 from resilient.devices.device import chain
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
+from resilient.evidence.suspicions import is_covered
 from resilient.gradients.batches import GlobalBatch
 from resilient.imports import is_script_module
 from resilient.loop.context import NoAgent, ProcessContext
@@ -162,7 +163,7 @@ class BatchHooks:
         self._steps.leave_with(ConfigError(line))
 
     def is_handled(self, name: str = "") -> bool:
-        return (name or self.name) in self._handled
+        return is_covered(name or self.name, self._handled)
 
     def refuse_unless_handled(self, line: str) -> None:
         if self.protected and not self.is_on_trial and not self.is_handled():
@@ -231,8 +232,7 @@ class BatchHooks:
 
     def _begin_batches(self) -> bool:
         """Let the batches of the epoch begin or go on, unless this pass may only show batches."""
-        if self._take_back() and not (self.loader.num_done and self._steps.has_committed):
-            self._epochs.has_only_looked(self._place)
+        self.end_look()
         frames = [its for its, _ in traceback.walk_stack(sys._getframe(1))]
         lines = [
             its.f_lineno for its in frames if is_script_module(its.f_globals.get("__name__", ""))
@@ -244,6 +244,11 @@ class BatchHooks:
         if may_train and self.loader in self._epochs.new_loaders.loaders:
             self._epochs.new_loaders.restore_writes(self)
         return may_train
+
+    def end_look(self) -> None:
+        """Take back a batch at which the script has only looked, because another pass begins."""
+        if self._take_back() and not (self.loader.num_done and self._steps.has_committed):
+            self._epochs.has_only_looked(self._place)
 
     def ask_to_look(self) -> None:
         self._steps.check_in_evaluation()
@@ -411,7 +416,7 @@ class BatchHooks:
             self._num_on_trial += 1
         elif self.protected:
             self._epochs.new_loaders.check_continued()
-            self.writes.suspect_missing()
+            self._check_writes()
             together = [self, *(its for its in self._steps.pending if isinstance(its, BatchHooks))]
             rebuilt = (its.loader for its in together if isinstance(its.loader, JobLoader))
             if len(together) > 1 and any(is_stream(loader.dataset) for loader in rebuilt):
@@ -421,6 +426,20 @@ class BatchHooks:
                 )
             if not self.passes.is_beside:
                 self.announce_step(is_last=batch.is_last)
+
+    def _check_writes(self) -> None:
+        """Refuse to train on data that is known to lack a change from before the fault.
+
+        Repeated steps would show this only if they used the changed entries. In the loop of a
+        framework, the change may be its own bookkeeping, so it is only suspected.
+        """
+        for name in self.writes.lost() if self.loader in self._epochs.all_loaders else ():
+            if not self.is_handled(name):
+                self.refuse(
+                    f"the training has changed {name}, and a recovery cannot restore this. {REMAKE} "
+                    f'To go on without the change, call job.mark_handled("{name}")'
+                )
+        self.writes.suspect_missing()
 
     def announce_step(self, *, is_last: bool) -> None:
         """Let the step in progress own the newest batch. is_last: of the loader."""

@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import itertools
 import sys
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, Protocol
@@ -141,6 +142,7 @@ class Passes:
         self._is_restored = True  # no iterator has taken over the pass, or has begun another one
         self._has_heir = self._is_heir = False  # any iterator may resume it; the requesting one may
         self._is_cycled = False  # the requesting iterator is read by a cycle
+        self._early: weakref.ref[Any] | None = None  # `next` has read it before any leader
         self._are_cycled: dict[Place, bool] = {}  # by the place of `iter`
 
     def join(self, group: PassGroup, name: str, hooks: Any) -> None:
@@ -235,6 +237,7 @@ class Passes:
             is_early = group.head is None and not request.is_of_loop
             self.is_look = self.is_beside and (is_early or self._is_cycle_in_use)
             self.was_read |= not self.is_look
+            self._early = weakref.ref(iterator) if is_early else None
             self._check_generators(repeaters)
         self._has_heir &= not (self.is_look and iterator.is_heir)
 
@@ -251,9 +254,21 @@ class Passes:
         group.head, self.is_beside, self._pass, self.cycle = head, False, _SavedPass(), None
         self.was_read = False
         for other in group.members:
-            if other.was_read and not other.is_beside:  # it comes first in a `zip`
-                other.is_beside = True
-                other._hooks.leave_step()
+            if other.was_read and not other.is_beside:
+                other._follow_leader()
+
+    def _follow_leader(self) -> None:
+        """Handle the first request to a leader, before which the script has read this loader."""
+        if self._early is None:  # it comes first in a `zip`
+            self.is_beside = True
+            self._hooks.leave_step()
+        elif self._early() is None:
+            self._hooks.end_look()
+        else:
+            raise ConfigError(
+                f"the script has read an iterator over {self.name} before the batches of the epoch, "
+                f"and still has it. To look at a batch, write next(iter({self.name}))"
+            )
 
     def _check_generators(self, repeaters: list[Any]) -> None:
         """Refuse or suspect the generators around an iterator that have a state of their own."""

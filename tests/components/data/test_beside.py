@@ -134,10 +134,18 @@ def with_looks(epochs, many, few, step):
         list(few)
 
 
+def with_an_early_look(epochs, many, few, step):
+    for _ in epochs:
+        next(iter(few))
+        for pair in zip(many, forever(few), strict=False):
+            step(pair)
+
+
 FORMS = [
     *(cycled, cycled_first, cycled_across_epochs, generator, generator_first_across_epochs),
     *(generator_of_each_epoch, generator_across_epochs, begun_again, begun_again_across_epochs),
     *(first_batch_in_each_step, whole_pass_in_each_step, until_it_ends, with_looks),
+    with_an_early_look,
 ]
 
 

@@ -160,12 +160,18 @@ def one_entry(loader: Any, epoch: int) -> None:
         ({"after": new_transform}, 4, "transform"),
         ({"after": one_entry}, 4, "table"),
         ({"before": one_entry}, 6, "table"),
-        ({"within": one_entry}, 2, "table"),
     ],
 )
-def test_a_large_change_is_suspected(code, fault, name, rebuild, suspected):
-    Training(lambda: DataLoader(Data(), 2), **code, rebuild=rebuild).with_faults((fault,))
-    assert "continues without this change" in suspected[f"loader.dataset.{name}"]
+def test_a_job_does_not_train_on_without_a_large_change(code, fault, name, rebuild):
+    training = Training(lambda: DataLoader(Data(), 2), **code, rebuild=rebuild)
+    with pytest.raises(ConfigError, match=f"has changed loader.dataset.{name}, and a recovery"):
+        training.with_faults((fault,))
+
+
+@pytest.mark.parametrize("rebuild", [True, False])
+def test_a_large_change_that_only_a_survivor_finds_is_suspected(rebuild, suspected):
+    Training(lambda: DataLoader(Data(), 2), within=one_entry, rebuild=rebuild).with_faults((3,))
+    assert "continues without this change" in suspected["loader.dataset.table"]
 
 
 @pytest.mark.parametrize("rebuild", [True, False])

@@ -135,6 +135,8 @@ def main(job: resilient.Job, args: argparse.Namespace) -> None:
             net[0].requires_grad_(not args.freeze)
         if (epoch, job.generation) == (1, 0):
             torch.save(net[0].weight.cpu(), args.out / f"middle-{job.rank}.pt")
+        if args.new_loaders:
+            loader = job.loader(SAMPLES, BATCH_SIZE, shuffle=True)
         for index, (x, y, numbers) in enumerate(loader, loader.num_done):
             print(job.generation, job.step, epoch, *numbers.tolist(), file=log)
             if [job.rank, epoch, index] == kill:
@@ -174,6 +176,7 @@ if __name__ == "__main__":
     parser.add_argument("--leave-out", type=int, nargs=2, help="rank and batch without a step")
     parser.add_argument("--step-every", type=int, default=1, help="accumulates by hand")
     parser.add_argument("--freeze", action="store_true", help="the first layer, in the last epoch")
+    parser.add_argument("--new-loaders", action="store_true", help="one for each epoch")
     parser.add_argument("--stop", choices=["call", "signal"])
     parser.add_argument("--wait-for-abort", action="store_true", help="in the second round")
     parser.add_argument("--mistake")

@@ -167,3 +167,10 @@ def test_a_mistake_gets_one_line(launch, arguments, option, message):
 def test_a_value_out_of_range_is_refused(options):
     with pytest.raises(resilient.ConfigError, match=next(iter(options))):
         resilient.DiLoCo(**{"inner_steps": 4, **options})
+
+
+@pytest.mark.slow
+def test_each_epoch_may_create_its_loader(launch):
+    run = train(launch, "--group-size 1 --new-loaders --kill 1 1 5", num_ranks=2)
+    assert_final(run, simulate([[0], [1]]), num_ranks=2)
+    assert_each_sample_once(run)
