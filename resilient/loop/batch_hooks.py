@@ -436,7 +436,7 @@ class BatchHooks:
         for name in self.writes.lost() if self.loader in self._epochs.all_loaders else ():
             if not self.is_handled(name):
                 self.refuse(
-                    f"the training has changed {name}, and a recovery cannot restore this. {REMAKE} "
+                    f"the training has changed {name}, and a recovery cannot restore it. {REMAKE} "
                     f'To go on without the change, call job.mark_handled("{name}")'
                 )
         self.writes.suspect_missing()

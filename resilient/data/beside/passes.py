@@ -93,7 +93,7 @@ class PassGroup:
     def begin_epoch(self, epoch: int) -> None:
         is_first, self.epoch, self.head = self.epoch is None, epoch, None
         for member in self.members:
-            member.was_read = False
+            member.was_read = member.has_led = False
         if is_first and any(member.is_from_earlier_epoch for member in self.members):
             self.before_epoch = consumers.all_generators()
 
@@ -129,13 +129,13 @@ class Passes:
         is_beside: the loader does not lead, or has not led in the newest epoch that has read it.
         is_look: the request in progress is the first one of an iterator that may only show batches.
         is_at_head: the `for` statement of the steps makes this request.
-        was_read: the script has read the loader in this epoch.
+        was_read, has_led: the script has read the loader in this epoch, without or as a leader.
         cycle: the iterator of the newest pass, if a cycle has read all of it.
     """
 
     def __init__(self) -> None:
         self.name = ""
-        self.is_beside = self.is_look = self.is_at_head = self.was_read = False
+        self.is_beside = self.is_look = self.is_at_head = self.was_read = self.has_led = False
         self.cycle: _CycledPass | None = None
         self._group: PassGroup | None = None
         self._pass = _SavedPass()
@@ -232,8 +232,9 @@ class Passes:
             self.is_look = self.is_beside
         elif is_driven and group.head in (None, request.place):
             self._lead(group, request.place)
-        else:
-            self.is_beside |= self._is_cycled or group.head is not None
+        elif not self.has_led:  # else this pass is an evaluation
+            is_in_step = group.head is not None and not self._hooks.is_after_batches
+            self.is_beside |= self._is_cycled or is_in_step
             is_early = group.head is None and not request.is_of_loop
             self.is_look = self.is_beside and (is_early or self._is_cycle_in_use)
             self.was_read |= not self.is_look
@@ -252,7 +253,7 @@ class Passes:
         if self.is_beside:
             self._hooks.loader.restart()
         group.head, self.is_beside, self._pass, self.cycle = head, False, _SavedPass(), None
-        self.was_read = False
+        self.was_read, self.has_led = False, True
         for other in group.members:
             if other.was_read and not other.is_beside:
                 other._follow_leader()
@@ -266,7 +267,7 @@ class Passes:
             self._hooks.end_look()
         else:
             raise ConfigError(
-                f"the script has read an iterator over {self.name} before the batches of the epoch, "
+                f"the script has read an iterator over {self.name} before the batches, "
                 f"and still has it. To look at a batch, write next(iter({self.name}))"
             )
 

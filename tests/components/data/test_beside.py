@@ -130,7 +130,7 @@ def with_looks(epochs, many, few, step):
     others = forever(few)
     for _ in epochs:
         for batch in many:
-            step((batch, next(others)))
+            step((batch, next(others), next(iter(many))))
         list(few)
 
 
