@@ -302,6 +302,9 @@ class BatchHooks:
                 self.meet_joining(has_ended=True)
             steps.end_batches()
             self._verify_state()
+            # A vote could wait for a rank that has left, so each rank looks only at its own state.
+            steps.leave_with(self._context.protected.poison.in_objects(steps.step))
+        steps.forbid_saves()
 
     def leave_step(self) -> None:
         """Let the newest batch neither own nor end a step, because another loader leads."""

@@ -82,6 +82,7 @@ from resilient.devices.generation import GenerationContext
 from resilient.devices.step_clock import StepClock
 from resilient.devices.streams import side_streams
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
+from resilient.evidence.suspicions import suspect
 from resilient.gradients.averaging import Gradients
 from resilient.loop.context import ProcessContext
 from resilient.loop.diloco import Rounds
@@ -342,6 +343,18 @@ class Steps:
         self.finding = self.finding or finding
         if self.finding is not None:
             self.check()
+
+    def forbid_saves(self) -> None:
+        """Raise the exception of a finding at the next save, because a `break` has swallowed it.
+        The script would otherwise replace its good file with wrong weights."""
+
+        def save(below: Any, *args: Any, **kwargs: Any) -> Any:
+            self.check()
+            return below(*args, **kwargs)
+
+        if self.finding is not None:
+            patch(torch, "save", around(save), until=self._patches)
+            patch(torch.nn.Module, "state_dict", around(save), until=self._patches)
 
     def check_finite(self, *, votes: bool = True) -> None:
         """Raise Interrupted if the state is poisoned. All ranks call this at the same places.
@@ -716,14 +729,13 @@ class Steps:
         self.check()
 
     def notice_early_commit(self) -> None:
-        """Say once if the script calls `job.commit` for each microbatch, as if it were a step."""
-        is_early = self.optimizers and not (self.is_made or self.has_loaders or self.step)
-        if is_early and self._may_name_gradients:
-            self._may_name_gradients = False
-            say(
-                "job.commit() came before the optimizer step, and has no effect. job.step counts "
-                "optimizer steps, so a loop over microbatches that begins there repeats data after "
-                "a fault: put all microbatches of a step into one pass of the loop"
+        """Suspect a script that calls `job.commit` for each microbatch, as if it were a step."""
+        if self.optimizers and not (self.is_made or self.has_loaders or self.step):
+            suspect(
+                "job.step",
+                "it counts optimizer steps, but the script also calls job.commit() before one, so "
+                "a loop over microbatches that begins at job.step repeats data",
+                "Put all microbatches of a step into one pass of the loop",
             )
 
     def extend_step(self, *, ends_epoch: bool) -> None:

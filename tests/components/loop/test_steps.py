@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 import resilient
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
+from resilient.evidence import suspicions
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.injector import Injector
@@ -355,3 +356,12 @@ def test_a_count_of_all_ranks_is_refused_if_the_batches_already_need_weights():
         assert job._call.context.step == 0
     finally:
         dist.destroy_process_group()
+
+
+def test_a_commit_for_each_microbatch_is_suspected():
+    with Process().enter() as job:
+        model = nn.Linear(4, 4)
+        job.protect(model=model, optimizer=torch.optim.SGD(model.parameters()))
+        model(DATA).sum().backward()
+        job.commit()
+        assert job.step == 0 and "job.step" in suspicions.found

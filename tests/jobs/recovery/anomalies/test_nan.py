@@ -228,3 +228,29 @@ def test_poison_from_outside_of_the_gradients_ends_the_job_unless_it_is_ignored(
     assert run.code == 1 and line in run.stderr, run.text()
     run = loop(argument, "--on-nan=ignore")
     assert run.code == 0 and run.generations == 1, run.text()
+
+
+SAVES_AFTER_BREAK = """
+import torch, resilient
+@resilient.train
+def main(job):
+    model = torch.nn.Linear(1, 1).to(job.device)
+    optimizer, loader = torch.optim.SGD(model.parameters()), job.loader(torch.ones(8, 1), 1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(1):
+        for x in loader:
+            model(x.to(job.device)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if job.step == 5:
+                break
+        print("saves", bool(model.state_dict()["bias"].isfinite()))
+main()
+"""
+
+
+@slow
+def test_a_script_saves_no_nan_after_a_break(launcher, launch):
+    option, script = "--inject=nan-gradient:step=5", launcher.script(SAVES_AFTER_BREAK)
+    run = launch(option, script=script, num_ranks=1).wait()
+    assert (run.code, run.stdout) == (0, "saves True\n"), run.text()

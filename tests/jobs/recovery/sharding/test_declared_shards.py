@@ -55,10 +55,10 @@ def test_a_shard_is_refused_if_the_job_may_shrink(launcher, launch):
     assert run.code == 2 and "remove --replace no" in run.stderr, run.text()
 
 
-def test_a_commit_before_the_optimizer_step_gets_one_line(launcher, launch):
+def test_a_commit_before_the_optimizer_step_ends_no_step(launcher, launch):
     early = PAGE.replace("        engine.step(", "        job.commit()\n        engine.step(")
     run = launch(script=launcher.script(early), num_ranks=2).wait()
-    assert run.code == 0 and run.stderr.count("job.commit() came before") == 1, run.text()
+    assert run.code == 0 and "warning" not in run.stderr, run.text()
 
 
 @pytest.mark.slow
