@@ -17,7 +17,8 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping
+import zlib
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -113,13 +114,20 @@ def metadata(data: bytes, version: int) -> bytes:
     return encode(value)
 
 
-def record(data: bytes, version: int) -> bytes:
-    """Migrate the MessagePack of a `RankRecord`."""
-    if version >= 6:
+def record(data: bytes, version: int, read_metadata: Callable[[], bytes] = bytes) -> bytes:
+    """Migrate the MessagePack of a `RankRecord`.
+
+    Args:
+        read_metadata: returns the stored `Metadata` of shard 0 of the same checkpoint.
+    """
+    if version == FORMAT_VERSION:
         return data
     value = decode(data)
-    _record_to_6(value)
-    return encode(value)
+    if not value[4]:
+        _complete_record(value, decode(decode(read_metadata())["record"]))
+    if version < 6:
+        _record_to_6(value)
+    return encode([*value[:4], *value[6:14]])
 
 
 def result(data: bytes, name: str) -> bytes:
@@ -201,6 +209,25 @@ def _metadata_to_7(value: dict[str, Any]) -> None:
         script = {"code": "unknown", "arguments": 0, "mesh": ""}
         learned = {"first_step": 0, "is_deterministic": True, "clocks": "", "age": 0}
         objects["job.history"] = script | learned
+
+
+def _complete_record(own: list[Any], other: list[Any]) -> None:
+    """Give a rank that was interrupted after its optimizer step the rest of this step.
+
+    It takes each value that the other rank has changed since then, if both had the same before.
+    """
+    keys = ".python", ".numpy", ".torch", ".device"
+    values, theirs = (dict(zip(keys, its[0], strict=True), **its[1]) for its in (own, other))
+    on_device = {key for keys in own[14:] for key in keys}
+    were_equal = {
+        key for key, checksums in other[5].items() if zlib.crc32(values.get(key, b"")) in checksums
+    }
+    differing = {*own[3], *other[3], *(other[5].keys() - were_equal - on_device - {*keys})}
+    for key in (were_equal | on_device) - differing:
+        values.pop(key, None)
+        values.update({key: theirs[key]} if key in theirs else {})
+    own[0], own[1], own[3] = [values.pop(key) for key in keys], values, sorted(differing)
+    own[6], own[11:] = other[6], other[11:13]
 
 
 # ---------------------------------------------------------------- from format 5 to 6

@@ -65,7 +65,7 @@ class DeviceWords:
             previous: the verdict before, unless it is known to be good.
             copy: pinned memory that has the sum when the host knows the verdict.
         """
-        self.follow_all_streams()
+        self._follow_all_streams()
         total = self._queue(word, previous)
         if self._sent is not None:
             total.mul_(Word.is_right(*self._sent))
@@ -93,6 +93,6 @@ class DeviceWords:
         own = self._alive.to(self._device, non_blocking=True).mul_(word.own)
         return own if previous is None else own.mul_(previous.on_device)
 
-    def follow_all_streams(self) -> None:
+    def _follow_all_streams(self) -> None:
         """Wait for all queued work: another rank may need a collective on any of our streams."""
         streams.follow_all_streams(self._all_streams, self._device)

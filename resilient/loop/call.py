@@ -465,7 +465,6 @@ class TrainCall:
         if has_peers:
             steps.connections.add_group(make_own_group)
         steps.votes.confirm()  # the set-up may have used collectives
-        steps.sections.name_interrupted()
         self._compare_data()
         generation = self.generation_context.generation
         if generation and self.generation_context.rank == 0:  # it has waited for the other ranks
@@ -489,6 +488,8 @@ class TrainCall:
             context.random_state.write(generators)
             context.protected.replay.expect_repetition(is_unknown=self.epochs.repeats_later_code)
             context.protected.replay.drop_added_groups()
+            if not self.generation_context.resume_point.is_start:  # it may only export the model
+                self.epochs.skip_saves()
         for optimizer in steps.optimizers if step else ():
             mark_as_stepped(optimizer)
         if self.loop_changes is not None:
@@ -502,7 +503,6 @@ class TrainCall:
         steps.between_steps.append(self._stop_if_due)
         steps.after_commit.append(self._name_changes)
         steps.begin(step)
-        steps.sections.name_ranks_behind()
         if not self.is_rehearsal:
             self.anomalies.attach(objects)
             self.evidence.attach()
@@ -789,6 +789,7 @@ class TrainCall:
             predecessor=generation_context.predecessor,
             confirm=self.steps.votes.confirm,
             needs_first_weights=self._needs_first_weights,
+            handled=self.handled_names,
             own_axes=generation_context.axes if self.context.has_own_mesh else None,
             keeps_older=self.evidence.decide,
         )

@@ -118,8 +118,6 @@ class ProcessContext:
         node_directory: a temporary directory that the workers of this node share, or "".
         first_random_state: state of the random number generators before the first call of the train
             function.
-        interrupted_section_step: the step after which an exception has interrupted a section or
-            other work on this rank; -1 if there was none.
         streams: open sources of iterable data, which the next generation uses again.
         builds: results of `job.build`, which the next generation uses again.
         fill_record: what the last complete set-up has drawn to initialise its tensors.
@@ -145,7 +143,6 @@ class ProcessContext:
     metrics: MetricsLog = field(default_factory=lambda: MetricsLog("", print))
     node_directory: str = ""
     first_random_state: Generators | None = None
-    interrupted_section_step: int = -1
     streams: ShardCache = field(default_factory=ShardCache)
     random_state: RandomState = field(default_factory=RandomState)
     builds: BuildCache = field(default_factory=BuildCache)

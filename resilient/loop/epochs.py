@@ -4,7 +4,8 @@ The script runs some code again that the restored state already includes: the co
 `job.protect` and the loop over the epochs, and the code before the batches of the current epoch.
 This code must compute the same variables as the first time, and its changes to protected objects
 must not count twice. So it gets the small state that the epoch began with. When the loop over the
-batches begins, all protected objects return to the committed step.
+batches begins, all protected objects return to the committed step. The model is newer than it was
+the first time, so this code saves nothing; see setup/repeated_saves.py.
 
 An epoch ends when the script asks for the next one. The last epoch of a loop ends with the next
 loop over `job.epochs`, or when the train function returns. So a fault in the code after the loop
@@ -28,7 +29,7 @@ import linecache
 import operator
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from types import FrameType
 from typing import Any
 
@@ -48,6 +49,7 @@ from resilient.loop.new_loaders import NewLoaders
 from resilient.loop.result import Result
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol.model import ResumeKind
+from resilient.setup import repeated_saves
 from resilient.state import settings
 from resilient.state.gather import distinct_words
 from resilient.state.objects.protectable import Replicated
@@ -156,6 +158,7 @@ class Epochs(Replicated):
         self._knew_of_stop: bool | None = None  # at the `break` that has ended the current epoch
         self._start: EpochStart | None = None  # of the current epoch
         self._forward_hook: RemovableHandle | None = None
+        self._skipped_saves = ExitStack()
         self._has_used_progress = False  # in the repeated code before the batches
 
     @property
@@ -253,6 +256,7 @@ class Epochs(Replicated):
             )
         stays_ended = self._stays_ended(num_epochs, max_steps)
         self._enter_loop(num_epochs, max_steps, line)
+        self.close()
         self._changes.keep_settings()
         self._rank_state.set_anchor(f"loop {self._loop}")
         if self._loop <= self._restored_loop and not self._steps.has_committed:
@@ -261,6 +265,7 @@ class Epochs(Replicated):
             self._rewind(is_early=is_last and is_within and self._continues(num_epochs, max_steps))
             if self._loop < self._restored_loop:
                 self._replay.drop_added_groups()
+                self.skip_saves()
                 return
             if self.has_returned:
                 self._skip_the_rest()
@@ -271,8 +276,6 @@ class Epochs(Replicated):
                 self._end_loop(is_sure=True)
                 self._call_at_ended_loop()
                 return
-            if self._loop > 1:
-                self._warn_of_newer_model("between the loops over job.epochs()")
         while self._continues(num_epochs, max_steps):
             self._end()
             self._max_steps = max_steps
@@ -379,14 +382,19 @@ class Epochs(Replicated):
         self._start, self.repeated_step = start, start.step
         self._replay.repeat_epoch(start)
 
-        def warn(*_: Any) -> None:
+        self.skip_saves()
+
+        def note_use(*_: Any) -> None:
             if not torch.compiler.is_compiling():
                 hook.remove()
                 self.note_use_of_progress()
-                self._warn_of_newer_model("before the batches of the epoch")
 
         # A hook of the model itself would also get into its copies, and into pickles of it.
-        hook = self._forward_hook = register_module_forward_pre_hook(warn)
+        hook = self._forward_hook = register_module_forward_pre_hook(note_use)
+
+    def skip_saves(self) -> None:
+        """Keep the code that runs again from saving the newer model, until `close`."""
+        repeated_saves.skip(until=self._skipped_saves)
 
     def note_use_of_progress(self) -> None:
         """Note that the script uses the model or the step, which are newer in repeated code."""
@@ -518,7 +526,8 @@ class Epochs(Replicated):
         return "give the script more epochs or steps"
 
     def close(self) -> None:
-        """End the repetition of the code before the batches."""
+        """End the repetition of the code before the loop, or before the batches."""
+        self._skipped_saves.close()
         self.repeated_step = None
         if self._forward_hook is not None:
             self._forward_hook.remove()
@@ -527,14 +536,6 @@ class Epochs(Replicated):
         """Undo what the function has done to protected objects since they were restored."""
         self._replay.rewind_modules(is_early=is_early)
         self._replay.rewind_small_state()
-
-    def _warn_of_newer_model(self, where: str) -> None:
-        if self._generation_context.rank == 0:
-            say(
-                f"the code {where} runs again, but with the model of step {self._context.step}. If "
-                "this code evaluates or saves the model, its results differ from the first time. "
-                "To avoid this, move it into the epoch, after the batches"
-            )
 
     def state_dict(self) -> dict[str, Any]:
         return {

@@ -36,7 +36,6 @@ def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any], rebuild: bool 
         what = "mesh=" if call.context.has_own_mesh else "parallel="
         what = "exact=True" if call.context.exact else what
         raise ConfigError(f"job.adapt() does not support {what}")
-    call.steps.sections.are_repeated = True
     if call.loop_changes is not None:
         call.loop_changes.leave_out(trainer)
     adapter.adapt(FrameworkLoop(call, objects, rebuild), trainer)
@@ -182,7 +181,7 @@ class FrameworkLoop:
         self._call.monitors.verify()
 
     def begin_section(self, name: str, *, may_write: bool = True) -> Section:
-        return self._steps.sections.begin(name, may_write=may_write, is_repeated=True)
+        return self._steps.sections.begin(name, may_write=may_write)
 
     def end_batches(self) -> None:
         self._steps.end_batches()

@@ -34,6 +34,7 @@ from resilient.data.reader import is_builtin_iterator
 from resilient.errors import ConfigError
 from resilient.evidence import suspicions
 from resilient.gradients.pipeline import Pipeline
+from resilient.loop.between_steps.call_sites import site_of
 from resilient.loop.call import TrainCall
 from resilient.loop.framework_loop import adapt
 from resilient.loop.sections import Task
@@ -429,6 +430,7 @@ class Job:
         """
         self._call.steps.notice_early_commit()
         self._call.commit()
+        self._call.steps.body.note_commit(self._call.steps.step, site_of(sys._getframe(1)))
 
     def skip(self) -> None:
         """Skip a batch: commit the step in progress without an optimizer step.
@@ -519,13 +521,15 @@ class Job:
 
         If a fault or a stop interrupts the section, the job goes back and runs it again, so it must
         be able to write its files twice.
+        If a fault or a stop interrupts the section, the job returns to an earlier step, and the
+        section runs again. A task of `every` is repeated without its step.
 
         Args:
             name: name of the section in the report, and in messages about hanging ranks.
             timeout_s: seconds without progress after which a rank counts as hanging. It takes the
                 place of `--hang-timeout`, and of the timeout of the process group.
         """
-        return self._call.steps.section(name, timeout_s)
+        return self._call.steps.section(name, timeout_s, site_of(sys._getframe(1)))
 
     def every(
         self,

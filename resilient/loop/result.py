@@ -85,7 +85,7 @@ class Result:
             return True
         is_between = steps.phase is StepPhase.STEPPING and not steps.pending and steps.step > 0
         is_undone = steps.has_loaders and not steps.has_committed  # code before the first batch
-        is_in_task = steps.sections.is_running and not steps.sections.is_in_once
+        is_in_task = steps.sections.is_running and not steps.sections.is_of_script
         return is_between and not is_undone and not is_in_task
 
     def _trains(self, module: nn.Module) -> bool:
@@ -106,7 +106,7 @@ class Result:
         steps = self._steps
         if self._protected.context.checkpoint_directory is not None:
             steps.settle()
-        is_open = steps.is_made or steps.is_after_batches or steps.sections.is_in_once
+        is_open = steps.is_made or steps.is_after_batches or steps.sections.is_amending
         self._protected.result.keep(is_committed=not is_open, is_sure=is_sure)
 
     def begin_return(self) -> None:

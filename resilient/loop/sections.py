@@ -3,7 +3,9 @@
 Such work can be an evaluation, for example. It may change protected objects, such as a learning
 rate. These changes become a part of the last committed step when every rank has completed the work.
 The protected state also records which tasks are done. So after a fault or a stop, the job knows
-which tasks it still has to run after the restored step.
+which tasks it still has to run after the restored step. Nothing records where the script is in the
+body of its loop, so the job does not continue from a step whose section was interrupted; see
+body.py.
 """
 
 from __future__ import annotations
@@ -13,22 +15,14 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-import torch.distributed as dist
-
-from resilient.devices.generation import GenerationContext
 from resilient.devices.streams import side_streams
 from resilient.errors import ConfigError
 from resilient.gradients.batches import mix
 from resilient.loop.context import ProcessContext
 from resilient.loop.votes import VotePlace, Votes
 from resilient.protocol.activity import Activity
-from resilient.protocol.model import ResumeKind
-from resilient.protocol.page import Page
-from resilient.state.gather import distinct_words
 from resilient.state.objects.protectable import Replicated
-from resilient.state.small_state.record import record_of
 from resilient.state.small_state.rng import set_seed
-from resilient.stderr import say
 
 NAME = "job.every"
 """Name of the `Recurring` object among the protected objects."""
@@ -87,67 +81,15 @@ class Sections:
 
     Attributes:
         after_section: functions that all ranks call when a `job.section` has changed the step.
-        is_in_once: this rank is in such a section.
-        are_repeated: a framework runs the loop, and its adapter repeats an interrupted section.
+        is_of_script: this rank is in a `job.section`, and not in a task.
+        is_amending: this section changes the committed step.
     """
 
-    def __init__(
-        self, context: ProcessContext, generation_context: GenerationContext, votes: Votes
-    ) -> None:
+    def __init__(self, context: ProcessContext, votes: Votes) -> None:
         self.recurring = Recurring()
         self.after_section: list[Callable[[], None]] = []
-        self.is_in_once = self.are_repeated = False
-        self._context, self._generation_context = context, generation_context
-        self._votes = votes
-        self._has_begun_one = False  # a section or a task, in this generation
-
-    def name_interrupted(self) -> None:
-        """Say if a fault has interrupted a section that does not run again. Collective."""
-        context, generation_context = self._context, self._generation_context
-        point = generation_context.resume_point
-        was_interrupted = context.interrupted_section_step == point.step
-        context.interrupted_section_step = -1
-        if point.kind is not ResumeKind.MEMORY or self.are_repeated:
-            return
-        if generation_context.predecessor is not None:
-            was_interrupted |= self._ended_in_section(generation_context.predecessor)
-        if generation_context.has_peers:
-            was_interrupted = (1,) in distinct_words([int(was_interrupted)], None)
-        if generation_context.rank == 0 and was_interrupted:
-            say(interruption_text(point.step, "a fault"))
-
-    def name_repeated(self, name: str) -> None:
-        """Say if a section comes before the first step of a call, and the restored step has one.
-
-        Without a loader, the job cannot tell a section at the top of a loop from one at its end.
-        """
-        point, is_first = self._generation_context.resume_point, not self._has_begun_one
-        has_section = self._context.protected.rank_state.num_sections > 0
-        if has_section and is_first and self._generation_context.rank == 0:
-            say(
-                f"the section {name!r} may have run after step {point.step} before. Its changes to "
-                "protected objects then count twice: put it after optimizer.step()"
-            )
-
-    def name_ranks_behind(self) -> None:
-        """Say which ranks skip the end of the restored step. Collective, after the restore."""
-        generation_context = self._generation_context
-        point = generation_context.resume_point
-        if point.kind is ResumeKind.MEMORY and generation_context.has_peers:
-            self._context.protected.rank_state.name_ranks_behind(dist.group.WORLD)
-
-    def _ended_in_section(self, page: Page) -> bool:
-        """Return whether the process died in a section that does not run again."""
-        seen, point = page.read(), self._generation_context.resume_point
-        record = page.kept(point.step)
-        return (
-            seen.activity is Activity.SECTION
-            and seen.step == point.step
-            and seen.is_once
-            and page.kept(seen.step + 1) is None  # else the section was a part of a held step
-            # Otherwise it may have died in the vote, and the other ranks have ended the section.
-            and not (record and 0 < record_of(record).num_sections == point.num_sections)
-        )
+        self.is_of_script = self.is_amending = False
+        self._context, self._votes = context, votes
 
     @property
     def is_running(self) -> bool:
@@ -155,51 +97,40 @@ class Sections:
         return self._context.page.read().activity is Activity.SECTION
 
     def begin(
-        self,
-        name: str,
-        timeout_s: float | None = None,
-        *,
-        may_write: bool = True,
-        is_repeated: bool = False,
+        self, name: str, timeout_s: float | None = None, *, may_write: bool = True
     ) -> Section:
         """Begin a section; see `Section`."""
         if name != AFTER_BATCHES:  # else `Steps` has done this, before it has changed its phase
             self._context.protected.context.settle()
-        self._has_begun_one = True
-        return Section(
-            self._context,
-            self._votes,
-            name,
-            timeout_s,
-            may_write=may_write,
-            is_repeated=is_repeated,
-        )
+        return Section(self._context, self._votes, name, timeout_s, may_write=may_write)
 
     @contextmanager
-    def once(self, name: str, timeout_s: float | None, *, is_repeated: bool) -> Iterator[None]:
-        """Run the body of `with job.section(...)`. It does not run again after a fault.
-
-        Args:
-            is_repeated: it is a part of code that does run again, so it changes no committed step.
-        """
-        if is_repeated or self.is_running:  # the code around it decides about its changes
+    def within_step(self, name: str, timeout_s: float | None) -> Iterator[None]:
+        """Run a `job.section` whose changes belong to the code around it."""
+        before = self.is_of_script
+        self.is_of_script = before or not self.is_running
+        try:
             with self.begin(name, timeout_s) as section, self._votes.in_section():
                 yield
                 section.rewind_random()
-            return
+        finally:
+            self.is_of_script = before
+
+    @contextmanager
+    def amending(self, name: str, timeout_s: float | None, *, is_copied: bool) -> Iterator[None]:
+        """Run a `job.section` whose changes are added to the committed step.
+
+        Args:
+            is_copied: see `SectionCommit.end`.
+        """
         with self.begin(name, timeout_s) as section:
-            self.is_in_once = True
-            self._context.page.set_once(True)
+            self.is_of_script = self.is_amending = True
             try:
                 with self._votes.voting_at_error(VotePlace.SECTION_END):
                     yield
-                is_complete = section.end(place=VotePlace.SECTION_END)
-            except BaseException:
-                self._context.interrupted_section_step = self._context.step
-                raise
+                is_complete = section.end(place=VotePlace.SECTION_END, is_copied=is_copied)
             finally:
-                self.is_in_once = False
-                self._context.page.set_once(False)
+                self.is_of_script = self.is_amending = False
         for call in self.after_section if is_complete else ():
             call()
 
@@ -214,14 +145,6 @@ class Sections:
                 section.end()
 
 
-def interruption_text(step: int, cause: str) -> str:
-    """Return the line about a section that was interrupted after this step."""
-    return (
-        f"{cause} interrupted the code after step {step}, and this code does not run again. If it "
-        "must, pass it to job.every()"
-    )
-
-
 class Section(AbstractContextManager["Section"]):
     """A section that runs now. `end` completes it, and `leave` abandons it after an exception.
 
@@ -231,7 +154,6 @@ class Section(AbstractContextManager["Section"]):
         name: shown in the report, and in messages about hanging ranks.
         timeout_s: seconds without progress after which a rank counts as hanging. None: the default.
         may_write: the section may change parameters, so the copies of them must end first.
-        is_repeated: an adapter runs it again if the job returns to a state without its changes.
     """
 
     def __init__(
@@ -242,9 +164,8 @@ class Section(AbstractContextManager["Section"]):
         timeout_s: float | None,
         *,
         may_write: bool = True,
-        is_repeated: bool = False,
     ) -> None:
-        self._context, self._votes, self._is_repeated = context, votes, is_repeated
+        self._context, self._votes = context, votes
         self._outside = context.page.read()
         if may_write and self._outside.activity is not Activity.SECTION:
             context.protected.sections.begin()
@@ -256,12 +177,19 @@ class Section(AbstractContextManager["Section"]):
     def __exit__(self, *_: object) -> None:
         self.leave()
 
-    def end(self, *, keeps_random: bool = False, place: VotePlace = VotePlace.SECTION) -> bool:
+    def end(
+        self,
+        *,
+        keeps_random: bool = False,
+        place: VotePlace = VotePlace.SECTION,
+        is_copied: bool = False,
+    ) -> bool:
         """End the section on all ranks, and add its changes of protected objects to the last
         committed step. Collective.
 
         Args:
             keeps_random: the random numbers that the section has drawn count for the training.
+            is_copied: see `SectionCommit.end`.
 
         Returns:
             The result of `Votes.wait_for_all`.
@@ -276,7 +204,7 @@ class Section(AbstractContextManager["Section"]):
                     protected.sections.prepare()
             is_complete = self._votes.wait_for_all(place)
             if is_outermost:
-                protected.sections.end(is_complete=is_complete, is_repeated=self._is_repeated)
+                protected.sections.end(is_complete=is_complete, is_copied=is_copied)
         return is_complete
 
     def rewind_random(self) -> None:

@@ -8,13 +8,12 @@ optimizer has stepped, or when a gradient scaler or the script has skipped it. I
 the next call of the runtime, usually the request for the next batch. So the code between
 `optimizer.step()` and the next batch belongs to the step. If the script requests a batch before the
 step is made, this batch belongs to the step, too. After a fault, all ranks continue from the newest
-step that some rank has committed.
+step that every rank has finished; see decisions/job/completion.py and body.py.
 
-A usual commit waits for no other rank. This is safe, because a rank can make a step only with the
-votes of all ranks; see votes.py. So the ranks are at most one step apart, and a rank that is behind
-gets the state from one that is ahead. Only its own small state is missing there. Each rank
-therefore records this state before it votes. A step may train on after this vote, as with a GAN or
-LBFGS. Its rank then records the state again, and its commit needs the second vote of all ranks.
+A usual commit waits for no other rank. A rank can make a step only with the votes of all ranks; see
+votes.py. So the ranks are at most one step apart. If a fault comes between the optimizer and the
+commit of some rank, the job returns to a rank that still has the step before, or else to the newest
+memory checkpoint.
 
 **On a GPU, a commit can be provisional.** If the verdict of the vote gates the optimizers, the host
 commits the step before the device has made it, and keeps the commit before. `settle` waits for the
@@ -25,7 +24,8 @@ step to which it returns.
 
 **Nothing provisional leaves the process as a fact.** The agent hears of a step only in `_confirm`.
 All other ways out begin with `settle`: a copy (`RankContext.settle`), a section, a finding, a scan
-or a comparison (`check_finite`), an end of the loop, and a save of the script (`_guard_saves`).
+or a comparison (`check_finite`), and an end of the loop. The script itself may save weights whose
+update the gate has withheld. But its rank has not finished this step then, so the job repeats it.
 
 **The last step of an epoch includes the code after the batches.** This step is *held*, and is
 committed when every rank has come to the end of the epoch. So a fault in an evaluation returns to
@@ -43,9 +43,8 @@ meets this end before its optimizer step. Another script never makes that step. 
 begins in both cases, and is abandoned if the step is made after all; see `end_pass`.
 
 If the generation is aborted, a call first commits the step that is made, and then raises
-`Interrupted`. Only four kinds of commits need the other ranks, and can fail: those of the job's
-first step, of a held step and of a step that trains on, and one after a collective on GPUs. If no
-rank can commit a step that it has made, the job returns to the newest memory checkpoint.
+`Interrupted`. Only three kinds of commits need the other ranks, and can fail: those of the job's
+first step and of a held step, and one after a collective on GPUs.
 
 A *pause* is an abort that loses no step. A rank carries it out just before its optimizer, when all
 ranks have committed the step before. Its own state is still unchanged, and no other state can
@@ -63,7 +62,6 @@ from __future__ import annotations
 
 import enum
 import functools
-import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -84,6 +82,8 @@ from resilient.devices.streams import side_streams
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.evidence.suspicions import suspect
 from resilient.gradients.averaging import Gradients
+from resilient.loop.between_steps.body import LoopBody
+from resilient.loop.between_steps.call_sites import CallSite
 from resilient.loop.context import ProcessContext
 from resilient.loop.diloco import Rounds
 from resilient.loop.metrics import LineQueue
@@ -98,7 +98,7 @@ from resilient.protocol.model import Mismatch, ResumeKind
 from resilient.stderr import say
 from resilient.torch_private.closures import before_update, closure_in
 from resilient.torch_private.gloo import ConnectionWatch
-from resilient.torch_private.tensors import count_nodes, runs_step_hooks, update_cell_of
+from resilient.torch_private.tensors import runs_step_hooks, update_cell_of
 from resilient.torch_private.waits import never_compile
 
 MAX_UNCOMMITTED = 300
@@ -231,14 +231,14 @@ class Steps:
             has_own_mesh=context.has_own_mesh,
             clock=self.clock,
         )
-        self.votes = Votes(context, generation_context, device, self._keep_rank_state)
+        self.votes = Votes(context, generation_context, device, self.settle)
         place = generation_context.generation, generation_context.rank
         self.lines = LineQueue(context.metrics, context.page, *place)
-        self.sections = Sections(context, generation_context, self.votes)
+        self.sections = Sections(context, self.votes)
+        self.body = LoopBody(context.page)
         self._context, self._generation_context = context, generation_context
         self._device, self._protected = device, context.protected
         self._is_provisional = False  # `_confirm` has not followed the newest commit
-        self._guarded_thread = 0  # see `_guard_saves`
         self._num_uncommitted = 0  # see MAX_UNCOMMITTED
         self._num_extensions = 0  # see MAX_BATCHES_IN_STEP
         self._has_left_out = False  # the script has not trained on a batch of this epoch
@@ -247,8 +247,6 @@ class Steps:
         self._has_cut_round = False  # the last batch of the newest round had no optimizer step
         self._has_prepared = False  # an optimizer was about to step since the last commit
         self._may_name_gradients = generation_context.rank == generation_context.generation == 0
-        self._num_nodes: int | None = None  # of autograd, at the first vote of this step
-        self._has_trained_on = False  # a forward pass and an update have followed this vote
         self._num_local_steps = 0  # steps in `no_sync()`
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
         self._gate = Gate()
@@ -419,7 +417,6 @@ class Steps:
         self._gate.detach()
         if self._context.step == 0 or self.is_after_batches:
             self._count_uncommitted()
-        self._has_trained_on = self._num_nodes not in (None, count_nodes())
 
     def _after_inner_step(self, optimizer: Optimizer, *_: Any) -> None:
         assert self.rounds is not None
@@ -441,9 +438,6 @@ class Steps:
         if (has_peers or self._context.exact) and self.rounds is None:
             self._watch_scalers()
         self._protected.context.settle = self.settle
-        groups = (group for optimizer in self.optimizers for group in optimizer.param_groups)
-        if has_peers and self._device.type != "cpu" and any(group.get("fused") for group in groups):
-            self._guard_saves()
         points = self._context.injector.points
         for optimizer in self.optimizers:
             if self._protected.skipped.steps:
@@ -457,24 +451,6 @@ class Steps:
         self._context.client.call_at_abort(self._leave_step_early)
         self._context.client.pauses_after_commit = not self.optimizers or self.rounds is not None
         self._report_restored()
-
-    def _guard_saves(self) -> None:
-        """Let the script wait for the verdict before it saves weights that may lack their update.
-
-        Another rank may confirm this step, and the job would then never write the file again.
-        """
-
-        def save(below: Any, *args: Any, **kwargs: Any) -> Any:
-            is_open = self._protected.context.verdict is not None
-            # A data worker is a fork, and has another native id.
-            if is_open and threading.get_native_id() == self._guarded_thread:
-                self.settle()
-            return below(*args, **kwargs)
-
-        self._guarded_thread = threading.get_native_id()
-        patch(torch, "save", around(save), until=self._patches)
-        torch.save.__module__ = "torch"  # a pool of processes sends a function by its name
-        patch(torch.nn.Module, "state_dict", around(save), until=self._patches)
 
     def _allow_skips(self, optimizer: Optimizer) -> None:
         """Let `optimizer.step()` run only its hooks and its closure in a skipped step.
@@ -543,6 +519,7 @@ class Steps:
         """Remove all hooks, because the call of the train function is over."""
         self._context.client.call_at_abort(None)
         self.phase = StepPhase.ENDED
+        self.body.end()
         if self._after_batches is not None:
             self._after_batches.leave()
         self.gradients.detach()
@@ -592,13 +569,6 @@ class Steps:
         if self.phase is StepPhase.LAST_STEP:
             self._move(StepPhase.STEPPING)
 
-    def _keep_rank_state(self, is_gated: bool) -> None:
-        """Record the small state of this rank, because its vote lets others commit the step."""
-        self.settle()
-        if self.is_protected and self.phase is not StepPhase.HELD:
-            self._protected.rank_state.keep(self._context.step + 1, is_gated=is_gated)
-            self._num_nodes = count_nodes()
-
     def _watch_scalers(self) -> None:
         """Complete the gradients and vote also if a `GradScaler` skips the step of an optimizer.
 
@@ -624,6 +594,7 @@ class Steps:
                 "forward and the backward pass, for example with torch.cuda.make_graphed_callables"
             )
         self._reopen()
+        self.body.end()
         if not self.gradients.flush(optimizer):
             # The script may have caught the error of an exchange. Only the abort shows this.
             if self.gradients.are_watched and self.has_lost_connection:
@@ -717,6 +688,11 @@ class Steps:
         Raises:
             Interrupted: the generation was aborted.
         """
+        if not self.is_after_batches:  # after a `break`, the body has decided what follows
+            self.body.end()
+        self._end_step(always=always)
+
+    def _end_step(self, *, always: bool = False) -> None:
         self.begin_call()
         if self._may_reopen and (always or self.is_made):
             self._reopen()
@@ -789,22 +765,35 @@ class Steps:
             self.reached("batch")
 
     @contextmanager
-    def section(self, name: str, timeout_s: float | None) -> Iterator[None]:
+    def section(self, name: str, timeout_s: float | None, site: CallSite) -> Iterator[None]:
         """Run the body of `with job.section(...)`."""
         if self.rounds is not None:
             self.rounds.refuse_within("job.section()")
-        self.end_step()
+        follows_step = self._follows_step(site)
+        if follows_step:
+            self.body.go_on(self.step + self.is_made)
+        self._end_step()
         if self.phase is StepPhase.STEPPING:  # else the end of the batches has done this
             self.check_finite()  # the section may save the model
         for call in self.before_section:
             call()
-        # The code of a step that is not made runs again after a fault, with its sections. So does
-        # the code before and after the batches.
-        is_repeated = self.phase is not StepPhase.STEPPING or bool(self.pending)
-        if not (is_repeated or self.has_loaders or self.has_committed):
-            self.sections.name_repeated(name)
-        with self.sections.once(name, timeout_s, is_repeated=is_repeated):
+        if not follows_step:
+            with self.sections.within_step(name, timeout_s):
+                yield
+            return
+        is_copied = self.body.has_committed(self.step)
+        with self.sections.amending(name, timeout_s, is_copied=is_copied):
             yield
+        self.body.go_on(self.step, is_idle=True)
+
+    def _follows_step(self, site: CallSite) -> bool:
+        """Return whether a section stands after the step that is made or committed. Otherwise it is
+        a part of code that runs again if the job continues from the committed step."""
+        if self.phase is not StepPhase.STEPPING or self.sections.is_running:
+            return False
+        if self.is_made or self.pending:
+            return self.is_made
+        return self.has_loaders or (self.has_committed and self.body.follows(self.step, site))
 
     def compare_ranks(self) -> None:
         """Find out which small values and which tensors differ between the ranks. Collective."""
@@ -836,24 +825,12 @@ class Steps:
         is_first = step == 1 or (is_initial and not self.has_committed)
         if (is_first or self._protected.replicas.must_compare) and not is_held:
             self.settle()
-            # The ranks do not know yet which of their values differ, so no rank may stay behind.
-            self._protected.rank_state.keep(step, is_complete=True)
             self.compare_ranks()
-        if needs_all := self._has_trained_on and not is_held:
-            self._protected.rank_state.keep(step, is_complete=True)
-        self._num_nodes, self._has_trained_on = None, False
         is_gated = self.votes.verdict is not None
         self._settle_if_known()
-        thread, self._guarded_thread = self._guarded_thread, 0  # a commit calls `state_dict`, too
-        try:
-            with (
-                self.votes.committing(needs_all=needs_all, is_gated=is_gated),
-                side_streams.reading(),
-            ):
-                self._protected.commit(step)
-                context.step, self._is_provisional = step, True
-        finally:
-            self._guarded_thread = thread
+        with self.votes.committing(is_gated=is_gated), side_streams.reading():
+            self._protected.commit(step)
+            context.step, self._is_provisional = step, True
         if is_held:
             self._move(StepPhase.STEPPING)
         context.page.commit_provisionally()
@@ -907,7 +884,6 @@ class Steps:
     def _confirm(self, step: int) -> None:
         """Tell the agent that this rank has the step."""
         context, point = self._context, self._generation_context.resume_point
-        context.interrupted_section_step = -1  # the script has handled the error of this section
         context.page.commit(step)
         awaited = point.report_step, self._protected.context.probation_end
         if not self.has_committed or step in awaited:
@@ -929,7 +905,6 @@ class Steps:
 
     def settle_after_abort(self) -> None:
         """Find out which step this rank has, after its train function has ended with an error."""
-        self._guarded_thread = 0
         self.try_settle()
         self.lines.write(waits=True)
         if self._may_miss_meeting:
@@ -1020,8 +995,6 @@ class Steps:
         assert section is not None
         self.check()
         is_held = self.phase is StepPhase.HELD
-        if is_held:  # other ranks commit the step as soon as this rank has voted
-            self._protected.rank_state.keep(self.step, is_complete=True)
         has_flag = not self.votes.wait_for_all(flag=flag)
         self._may_miss_meeting = False
         self.compare_ranks()
@@ -1033,6 +1006,7 @@ class Steps:
             self._commit()
         else:
             section.end(keeps_random=True)
+            self.body.end()
             self._move(StepPhase.STEPPING)
 
 

@@ -78,8 +78,7 @@ class Votes:
         cause_of_abort: the error to report, if this rank has aborted the generation for it.
 
     Args:
-        before_step_vote: is called before the vote after which other ranks may commit the step.
-            Its argument says whether the host will go on without the verdict.
+        before_step_vote: is called before the vote after which other ranks may make the step.
     """
 
     def __init__(
@@ -87,7 +86,7 @@ class Votes:
         context: ProcessContext,
         generation_context: GenerationContext,
         device: torch.device,
-        before_step_vote: Callable[[bool], None],
+        before_step_vote: Callable[[], None],
     ) -> None:
         self.verdict: Verdict | None = None
         self.flag: Callable[[], bool] | None = None
@@ -126,9 +125,7 @@ class Votes:
             may_pause: abort the generation if all ranks have heard of a pause, and may pause here.
         """
         if self._world_size > 1 and not self._has_voted_in_step:
-            if (words := self._on_device if self._has_voters() else None) is not None:
-                words.follow_all_streams()  # any of them may write to the small state
-            self._before_step_vote(is_gated and words is not None)
+            self._before_step_vote()
             self.settle()
             self._read_cast()
             flags = 0 if self._flags is None else flags_in(self._flags)
@@ -147,7 +144,7 @@ class Votes:
             self._has_voted_in_step = True
 
     @contextmanager
-    def committing(self, *, needs_all: bool = False, is_gated: bool = False) -> Iterator[None]:
+    def committing(self, *, is_gated: bool = False) -> Iterator[None]:
         """Confirm the collectives since the optimizer step. The block then commits the step.
 
         Most ranks have started no such collective. They must not depend on this vote, because their
@@ -155,11 +152,10 @@ class Votes:
         started one in a smaller group. So every rank votes, and only these ranks read the verdict.
 
         Args:
-            needs_all: this rank reads it in any case.
             is_gated: the commit may be provisional, so the host need not wait.
         """
         self.before_optimizer()  # if no optimizer has stepped
-        needs_verdict = needs_all or (self._needs_confirmation and not nccl.coverage.has_all())
+        needs_verdict = self._needs_confirmation and not nccl.coverage.has_all()
         if needs_verdict:
             self._vote(VotePlace.COMMIT, is_gated)
         yield

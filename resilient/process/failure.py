@@ -46,7 +46,6 @@ def describe(
     error: BaseException,
     harm: Harm = Harm.NONE,
     *,
-    in_section: bool = False,
     reentered: bool = False,
     batch: BadBatch | None = None,
 ) -> ErrorInfo:
@@ -63,7 +62,6 @@ def describe(
         _encodable(user_line(error)[-_MAX_NAME_CHARS:]),
         _encodable(text),
         harm,
-        in_section,
         reentered,
         service=service_of(error),
         exit_code=exit_code_of(error.__context__),

@@ -48,7 +48,6 @@ from resilient.errors import (
 )
 from resilient.evidence import recomputation, suspicions
 from resilient.host_memory import private_bytes
-from resilient.loop import sections
 from resilient.loop.batch_hooks import bad_batch_of
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
@@ -93,7 +92,6 @@ from resilient.protocol.model import (
     ResumeKind,
     ResumePoint,
     StateCopy,
-    Version,
 )
 from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient.protocol.node_memory.images import NodeMemory
@@ -113,6 +111,7 @@ from resilient.state.copies.checkpoint_reader import step_to_resume
 from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.objects import fills
 from resilient.state.protect import Protected
+from resilient.state.small_state.rank_state import RecordsLost
 from resilient.state.small_state.record import by_sections, record_of
 from resilient.stderr import MAX_TRACEBACK_CHARS, say, say_directly, shortened, write
 from resilient.torch_private import compiler, gloo, lazy_gloo
@@ -981,15 +980,13 @@ class _Worker:
 
     def _stop(self, order: wire.EndScript) -> NoReturn:
         """End the script with the error of the train function, or else with an exit code."""
-        error, context = self._error, self._context
+        error = self._error
         # resilient-run prints the messages of these errors.
         is_known = isinstance(error, ConfigError) or failure.bad_checkpoint_of(error)
         if error is not None and not is_known:
             if order.is_error_shown:
                 failure.hide_traceback(error)
             raise error
-        if self._rank == 0 and context.checkpoints and context.interrupted_section_step >= 0:
-            say(sections.interruption_text(context.interrupted_section_step, "the end of the job"))
         if order.exit_code == os.EX_TEMPFAIL:  # a later start continues the training
             self._name_loop_changes()
         sys.exit(order.exit_code)
@@ -1004,7 +1001,6 @@ class _Worker:
         """Call the train function once, and answer the order with exactly one report."""
         context = self._context
         self._take_rank(start.rank)
-        self._note_version(start.resume_point.version)
         context.protected.sections.include(start.resume_point.version)
         context.protected.rank_state.borrowed.extend(self._client.take_lent_records())
         self._name_loop_changes()
@@ -1154,11 +1150,6 @@ class _Worker:
         if (arena := self._context.protected.context.arena) is not None:
             arena.distrust()
 
-    def _note_version(self, version: Version) -> None:
-        """Let a section not count as interrupted if the job continues or ends with its version."""
-        if self._context.protected.sections.has_prepared(version):
-            self._context.interrupted_section_step = -1
-
     def _join(self, start: wire.Start, predecessor: Page | None) -> TrainCall:
         """Create the process groups of the generation, and return its `TrainCall`."""
         client, context = self._client, self._context
@@ -1282,7 +1273,6 @@ class _Worker:
         client = self._client
         client.enter(order.generation, (order.store_host, order.store_port), 2)
         client.page.act(Activity.RESTORING)
-        self._note_version(order.resume_point.version)
         self._context.protected.rank_state.borrowed.extend(client.take_lent_records())
         check = functools.partial(self._context.check, order.generation)
         try:
@@ -1345,7 +1335,10 @@ class _Worker:
         state_copies = self._find_state_copies(start, call)
         context.protected.rank_state.writer.end_sending()
         context.injector.reached("stopping", context.step)
-        report: wire.Message
+        is_open = call is not None and call.steps.body.is_open(
+            context.step, is_interrupted=client.is_aborted(start.generation)
+        )
+        report: ev.WorkerFailed | ev.WorkerInterrupted
         if call is not None and (info := self._finding_of(call, error, harm)):
             copies, persisted = () if info.mismatch else state_copies, self._persisted_step()
             report = ev.WorkerFailed(
@@ -1366,9 +1359,8 @@ class _Worker:
             info = failure.describe(
                 error,
                 harm,
-                in_section=context.interrupted_section_step >= 0,
                 reentered=reentered and not in_collective,
-                batch=None if in_collective else batch,
+                batch=None if in_collective or is_open else batch,
             )
             if call is None:
                 info = self._before_call(info)
@@ -1384,7 +1376,7 @@ class _Worker:
                 state_copies,
                 self._persisted_step(),
             )
-        client.send(report)
+        client.send(replace(report, is_open=is_open))
         client.page.act(Activity.WAITING)
 
     def _before_call(self, info: ErrorInfo) -> ErrorInfo:
@@ -1393,6 +1385,8 @@ class _Worker:
 
     def _finding_of(self, call: TrainCall, error: BaseException, harm: Harm) -> ErrorInfo | None:
         """Return what this rank has found, if this is why the call has ended."""
+        if isinstance(error, RecordsLost):
+            return ErrorInfo("", "", lost_records=error.request)
         steps, finding = call.steps, call.steps.finding
         cause = call.services.cause_of_abort or steps.votes.cause_of_abort
         if finding is None and cause is not None:
@@ -1614,7 +1608,6 @@ class _Worker:
             client.send(ev.Persisted(wire.SELF, None, "", order.attempt))
             return
         client.page.act(Activity.PERSISTING)
-        self._note_version(order.copies[0].version)
         try:
             request = DiskRequest(
                 checkpoints.directory,

@@ -232,6 +232,25 @@ class Recomputation(Struct, frozen=True, tag=True, omit_defaults=True):
         return f"repeating steps to verify the recovery to step {self.step}"
 
 
+class LostRecords(Struct, frozen=True, tag=True):
+    """The request to return to an earlier step, because the small state of some ranks is lost with
+    their nodes. This is no further fault.
+
+    Attributes:
+        step: that of the resume point.
+    """
+
+    step: int
+    ranks: Spans
+
+    def __post_init__(self) -> None:
+        check_spans(self.ranks)
+
+    def __str__(self) -> str:
+        who = describe(from_spans(self.ranks))
+        return f"no node has the state of {who} at step {self.step}, so the job goes further back"
+
+
 class EmptyPass(Struct, frozen=True):
     """A loop over the batches that had no step left after a restore, and so has set no variable.
 
@@ -257,7 +276,7 @@ class Spike(Struct, frozen=True, tag=True):
         step: the step in which it was made.
         target: the job returns to a checkpoint with at most this many steps.
         steps: those to skip. None of them is before the target. There are none if the job returns
-            because of an `EmptyPass`.
+            by itself, as after an `EmptyPass`.
         earlier: the steps that the training skips already. An older checkpoint may lack them.
         is_new: the script has just made it, so it counts against `--max-skips`.
     """
@@ -286,6 +305,9 @@ class Spike(Struct, frozen=True, tag=True):
 
 
 Anomaly: TypeAlias = Poison | WrongStep | Spike
+
+Request: TypeAlias = FirstResult | Rereading | Recomputation | LostRecords
+"""The reasons for which the ranks end a generation, although nothing has failed."""
 
 
 class Precautions(Struct, frozen=True, omit_defaults=True):

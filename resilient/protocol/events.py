@@ -180,13 +180,24 @@ class SizeFixed(Message, frozen=True):
 
 
 class WorkerInterrupted(Message, frozen=True):
-    """The worker has left its train function because of an abort, and waits."""
+    """The worker has left its train function because of an abort, and waits.
+
+    Attributes:
+        step: number of committed steps.
+        is_open: the body of the loop may have had more code to run for the last of them.
+    """
 
     worker: Worker
     generation: int
     step: int
     state_copies: tuple[StateCopy, ...]
     persisted_step: int | None = None
+    is_open: bool = False
+
+    @property
+    def finished_step(self) -> int | None:
+        """The number of steps whose code the worker has run to its end."""
+        return self.step - self.is_open
 
 
 class WorkerFailed(Message, frozen=True):
@@ -196,6 +207,7 @@ class WorkerFailed(Message, frozen=True):
 
     Attributes:
         in_collective: the innermost frames are those of a collective.
+        is_open: see `WorkerInterrupted`.
     """
 
     worker: Worker
@@ -205,6 +217,12 @@ class WorkerFailed(Message, frozen=True):
     in_collective: bool
     state_copies: tuple[StateCopy, ...]
     persisted_step: int | None = None
+    is_open: bool = False
+
+    @property
+    def finished_step(self) -> int | None:
+        """See `WorkerInterrupted`. If the process ends, its `WorkerExited` tells."""
+        return None if self.error.ends_process else self.step - self.is_open
 
     @property
     def kind(self) -> FaultKind:
@@ -227,6 +245,10 @@ class WorkerFinished(Message, frozen=True):
     state_copies: tuple[StateCopy, ...]
     persisted_step: int | None = None
 
+    @property
+    def finished_step(self) -> int | None:
+        return self.step
+
 
 class WorkerExited(Message, frozen=True):
     """The process has ended.
@@ -240,7 +262,8 @@ class WorkerExited(Message, frozen=True):
             a managed script.
         place: the line of the user's code at which a signal such as SIGSEGV has ended the process,
             as "file:line in function"; "" if it is not known.
-        in_section: it was in a `job.section` that does not run again.
+        in_section: it was in a section.
+        finished_step: see `WorkerInterrupted`. None: it is not known.
         in_rehearsal: it was in a rehearsal.
         in_abort: it has crashed, or has given its device up, while its generation was aborted.
     """
@@ -257,6 +280,7 @@ class WorkerExited(Message, frozen=True):
     in_section: bool = False
     in_rehearsal: bool = False
     in_abort: bool = False
+    finished_step: int | None = None
 
 
 class TrainingAsked(Message, frozen=True):

@@ -24,8 +24,10 @@ from resilient.protocol.anomalies import (
     Anomaly,
     EmptyPass,
     FirstResult,
+    LostRecords,
     Precautions,
     Recomputation,
+    Request,
     Rereading,
     StepSpans,
 )
@@ -197,8 +199,6 @@ class ErrorInfo(Struct, frozen=True):
         frame: the innermost frame of the user's own code, as "file:line in function".
         text: the formatted traceback, for people. It is never parsed.
         harm: what the error has damaged.
-        in_section: the error was raised in work between two steps. This work does not run again at
-            the same step, so the same error may come at any later step.
         reentered: a process raised the error when it called the train function again, and a new
             process may not raise it. This is any error before `job.protect`, or a full memory
             before the first commit.
@@ -211,6 +211,7 @@ class ErrorInfo(Struct, frozen=True):
         first_result: it has left in order to compute its step again.
         rereading: it has left because a kept loader has not repeated its batches.
         recomputation: it has left in order to find out whether a recovery has lost a value.
+        lost_records: it has left because the resume point lacks the small state of some ranks.
         empty_pass: the error is a NameError that has followed such a pass.
         batch: the error came with this batch.
         outage: the error of a storage or of a connection that has caused this error, as one line
@@ -222,7 +223,6 @@ class ErrorInfo(Struct, frozen=True):
     frame: str
     text: str = ""
     harm: Harm = Harm.NONE
-    in_section: bool = False
     reentered: bool = False
     at_import: bool = False
     mismatch: Mismatch | None = None
@@ -231,6 +231,7 @@ class ErrorInfo(Struct, frozen=True):
     anomaly: Anomaly | None = None
     first_result: FirstResult | None = None
     rereading: Rereading | None = None
+    lost_records: LostRecords | None = None
     empty_pass: EmptyPass | None = None
     batch: BadBatch | None = None
     outage: str = ""
@@ -243,9 +244,9 @@ class ErrorInfo(Struct, frozen=True):
         return bool(self.outage or (self.service and self.type_name not in BUGS))
 
     @property
-    def finding(self) -> Mismatch | Anomaly | FirstResult | Rereading | Recomputation | None:
+    def finding(self) -> Mismatch | Anomaly | Request | None:
         """The numbers because of which the rank has left, without an exception of the script."""
-        request = self.first_result or self.rereading or self.recomputation
+        request = self.first_result or self.rereading or self.recomputation or self.lost_records
         return self.mismatch or self.anomaly or request
 
     @property
@@ -269,8 +270,8 @@ class Fault(Struct, frozen=True):
         hang: one sentence about the ranks that began the hang and those that wait for them. "" for
             other faults, and if no stacks were read.
         place, in_section: see `events.WorkerExited`.
-        skips_code: the job continues after the code that has failed, which does not run again.
-            This is known only for a root cause that the script may have caused.
+        is_late: other ranks have committed the step, so the fault came after its gradients. This is
+            known only for a root cause.
     """
 
     kind: FaultKind
@@ -286,7 +287,7 @@ class Fault(Struct, frozen=True):
     hang: str = ""
     place: str = ""
     in_section: bool = False
-    skips_code: bool = False
+    is_late: bool = False
 
     @property
     def anomaly(self) -> Anomaly | None:
@@ -428,8 +429,6 @@ class RankStack(Struct, frozen=True):
         waits: the rank waits there for other ranks.
         state: why there is no stack, as "stopped (SIGSTOP)"; "" if there is one.
         stall_s: seconds since the last progress of the rank.
-        step: the number of steps that the rank has committed. None: its hang was injected.
-        in_section: see `events.WorkerExited`.
     """
 
     rank: int
@@ -438,8 +437,6 @@ class RankStack(Struct, frozen=True):
     waits: bool = False
     state: str = ""
     stall_s: float = 0.0
-    step: int | None = None
-    in_section: bool = False
 
 
 class ResumeKind(Enum):
@@ -555,6 +552,7 @@ class ResumePoint(Struct, frozen=True):
         follows_update: code from before an update has made this step. It counts as an earlier
             start, so `is_start` is set, too.
         setbacks: those up to this return, from which the ranks choose the interval of their copies.
+        unreported: old ranks that may not have finished this step. Their records must show it.
     """
 
     kind: ResumeKind
@@ -574,8 +572,10 @@ class ResumePoint(Struct, frozen=True):
     probation: Probation | None = None
     follows_update: bool = False
     setbacks: Setbacks = Setbacks()
+    unreported: Spans = ()
 
     def __post_init__(self) -> None:
+        check_spans(self.unreported)
         check_spans(self.sources)
         check_spans(self.lost)
 

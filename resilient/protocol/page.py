@@ -57,7 +57,7 @@ _SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
 _INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
-_IS_ONCE, _NUM_SHARDS, _NEEDED_BYTES, _IS_PROVISIONAL, _NUM_OWN_SHARDS, _SHARDS = range(19, 25)
+_OPEN_STEP, _NUM_SHARDS, _NEEDED_BYTES, _IS_PROVISIONAL, _NUM_OWN_SHARDS, _SHARDS = range(19, 25)
 
 MAX_OWN_SHARDS = 4
 """The most shards that one rank holds. Each of them belongs to another component of the state."""
@@ -122,7 +122,8 @@ class Reading:
         commit_ns: the time of the last commit, or 0.
         total_steps: the step with which the training loop will end; 0 if it is not known.
         loss: the newest value of `job.log(loss=...)`, if there is a finite one.
-        is_once: the worker is in a section that does not run again after a fault.
+        finished_step: the number of steps whose code the script has run to its end. None: the last
+            one is provisional, so only its record can tell.
         shards: the parts of the state that the worker has.
         num_shards: the number of different parts of the state; 0 before it is protected.
     """
@@ -140,7 +141,7 @@ class Reading:
     commit_ns: int
     total_steps: int
     loss: float | None
-    is_once: bool
+    finished_step: int | None
     shards: tuple[int, ...]
     num_shards: int
 
@@ -247,8 +248,9 @@ class Page:
     def set_needed_bytes(self, num_bytes: int) -> None:
         self._words[_NEEDED_BYTES] = num_bytes
 
-    def set_once(self, is_once: bool) -> None:
-        self._words[_IS_ONCE] = is_once
+    def set_open_step(self, step: int) -> None:
+        """Show that the body of the loop goes on after the commit of this step. 0: it has ended."""
+        self._words[_OPEN_STEP] = step
 
     def set_shards(self, shards: Sequence[int], num_shards: int) -> None:
         for index, shard in enumerate(shards, _SHARDS):
@@ -378,6 +380,7 @@ class Page:
         activity = words[_ACTIVITY]
         persisted = words[_PERSISTED]
         (loss,) = struct.unpack("d", struct.pack("q", words[_LOSS]))
+        finished_step = (words[_OPEN_STEP] or words[_STEP] + words[_IS_PROVISIONAL] + 1) - 1
         return Reading(
             generation=words[_GENERATION],
             step=words[_STEP],
@@ -392,7 +395,7 @@ class Page:
             commit_ns=words[_COMMIT_NS],
             total_steps=words[_TOTAL_STEPS],
             loss=loss if math.isfinite(loss) else None,
-            is_once=bool(words[_IS_ONCE]),
+            finished_step=finished_step if finished_step <= words[_STEP] else None,
             shards=tuple(words[_SHARDS : _SHARDS + MAX_OWN_SHARDS])[: words[_NUM_OWN_SHARDS]],
             num_shards=words[_NUM_SHARDS],
         )

@@ -213,7 +213,7 @@ class Versions(Protectable):
         self._refuse_copies(context.protected.live.registry)
         if self._first < 0:
             steps.check_finite()
-            with steps.sections.begin(name, is_repeated=True) as section:  # it amends the step
+            with steps.sections.begin(name) as section:  # it amends the step
                 self._take(steps.step)
                 self._first = steps.step
                 section.end()

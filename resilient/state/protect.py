@@ -10,7 +10,7 @@ them take part: entering a generation, committing a step, and leaving the genera
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from torch import Tensor, nn
@@ -129,6 +129,7 @@ class Protected:
         predecessor: Page | None = None,
         confirm: Callable[[], None] = lambda: None,
         needs_first_weights: bool = False,
+        handled: Collection[str] = (),
         own_axes: Axes | None = None,
         keeps_older: Callable[[], bool] = bool,
     ) -> int:
@@ -146,6 +147,7 @@ class Protected:
             predecessor: the progress page of the process that had this rank before.
             confirm: see `Link`.
             needs_first_weights: see `RankOptions`.
+            handled: see `RankState.settle`.
             own_axes: see `RankContext`.
             keeps_older: is called on all ranks when they have the state. If it returns True, no
                 copy of this state replaces an older memory checkpoint.
@@ -191,7 +193,6 @@ class Protected:
         registry, restoration = resumption.load(registry, place, options, predecessor, confirm)
 
         self.live.known_writes.learn(late=any(rank.late_writes for rank in self.context.options))
-        self._name_withheld_step(resume_point.step)
         self.live.adopt(registry, restoration.placements, resume_point.step)
         for optimizer in () if self.live.keeps_copy else registry.hooked:
             self._hooks.append(optimizer.register_step_pre_hook(before_update(self._before_step)))
@@ -202,7 +203,7 @@ class Protected:
         if resume_point.is_start:
             self.changes.read_restored()
         self.replicas.plan_comparison(registry, restoration)
-        resumption.settle(resume_point)
+        resumption.settle(resume_point, handled)
         self.replicas.check_restored(restoration)
         self.poison.begin()
         self._sealing.seal()
@@ -210,16 +211,6 @@ class Protected:
             self.memory.begin(resumption.needed, may_be_older=restoration.reads_arena)
         self.replicas.compare_owners()
         return resume_point.step
-
-    def _name_withheld_step(self, step: int) -> None:
-        """Say if the script has run on with old weights, in a step that the job does not repeat."""
-        if self.live.withheld_step == step:
-            self.context.note(
-                f"rank {self.context.rank} has gone on after optimizer.step() of step {step - 1} "
-                "without this update, and the step is not repeated. The training is exact, and so "
-                "are state_dict() and torch.save(). What else the script has written there may be "
-                "wrong: pass such code to job.every()"
-            )
 
     def _reset_gradients(self, params: Mapping[str, Tensor], resume_point: ResumePoint) -> None:
         """Drop what an interrupted step has left in the gradients, but keep those of the set-up.

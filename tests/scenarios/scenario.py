@@ -49,7 +49,7 @@ of each that is inside on these nodes (on all, if none is named).
     stopped w0                   a signal has stopped it in its preamble for the learned time
     ready w0 timeout=7200        the script has this timeout; "restored" takes it, too
     stacks 0:load 1:waits:all_reduce 2:stopped
-                                 where these ranks are, according to their stacks; step=: their step
+                                 where these ranks are, according to their stacks
     tested n0 n1 !n2             n0 has passed the node test with n1, and has failed it with n2;
                                  device=: the problem of a device; ~n2: it has passed, but has
                                  taken twice as long
@@ -70,6 +70,8 @@ of each that is inside on these nodes (on all, if none is named).
                                  "disputed": see `FirstResult`
     failed w0 mismatch step=36   the states of the replicas differ
     failed w0 way=1 step=36      a kept loader needs this way
+    failed w0 lost=2 step=36     no node has the record of rank 2 at this step
+    failed w0 section step=36    the body of the loop went on after this commit; also for the others
     failed w0 empty step=36      a NameError has followed an empty pass; oldest=: the step on disk
     failed w0 recomputation=requested step=36
                                  a stage of a `Recomputation`. "older": the disk has an older step;
@@ -95,6 +97,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.anomalies import (
     EmptyPass,
     FirstResult,
+    LostRecords,
     NextRun,
     Partners,
     Poison,
@@ -204,6 +207,8 @@ def show_effect(effect: ev.Effect) -> str:
             where += f"; renews {show_workers(plan.renewed)}" * bool(plan.renewed)
             where += f"; donors {show_workers(tuple(dict(plan.donors)))}" * bool(plan.donors)
             where += show_precautions(plan.resume_point.precautions)
+            for first, last in plan.resume_point.unreported:
+                where += f"; looks for {first}" + f"-{last}" * (last > first)
             where += "; only keeps" * plan.resume_point.only_keeps
             where += f"; tries {plan.code}" * bool(plan.resume_point.probation)
             return f"publish {plan.generation}: {ranks}; {where}"
@@ -376,6 +381,8 @@ def _error(line: Line) -> ErrorInfo:
         return ErrorInfo("", "", mismatch=Mismatch(line.number("step"), "weight"))
     if way := line.number("way"):
         return ErrorInfo("", "", rereading=Rereading(line.number("step"), way, "other batches"))
+    if (lost := line.number("lost")) is not None:
+        return ErrorInfo("", "", lost_records=LostRecords(line.number("step", 0), ((lost, lost),)))
     if "empty" in line.words:
         empty = EmptyPass(line.number("oldest"))
         return ErrorInfo("builtins.NameError", "train.py:7", empty_pass=empty)
@@ -384,8 +391,8 @@ def _error(line: Line) -> ErrorInfo:
     where = line.options.get("at", "train.py:7")
     step = line.number("damaged") or line.number("unreadable")
     bad = BadCheckpoint(step, "bad", "damaged" in line.options) if step else None
-    flags = {"reentered": "reentered" in line.words, "in_section": "section" in line.words}
-    return ErrorInfo(name, where, harm=harm, checkpoint=bad, outage=_outage(line), **flags)
+    reentered = "reentered" in line.words
+    return ErrorInfo(name, where, "", harm, reentered, checkpoint=bad, outage=_outage(line))
 
 
 def _recomputation(line: Line, state: JobState) -> ErrorInfo:
@@ -411,10 +418,10 @@ def _outage(line: Line) -> str:
 def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
     def make(line: Line, state: JobState) -> ev.Event:
         step = line.number("step", 0)
-        more = {}
+        more: dict[str, Any] = {"is_open": True} if "section" in line.words else {}
         if cls is ev.WorkerFailed:
             error = _recomputation(line, state) if "recomputation" in line.options else _error(line)
-            more = {"error": error, "in_collective": "collective" in line.words}
+            more |= {"error": error, "in_collective": "collective" in line.words}
         event: ev.Event = cls(
             worker=line.worker(),
             generation=_generation(line, state),
@@ -442,6 +449,7 @@ def _exited(line: Line, state: JobState) -> ev.Event:
         in_section="section" in line.words,
         in_rehearsal="rehearsal" in line.words,
         in_abort="abort" in line.words,
+        finished_step=steps[0] - ("section" in line.words) if "step" in line.options else None,
     )
 
 
@@ -476,8 +484,7 @@ def _stacks(line: Line, state: JobState) -> ev.Event:
         if function == "stopped":
             stacks.append(RankStack(int(rank), state="stopped (SIGSTOP)"))
         else:
-            stack = RankStack(int(rank), function, "train.py:7", waits=how == ["waits"])
-            stacks.append(replace(stack, step=line.number("step")))
+            stacks.append(RankStack(int(rank), function, "train.py:7", waits=how == ["waits"]))
     return ev.StacksRead(_generation(line, state), tuple(stacks))
 
 

@@ -372,7 +372,7 @@ def test_no_function_has_more_than_20_branches() -> None:
 def test_what_the_launcher_knows_only_by_its_name_exists() -> None:
     """An agent cannot import these, so a move would change its decisions without an error."""
     assert [path for path in stacks._WAITS if not Path(path).exists()] == []
-    for name in (*policy.CONFIG_ERRORS, policy.INJECTED_ERROR):
+    for name in policy.CONFIG_ERRORS:
         kind = pkgutil.resolve_name(name)
         assert f"{kind.__module__}.{kind.__qualname__}" == name
 

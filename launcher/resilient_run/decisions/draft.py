@@ -331,7 +331,8 @@ class DecisionDraft:
         """Note a step of the current generation, and reset what is counted until its first one."""
         self.set_generation(step=max(self.state.generation.step, step))
         if not self.state.generation.stepped:
-            newer = frozenset(key for key in self.state.errors_seen if key[0] >= step)
+            # Another rank may still fail in the step that this one has committed.
+            newer = frozenset(key for key in self.state.errors_seen if key[0] >= step - 1)
             self.set_generation(stepped=True, entry_s=self.now_s - self.state.generation.began_s)
             self.set(deaths={}, errors_seen=newer, mismatch=None, damaged_steps=())
             self.set(precautions=replace(self.state.precautions, way=0))

@@ -197,8 +197,6 @@ class Outage(Struct, frozen=True):
         step: it is over when the job has committed a later step.
         num_failures: the number of attempts that have failed.
         waited_s: for how long it had stopped the job at the last failure or plan.
-        skipped_at: the last three steps after which it has ended code that does not run again. The
-            resume point before the first failure counts as one of them.
         nodes: those that have failed in the last attempt.
         proven: the suspects that are excluded if the current attempt passes the step.
         scouts: the workers that show whether a new process gets through the preamble.
@@ -210,7 +208,6 @@ class Outage(Struct, frozen=True):
     step: int
     num_failures: int = 0
     waited_s: float = 0.0
-    skipped_at: tuple[int, ...] = ()
     nodes: frozenset[str] = frozenset()
     proven: frozenset[str] = frozenset()
     scouts: tuple[Worker, ...] = ()
@@ -328,7 +325,6 @@ class Durable(Struct, frozen=True, kw_only=True):
         errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
             reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
             the exit status, the line of the script). Each also adds (step, "any fault", its node).
-            If the job has skipped the code that has failed, the step is one that it never reaches.
         deaths: number of deaths of each slot since the last committed step.
         num_without_progress: number of attempts in a row without progress; see faults/progress.py.
         repeated_step: the highest step below `committed_step` at which an attempt has ended.
@@ -423,6 +419,8 @@ class GenerationState(Struct, frozen=True):
         entry_s: the time from its plan to its first step.
         step: the newest step that it is known to have committed; 0 if there is none.
         is_step_known: one of its ranks has left it or has ended, and has told its last step.
+        reported: the ranks that have told which step they have finished; see job/completion.py.
+        complete_step: the lowest of these steps; None before the first report.
         finished_step: the step after which its train function has returned.
         commit_status_unknown: no rank is left that knows whether it has committed a step.
         ranks_possibly_training: ranks that were in it when the lease of their node ended.
@@ -447,6 +445,8 @@ class GenerationState(Struct, frozen=True):
     entry_s: float = 0.0
     step: int = 0
     is_step_known: bool = False
+    reported: Ranks = 0
+    complete_step: int | None = None
     finished_step: int = 0
     commit_status_unknown: bool = False
     ranks_possibly_training: Ranks = 0
@@ -643,6 +643,13 @@ class JobState(Durable, frozen=True):
         return bool(self.resumed_from) and self.committed_step > self.resumed_from[0][1].step
 
     @property
+    def newest_usable_step(self) -> int:
+        """The newest step that a worker is known to have committed, and that may be complete."""
+        complete_step = self.generation.complete_step
+        is_cut = complete_step is not None and complete_step + 1 == self.committed_step
+        return self.committed_step - is_cut
+
+    @property
     def has_memory_checkpoint(self) -> bool:
         """Whether a node has one. An arena is none, because the next step overwrites it."""
         return any(map(has_checkpoint, self.in_memory.values()))
@@ -793,8 +800,12 @@ class JobState(Durable, frozen=True):
 
         A later generation may have resumed from an older version. Then the copy is of a branch that
         the job has given up, and mixing both would corrupt the parameters. The job also gives up
-        each copy that may have an anomaly.
+        each copy that may have an anomaly, or whose step some rank has not finished.
         """
+        complete_step = self.generation.complete_step
+        is_ahead = complete_step is not None and state_copy.step > complete_step
+        if is_ahead and self.is_current(state_copy.generation):
+            return False
         if self.update is not None and self._has_not_passed(self.update, state_copy):
             return False
         is_suspect = not state_copy.distance or self.is_rolled_back(state_copy.step)

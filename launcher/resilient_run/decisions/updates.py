@@ -147,7 +147,7 @@ def _obstacle(state: JobState, plan: Plan) -> str:
 
     If new code passed the step of a fault during a comparison, a machine would get the blame.
     """
-    if _is_in_outage(state):
+    if state.outage is not None:
         return (
             "the old code has got past an outage, which resilient status shows. If only the new "
             "code can do so, stop the job, and start it anew"
@@ -159,16 +159,6 @@ def _obstacle(state: JobState, plan: Plan) -> str:
     if state.records.asked & plan.nodes or any(map(plan.has_slot, state.excluded)):
         return "a node has handed over its ranks"
     return "" if _have_all_obtained(state, plan) else "all nodes with ranks have this code"
-
-
-def _is_in_outage(state: JobState) -> bool:
-    """Return whether an outage holds the job up. After an error in skipped code, the outage stays
-    open until this code runs again, but the job may train for days meanwhile."""
-    if state.outage is None:
-        return False
-    has_trained = state.generation.stepped or _is_in(state, UpdateStage.SWITCHING)
-    has_failed = state.recovery.failed_s is not None or outage_among(state.recovery.faults)
-    return bool(has_failed) or not (state.outage.skipped_at and has_trained)
 
 
 # ---------------------------------------------------------------- in a generation

@@ -53,7 +53,6 @@ from resilient_run.report.text import (
     duration,
     error_message,
     fault_text,
-    skipped_text,
     summary_text,
     update_text,
 )
@@ -144,7 +143,6 @@ class Console:
         self._tell_faults(before, decision, _step_of(event, max(after.committed_step, step)))
         self._tell_data(before, event, decision)
         self._tell_hang(before, decision)
-        self._tell_skipped(decision)
         for recovery in self._summarizer.recoveries:
             self._tell_recovered(recovery)
         self._summarizer.recoveries.clear()  # they have the tracebacks of all ranks
@@ -257,18 +255,6 @@ class Console:
         if before.managed and cause is not None and (cause := explain(before, cause)).hang:
             self._told.add(FaultKind.HUNG)
             self.say(f"step {before.committed_step}: {fault_text(cause)}")
-
-    def _tell_skipped(self, decision: Decision) -> None:
-        """Print that the job continues after code that has failed. Rank 0 does so for a section."""
-        cause = decision.cause
-        if cause is None or not cause.skips_code or decision.state.outcome is not None:
-            return
-        if not cause.in_section and not (cause.error and cause.error.in_section):
-            warning = "" if cause.is_outage else "If the script fails there again, the job ends. "
-            self.say(
-                f"{skipped_text(cause)}, because the other ranks have completed the step. "
-                f"{warning}Code in job.every() is repeated instead"
-            )
 
     def _tell_recovered(self, recovery: Recovery) -> None:
         """Print how long a recovery has taken, and once, how to shorten a long set-up."""

@@ -530,8 +530,9 @@ class Summarizer:
             self._note_remedy(effect)
         self._advance(event, record)
         is_left = any(isinstance(effect, ev.AbortGeneration) for effect in record.effects)
-        reads_again = isinstance(event, ev.WorkerFailed) and event.error.rereading is not None
-        if is_left and not reads_again and self.open is None and self.ended_s is None:
+        error = event.error if isinstance(event, ev.WorkerFailed) else None
+        goes_back = error is not None and bool(error.rereading or error.lost_records)
+        if is_left and not goes_back and self.open is None and self.ended_s is None:
             self._pause(record)  # for others, that stand by
 
     # ------------------------------------------------------------ faults

@@ -189,10 +189,10 @@ def _way_past(summary: Summary, cause: Fault) -> str:
     if cause.error is not None and (batch := cause.error.batch) is not None:
         if batch.ends_data:
             return ". The error ends the data, so no skip can pass it: catch it in the data set"
-        step = None if cause.error.in_section else batch.step
+        step = batch.step
     elif cause.kind is FaultKind.DIED and summary.training_s is not None and not cause.in_section:
         step = cause.step
-    if step is None or cause.skips_code or step < (summary.persisted_step or 0):
+    if step is None or cause.is_late or step < (summary.persisted_step or 0):
         return ""
     # A start without a checkpoint needs the earlier steps again.
     earlier = joined_steps(*(skip.steps for skip in summary.skips))
@@ -319,11 +319,6 @@ def update_text(update: Update) -> str:
     return f"{text}: {fault_text(cause, with_message=True)}, {place_text(cause)}"
 
 
-def skipped_text(fault: Fault) -> str:
-    """Return what the job leaves out after a fault with `skips_code`."""
-    return f"rank {fault.rank} has skipped the rest of the code that failed"
-
-
 def place_text(fault: Fault) -> str:
     """Return the node of a fault, and the line of the user's code or what else is known."""
     if fault.error and fault.error.mismatch and not fault.error.mismatch.wrong_ranks:
@@ -365,9 +360,6 @@ def _head(summary: Summary) -> str:
         state = _STATES.get(summary.phase, f"running ({summary.phase})")
     else:
         state = _ENDS.get(summary.outcome, "failed")
-    causes = (fault for recovery in summary.recoveries for fault in recovery.causes)
-    if summary.outcome is Outcome.DONE and any(fault.skips_code for fault in causes):
-        state += ", but code was skipped"
     # If the job has another outcome, the signal was only for a node that has left it.
     if summary.drained_by and summary.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
         state += f" ({_signal_name(summary.drained_by)})"
@@ -491,7 +483,6 @@ def details(incident: Incident) -> list[str]:
     lines += [f"then: {fault_text(fault)}" for fault in others]
     if num_failures := sum(fault.is_outage for fault in causes):
         lines.append(f"an outage has made {counted(num_failures, 'attempt')} fail")
-    lines += [skipped_text(fault) for fault in causes if fault.skips_code]
     lines += [line for stop in incident.standstills for line in _notes(stop)]
     if incident.slowdown is not None and not incident.began_slowly:
         lines.append(f"then: {_slowdown_text(incident.slowdown)}")

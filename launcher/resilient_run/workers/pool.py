@@ -1146,7 +1146,8 @@ def _exited(process: WorkerProcess, status: int, note: str) -> ev.WorkerExited:
         note=note,
         error=diagnostics.read_error_file(process.logs.error_file) if status > 0 else None,
         optimizer_steps=reading.ticks if reading.generation < 0 else None,
-        in_section=reading.is_once,
+        in_section=reading.activity == Activity.SECTION,
+        finished_step=reading.finished_step,
         in_rehearsal=reading.activity == Activity.REHEARSING,
     )
 

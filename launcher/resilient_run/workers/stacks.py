@@ -87,8 +87,7 @@ async def read(
         elif process.ready and not stack.waits and not stack.state:
             unclear[rank] = process
         stall_s = round((now_ns - reading.progress_ns) / 1e9, 3)
-        step = reading.step if reading.fault_age_s(now_ns) is None else None
-        found.append(replace(stack, stall_s=stall_s, step=step, in_section=reading.is_once))
+        found.append(replace(stack, stall_s=stall_s))
     names = await _unfinished_collectives(unclear, recorder_timeout_s)
     return tuple(
         replace(stack, function=names[stack.rank], waits=True) if stack.rank in names else stack

@@ -1,1 +1,2 @@
-"""The work of the runtime on committed steps. Begin to read at monitors.py."""
+"""What lies between two steps: the work of the runtime on the committed one (monitors.py), and the
+rest of the script's loop (body.py)."""

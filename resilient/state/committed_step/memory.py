@@ -6,7 +6,7 @@ copies/memory_checkpoint.py has the slots, the interval, and the thread that cop
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 from resilient.protocol.model import ResumePoint
@@ -31,7 +31,6 @@ class MemorySaver:
         self._poison = poison
         self._newest_step = -1  # the newest step with a memory checkpoint in this generation
         self._agreed_step = -1  # the same without the copies for the disk
-        self._has_named_section = False
 
     @property
     def is_on(self) -> bool:
@@ -260,24 +259,11 @@ class MemorySaver:
         if self._live.known_writes.early or self._context.resume_point.step + FIRST_STEPS > step:
             self._context.wait_for_copies()
 
-    def copy_section(self, step: int, has_changed: Callable[[], bool]) -> None:
-        """Write the step again, if a section has followed it and it is in a memory checkpoint.
-
-        Shards are not written again. A fault could leave some of them with the changes of the
-        section, and others without. So the user is told once if a section has changed the state.
-        """
-        if self._newest_step != step:
-            return
-        if self._live.placement.num_shards == 1:
+    def copy_again(self, step: int) -> None:
+        """Replace the memory checkpoint of a step without shards, after a section."""
+        if self._newest_step == step:
             self._newest_step = -1
             self.copy(step)
-        elif self._context.rank == 0 and not self._has_named_section and has_changed():
-            self._has_named_section = True
-            self._context.note(
-                f"a section has changed the state after the memory checkpoint of step {step}. If a "
-                "fault returns there, this change is missing: put the section directly after "
-                "optimizer.step(), before job.commit()"
-            )
 
 
 def _common_interval(intervals: Sequence[int]) -> int:

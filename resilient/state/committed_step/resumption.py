@@ -6,23 +6,25 @@ then moves the state to the ranks that need it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Set
+from collections.abc import Callable, Collection, Set
 from contextlib import suppress
 from functools import partial
 
 import msgspec
 
 from resilient import migration
-from resilient.errors import CheckpointError, ConfigError
+from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
 from resilient.evidence.suspicions import suspect
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
+from resilient.protocol.ranks import describe, from_spans
 from resilient.state.committed_step.changes import ScriptChanges
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import LiveState
 from resilient.state.committed_step.memory import MemorySaver
 from resilient.state.committed_step.sources import LoadedParts, Sources, StateSource, copies_in
 from resilient.state.copies import checkpoint_reader
+from resilient.state.copies.checkpoint_catalog import steps_in
 from resilient.state.manifest import Placement, StateDivision
 from resilient.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
 from resilient.state.moving.transfer import Link
@@ -30,6 +32,7 @@ from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.objects.shard import wrongly_derived
 from resilient.state.owners import Owners, find_owners
 from resilient.state.parts import Part
+from resilient.state.small_state.rank_state import RecordsLost
 from resilient.state.small_state.record import num_sections_in
 from resilient.state.snapshot import StateSnapshot
 
@@ -125,15 +128,40 @@ class Resumption:
         if (arena := self._context.arena) is not None:
             arena.sweep(lambda label: label.version == self._context.resume_point.version)
 
-    def settle(self, resume_point: ResumePoint) -> None:
-        """Complete the restore of the small state, when every rank has the step. Collective."""
+    def settle(self, resume_point: ResumePoint, handled: Collection[str]) -> None:
+        """Complete the restore of the small state, when every rank has the step. Collective.
+
+        Raises:
+            RecordsLost, CheckpointCorrupt: the job must return to an earlier step.
+            ConfigError: the disk has none.
+        """
         live = self._live
         if resume_point.kind is ResumeKind.INITIAL:
             live.rank_state.rewind_buffers()  # DDP has made them equal, if it should
-        else:
-            snapshot = live.snapshot(resume_point.step)
-            record = live.rank_state.settle(self._context.peers())
-            snapshot.metadata = msgspec.structs.replace(snapshot.metadata, record=record)
+            return
+        snapshot, peers = live.snapshot(resume_point.step), self._context.peers()
+        try:
+            record = live.rank_state.settle(peers, resume_point.unreported, handled)
+        except RecordsLost as lost:
+            self._sources.give_up()
+            if resume_point.kind is ResumeKind.MEMORY:
+                raise
+            raise self._error_of_checkpoint(lost) from None
+        snapshot.metadata = msgspec.structs.replace(snapshot.metadata, record=record)
+
+    def _error_of_checkpoint(self, lost: RecordsLost) -> Exception:
+        """Return the error for a last checkpoint that was written after the loss of some nodes."""
+        step, ranks = lost.request.step, describe(from_spans(lost.request.ranks))
+        problem = f"the checkpoint of step {step} lacks the state of {ranks}"
+        if any(older < step for older in steps_in(self._context.directory())):
+            error = CheckpointCorrupt(problem, step=step)
+            error.is_on_disk = True
+            return error
+        names = ", ".join(f'"{name}"' for name in lost.names)
+        return ConfigError(
+            f"{problem}, and there is no older one. To continue with new values there, write "
+            f"job.mark_handled({names}) before job.protect()"
+        )
 
     def _find_owners(
         self, registry: ProtectedObjects, on_disk: Placement | None

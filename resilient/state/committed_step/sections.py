@@ -7,9 +7,9 @@ votes. So if any rank has ended a section, all ranks have prepared it, and can f
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import NamedTuple
 
+from resilient.errors import ConfigError
 from resilient.protocol.model import Version
 from resilient.state.committed import CommittedState
 from resilient.state.committed_step.context import RankContext
@@ -85,13 +85,18 @@ class SectionCommit:
         self._section = _Section(committed.step, record, state)
         live.rank_state.prepare(committed.step, record)
 
-    def end(self, *, is_complete: bool = True, is_repeated: bool = False) -> None:
+    def end(self, *, is_complete: bool = True, is_copied: bool = False) -> None:
         """Add the changes of the prepared section to the newest step, because all ranks have voted.
 
         Args:
             is_complete: False: the section has failed on some rank, and the script has handled
                 this. The changes then belong to the next step.
-            is_repeated: the section runs again if the job returns to a state without its changes.
+            is_copied: the step may be in a memory checkpoint already, and the section would not run
+                again after it.
+
+        Raises:
+            ConfigError: such a section has changed a state with shards. They are not copied twice,
+                because a fault could leave only some of them with the changes.
         """
         live = self._live
         section, self._section = self._section, None
@@ -104,8 +109,13 @@ class SectionCommit:
         if section.state is not None:
             before, live.committed = live.committed, section.state
             self._sealing.seal()
-            is_lost = partial(_differ, before, section.state)
-            self._memory.copy_section(section.step, lambda: not is_repeated and is_lost())
+            if live.placement.num_shards == 1:
+                self._memory.copy_again(section.step)
+            elif is_copied and _differ(before, section.state):
+                raise ConfigError(
+                    "a section after job.commit() has changed a sharded state, and a fault could "
+                    "lose this change: put the section between optimizer.step() and job.commit()"
+                )
             for call in self.after_end:
                 call()
 

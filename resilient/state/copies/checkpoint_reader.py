@@ -141,8 +141,12 @@ def read_record(folder: Place, index: FileIndex, rank: int) -> bytes | None:
     """Return the small state of a rank, or None if the checkpoint was written without it."""
     if (name := record_name(rank)) not in index.files:
         return None
+
+    def read(file: str) -> bytes:
+        return unwrap(read_checked(folder, index, file, may_be_large=file != name))
+
     with reading(name):
-        return migration.record(unwrap(read_checked(folder, index, name)), index.version)
+        return migration.record(read(name), index.version, lambda: read(metadata_name(0)))
 
 
 def read_tensors(

@@ -118,7 +118,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True, gc=False):
     code: int
     mesh: tuple[int, ...] | None = None
     is_same_rank: bool = False
-    version: tuple[int, int, bool, bool] = (-1, -1, False, False)
+    version: tuple[int, int] = (-1, -1)
 
 
 class _OwnParts(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -694,6 +694,7 @@ class Restoration:
             generators_of = first, of_first
         is_shard = not self._old.is_whole
         state.restore(snapshot, data, generators_of, self._old.owned_names, is_shard=is_shard)
+        state.note_finished(found)
 
     def _inherited(self, records: Iterable[bytes]) -> dict[int, bytes]:
         """Return the newest record from another mesh for each old rank that has an heir."""

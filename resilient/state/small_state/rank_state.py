@@ -6,19 +6,15 @@ record_writer.py). The record for a memory checkpoint goes to the store of the n
 **A record belongs to the rank, and not to a process or a node.**
 After a fault, each rank gets the newest record for its place, wherever it is; see restore.py. Each
 snapshot of the whole state also contains the record of the rank that has made it. This record is
-the *reference*. A rank is then in one of three situations:
+the *reference*.
 
-* It has its own complete record of the step. It continues with this record.
-* It is *behind*: it was interrupted in a step that other ranks have completed. It has the record
-  that it wrote before its vote. Where this record equals that of the reference at
-  the same point, it takes the value of the reference. One line names these objects, because the
-  ranks may have begun to differ in just this step.
-* Its record is *gone*, or it is a new rank. It takes the values of the reference that are equal on
-  all ranks. Its other values begin again.
+A rank continues with its own record. If that is *gone* with its node and the next one, the job
+returns to an earlier step; see `RecordsLost`. A rank that the job has not had before takes the
+values of the reference that are equal on all ranks, and its other values begin again.
 
 **A rank never gets a value that is known to differ between the ranks.** To know these values, the
 ranks compare them from time to time, and after each fault. A value that has differed once counts as
-different from then on. One line names the values that could not be restored completely.
+different from then on.
 
 Large fields are not in the record, because writing them at each step would take too long. They are
 a part of the snapshot, like parameters. If they differ between the ranks, they therefore need
@@ -40,14 +36,16 @@ import torch.distributed as dist
 from msgspec.structs import replace
 from torch import Tensor, nn
 
-from resilient.errors import ConfigError
+from resilient.errors import ConfigError, ResilientError
+from resilient.evidence.suspicions import suspect
+from resilient.protocol.anomalies import LostRecords
 from resilient.protocol.model import StateCopy
 from resilient.protocol.node_memory.loose import RECEIVED, LooseImages
 from resilient.protocol.page import Page
-from resilient.protocol.ranks import Spans, from_spans, iterate, spans
-from resilient.state.encoding import Node, decode, encode, pack, unpack
+from resilient.protocol.ranks import Ranks, Spans, from_ranks, from_spans, spans
+from resilient.state.encoding import Node, encode, pack, unpack
 from resilient.state.fingerprint import with_checksums
-from resilient.state.gather import gather, gather_merged
+from resilient.state.gather import gather_merged
 from resilient.state.objects.aliases import NO_ALIASES, Aliases
 from resilient.state.objects.attributes import (
     Attributes,
@@ -64,7 +62,6 @@ from resilient.state.owners import object_of
 from resilient.state.small_state.buffers import PREFIX, ModuleBuffers, old_values_in
 from resilient.state.small_state.open_record import OpenRecord
 from resilient.state.small_state.record import (
-    GENERATOR_KEYS,
     Draft,
     EpochStart,
     OpenValue,
@@ -73,12 +70,9 @@ from resilient.state.small_state.record import (
     StateDigest,
     Values,
     by_sections,
-    changed_keys_of,
     draft_of,
     open_value_of,
     record_of,
-    with_changes,
-    with_generators,
 )
 from resilient.state.small_state.record_writer import RecordWriter
 from resilient.state.small_state.rng import Generators, RandomState, seed_all
@@ -91,6 +85,22 @@ MAX_NAMED = 10
 
 COMPARE_EVERY = 1024
 """The ranks compare their values after 1, 2, 4, ... steps, and later at this interval."""
+
+
+GENERATORS = "generators"
+"""The name of the global random number generators for `job.mark_handled`."""
+
+
+class RecordsLost(ResilientError):
+    """The resume point lacks the records of some ranks.
+
+    Attributes:
+        names: of the objects that these ranks have lost.
+    """
+
+    def __init__(self, request: LostRecords, names: Iterable[str]) -> None:
+        super().__init__(str(request))
+        self.request, self.names = request, sorted(names)
 
 
 class RankSnapshot(NamedTuple):
@@ -109,20 +119,20 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
     """The description of its values that a rank sends to all other ranks, or that of several ranks.
 
     Attributes:
-        checksums: of each value, on one of these ranks. None: none has a complete record.
+        checksums: of each value, on one of these ranks. None: none has a record.
         differing: see `RankRecord`.
-        late: for each value, the ranks on which it may have changed after their records.
         buffers: the checksum of each field of buffers. Other pipeline stages have other fields.
         large: the values and buffers that are too large for a record.
         gone: the ranks whose records are gone.
+        finished: the old ranks of whose records these ranks have seen one.
     """
 
     checksums: dict[str, int] | None
     differing: frozenset[str]
-    late: dict[str, Spans] = {}
     buffers: dict[str, int] = {}
     large: frozenset[str] = frozenset()
     gone: Spans = ()
+    finished: Spans = ()
 
 
 _EMPTY = _Summary({}, frozenset())
@@ -181,9 +191,8 @@ class RankState:
         self.verdict: Callable[[], Verdict | None] = lambda: None  # the same
         self._random = None if has_derived_random else RandomState()
         self._newest = self._previous = OpenRecord(Draft())  # of the last two commits
-        self._before_vote: Draft | None = None  # of the step in progress
-        # The newest incomplete and complete record of the last steps, by step and `is_complete`.
-        self._records: dict[tuple[int, bool], OpenRecord] = {}
+        self._records: dict[int, OpenRecord] = {}  # of the last steps
+        self._finished: Ranks = 0  # see `note_finished`
         self._differing: frozenset[str] = frozenset()
         self._rank, self._generation = 0, -1
         self._layout: tuple[int, ...] = ()
@@ -324,16 +333,12 @@ class RankState:
         values, large = self._read_open()
         return OpenRecord(draft_of(RankRecord(), values)).record().values, large
 
-    def _read_open(self, *, with_settings: bool = True) -> tuple[OpenValues, dict[str, Any]]:
+    def _read_open(self) -> tuple[OpenValues, dict[str, Any]]:
         """Return all fields, and the large ones as results of `Converter.to_plain`."""
         values: OpenValues = {}
         large = {}
         self._aliases.follow_buffers()
         for name, fields in self._objects.items():
-            if not with_settings and isinstance(fields, ModuleAttributes):
-                prefix, committed = f"{name}.", self._newest.draft.all_values
-                values.update(item for item in committed.items() if item[0].startswith(prefix))
-                continue
             if isinstance(fields, ModuleBuffers):
                 values |= {f"{name}.{field}": value for field, value in fields.encoded().items()}
             for field, value in fields.read().items():
@@ -384,23 +389,8 @@ class RankState:
 
     # ------------------------------------------------------------ in each step
 
-    def keep(self, step: int, *, is_complete: bool = False, is_gated: bool = False) -> None:
-        """Write a record for a step that other ranks may commit from now on.
-
-        Args:
-            is_complete: the script has run all code of the step.
-            is_gated: the host must not wait, so the values on a GPU leave the node later.
-        """
-        values, _ = self._read_open(with_settings=is_complete)
-        draft = self._draft(values, is_complete)
-        if not is_complete:
-            self._before_vote = draft
-        self._store(step, OpenRecord(draft, self.verdict() if is_complete else None))
-        if not is_gated:
-            self.writer.send_open_values()
-
     def commit(self, step: int, *, is_final: bool = True) -> RankSnapshot:
-        """Write the complete record of a step, and return it with the large fields.
+        """Write the record of a step, and return it with the large fields.
 
         Args:
             is_final: False: `amend` follows. A device then writes only the amended record.
@@ -410,7 +400,7 @@ class RankState:
         values, large = self._read_open()
         if self._unrestored is not None:
             self._unrestored.commit(has_looked=is_comparison_due(step))
-        record = OpenRecord(self._draft(values, True), self.verdict())
+        record = OpenRecord(self._draft(values), self.verdict())
         self._previous = self._newest
         self._accept(step, record, writes=is_final or not record.needs_device)
         return self._for_snapshot(record, large)
@@ -421,10 +411,7 @@ class RankState:
             self._accept(step, record)
 
     def take_back(self) -> None:
-        """Undo the newest commit if its verdict is bad.
-
-        The record from before its vote stays, because other ranks may have a good verdict.
-        """
+        """Undo the newest commit if its verdict is bad."""
         if (verdict := self._newest.verdict) is not None and not verdict.wait():
             self._newest = self._previous
 
@@ -434,16 +421,16 @@ class RankState:
         return {step: data for step in self._steps() if (data := self._own(step))}
 
     def _steps(self) -> list[int]:
-        return sorted({step for step, _ in self._records})
+        return sorted(self._records)
 
     def _own(self, step: int) -> bytes:
         """Return one record of `by_step`, or b""."""
-        records = (self._records.get((step, is_complete)) for is_complete in (True, False))
-        return next((record.data() for record in records if record and record.counts()), b"")
+        record = self._records.get(step)
+        return record.data() if record and record.counts() else b""
 
     @property
     def _committed(self) -> RankRecord:
-        """The newest complete record. This waits for the device."""
+        """The newest record. This waits for the device."""
         return self._newest.record()
 
     def look(self) -> None:
@@ -468,7 +455,7 @@ class RankState:
         values, large = self._read_open()
         if self._unrestored is not None:
             self._unrestored.end_section()
-        draft = self._draft(values, True, self.num_sections + 1)
+        draft = self._draft(values, self.num_sections + 1)
         return self._for_snapshot(OpenRecord(draft), large)
 
     def prepare(self, step: int, data: bytes) -> None:
@@ -476,11 +463,11 @@ class RankState:
         self._publish(step, OpenRecord(Draft(record_of(data))))
 
     def accept(self, step: int, data: bytes) -> None:
-        """Take this complete and confirmed record as that of a step."""
+        """Take this confirmed record as that of a step."""
         self._accept(step, OpenRecord(Draft(record_of(data))))
 
     def _accept(self, step: int, record: OpenRecord, *, writes: bool = True) -> None:
-        self._records[step, True], self._newest, self._before_vote = record, record, None
+        self._records[step] = self._newest = record
         if writes:
             self._publish(step, record)
         self._forget_other_steps(step)
@@ -518,7 +505,7 @@ class RankState:
         return self._for_snapshot(self._newest, self._read_open()[1])
 
     def _forget_other_steps(self, step: int) -> None:
-        self._records = {k: one for k, one in self._records.items() if step - 1 <= k[0] <= step}
+        self._records = {k: one for k, one in self._records.items() if step - 1 <= k <= step}
 
     def _for_snapshot(self, record: OpenRecord, large: dict[str, Any]) -> RankSnapshot:
         tensors: Tensors = {}
@@ -539,36 +526,30 @@ class RankState:
             if key not in self._unlimited and (why := why_too_large(plain, key)):
                 raise ConfigError(why)
 
-    def _draft(
-        self, values: Mapping[str, bytes | OpenValue], is_complete: bool, num_sections: int = 0
-    ) -> Draft:
+    def _draft(self, values: Mapping[str, bytes | OpenValue], num_sections: int = 0) -> Draft:
         for update in self.before_record:
             update()
         last = self._newest.draft
         record = RankRecord(
-            self._read_generators(), {}, self._layout, self._differing, is_complete,
-            {} if is_complete else last.record.earlier, num_sections,
-            self.epoch_start, self._rank, self._generation, self.of_loaders,
-            last.record.digests,
-        )  # fmt: skip
+            generators=self._read_generators(),
+            layout=self._layout,
+            differing=self._differing,
+            num_sections=num_sections,
+            epoch_start=self.epoch_start,
+            rank=self._rank,
+            generation=self._generation,
+            of_loaders=self.of_loaders,
+            digests=last.record.digests,
+        )
         draft = replace(draft_of(record, values), digests=last.digests)
-        if self._unrestored is not None:
-            draft = self._unrestored.add_to(draft)
-        if not is_complete:
-            return replace(draft, compared=changed_keys_of(last))
-        return draft if self._before_vote is None else with_changes(draft, self._before_vote)
+        return draft if self._unrestored is None else self._unrestored.add_to(draft)
 
     def _read_generators(self) -> Generators:
         return Generators() if self._random is None else self._random.read()
 
-    def _store(self, step: int, record: OpenRecord) -> None:
-        self._records.pop((step, True), None)
-        self._records[step, record.draft.record.is_complete] = record
-        self._publish(step, record)
-
     def _publish(self, step: int, record: OpenRecord) -> None:
         if not self.withholds(step):
-            self.writer.write(step, record, self._newest)
+            self.writer.write(step, record)
 
     def store(self, label: StateCopy) -> None:
         """Keep this rank's record for the checkpoint with this label, here and on the next node."""
@@ -646,9 +627,9 @@ class RankState:
 
     def begin(self, step: int = 0) -> None:
         """Take the current values as those of the first step."""
-        self._differing, self.epoch_start, self._before_vote = frozenset(), None, None
+        self._differing, self.epoch_start = frozenset(), None
         self.of_loaders, self._newest = {}, OpenRecord(Draft())
-        self._accept(step, OpenRecord(self._draft(self._first, True)))
+        self._accept(step, OpenRecord(self._draft(self._first)))
 
     def find(self, step: int, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
         """Return this rank's newest record of a step, from this process, from its predecessor, or
@@ -725,12 +706,19 @@ class RankState:
         own = self._with_new_fields(record_of(data)) if data else None
         if data:  # the node from which it has come may be lost before `settle`
             self.borrowed.append((step, data))
+        if (
+            step
+            and own
+            and own.layout == self._layout
+            and own.num_sections < reference.num_sections
+        ):
+            own = None  # the record of a section has not reached the next node
         if own is None and step == 0:  # as in a run without faults
             own = RankRecord(self._read_generators(), self._first, self._layout, rank=self._rank)
         self._restored = _Restored(step, own, reference)
         self._differing = reference.differing
         if own is not None:
-            self._differing |= own.differing | _diverged(own, reference).difference(GENERATOR_KEYS)
+            self._differing |= own.differing
         record = self._choose()
         rank, generators = self._rank, record.generators
         if generators_of is not None:
@@ -740,35 +728,18 @@ class RankState:
         is_of_other = not is_shard and own is not None and own.rank != reference.rank
         if own is not None and step:
             large = (key for key in self._differing if own.values.get(key) == b"")
-            self._name_the_lost(
-                step, own, [k for k in large if is_of_other and object_of(k) not in owned]
-            )
+            of_other = (key for key in large if is_of_other and object_of(key) not in owned)
+            for key in sorted({*self._lacking_in(own.values), *of_other}):
+                suspect(key, "no node has the value of each rank", "Keep it equal on all ranks")
         # At step 0, the ranks do not know yet whether their large fields differ.
         is_first = not step and not reference.num_sections
         self._take(record, None if is_first and is_of_other else snapshot)
 
-    def name_ranks_behind(self, group: Any) -> None:
-        """Say which ranks skip the end of the restored step, and which values they have taken from
-        another rank instead. Collective, after `settle`.
-
-        The leader knows this only of a rank that has reported an error. It cannot tell why a rank
-        was killed, but the kernel may kill it in the same code each time, for lack of memory.
-        """
-        (step, own, reference), data = self._restored, b""
-        if own is not None and not own.is_complete:
-            taken = _in_common(own, reference, self._differing).difference(GENERATOR_KEYS)
-            data = encode(sorted({object_of(key.removeprefix(PREFIX)) for key in taken}))
-        behind = {rank: its for rank, its in enumerate(gather(data, group)) if its}
-        if self._rank == 0 and behind:
-            names = {name for its in set(behind.values()) for name in decode(its, list[str])}
-            more = f", and its last changes of {_listed(names)}" if names else ""
-            self._note(
-                f"the fault came after the backward pass of step {step - 1}, so rank "
-                f"{_listed(behind)} did not run the rest of this step. It has the model, the "
-                f"optimizers, the schedulers and the large values of another rank{more}. This is "
-                "exact if all ranks write the same in this step. If such code must run, pass it "
-                "to job.every()"
-            )
+    def note_finished(self, records: Iterable[bytes]) -> None:
+        """Note all records of the restored step that this rank has seen. Each of them shows that
+        its rank has finished the step."""
+        layout = self._restored.reference.layout
+        self._finished = from_ranks({r.rank for r in map(record_of, records) if r.layout == layout})
 
     def _lacking_in(self, values: Values) -> Values:
         """Return a mark for each field of the objects that only some ranks have, and of which these
@@ -776,53 +747,53 @@ class RankState:
         lacking = set(self.of_some).difference(map(object_of, values))
         return {key: b"" for key in self._first if object_of(key) in lacking}
 
-    def _name_the_lost(self, step: int, own: RankRecord, large: Iterable[str]) -> None:
-        """Name the values that a rank cannot get back, although it has a record.
-
-        Args:
-            large: the large fields that differ between the ranks, and come from another one.
-        """
-        if lost := {*self._lacking_in(own.values), *large, *own.lost}:
-            self._note(
-                f"rank {self._rank}: nobody holds its own {_listed(lost)} at step {step}. These "
-                "values begin again, or are those of another rank"
-            )
-
-    def settle(self, group: Any) -> bytes:
-        """Compare the restored values, and name those that do not continue as they would have
-        without the fault. Collective.
+    def settle(self, group: Any, unreported: Spans = (), handled: Collection[str] = ()) -> bytes:
+        """Compare the restored values of all ranks. Collective.
 
         Only now is the restored record kept as this rank's own. Before, it may have values of the
         reference that turn out to differ between the ranks.
 
+        Args:
+            unreported: see `ResumePoint`.
+            handled: the names of the objects whose loss the script accepts.
+
         Returns:
             This record.
+
+        Raises:
+            RecordsLost: the training would not continue as it would have without the fault.
         """
         (step, own, reference), known = self._restored, self._differing
-        this_rank: Spans = ((self._rank, self._rank),)
         if own is None:
-            summary = _Summary(None, known, gone=this_rank)
-        elif own.is_complete:
+            summary = _Summary(None, known, gone=((self._rank, self._rank),))
+        else:
             values = _without_buffers(own.values)
             summary = _Summary({key: zlib.crc32(its) for key, its in values.items()}, known)
-        else:  # a value that changed late in the step before may have done so on this rank alone
-            late = dict.fromkeys([*reference.earlier, *own.earlier], this_rank)
-            summary = _Summary(None, known, late)
+        summary = replace(summary, finished=spans(self._finished & from_spans(unreported)))
         if step and self._unrestored is not None:
             has_looked = is_comparison_due(step) or step <= max(self._steps(), default=0)
             self._unrestored.restored(self._committed, has_looked=has_looked)
-        has_news = self._committed.values or known or own is None
+        has_news = self._committed.values or known or own is None or summary.finished
         of_all = self._exchange(summary if has_news else None, group)
-        if self._differing != known and summary.checksums is None:
+        is_resized = reference.layout != self._layout
+        if unfinished := from_spans(unreported) & ~from_spans(of_all.finished):
+            raise RecordsLost(LostRecords(step, spans(unfinished)), ())
+        if of_all.gone and not is_resized and (names := self._of_each_rank().difference(handled)):
+            raise RecordsLost(LostRecords(step, of_all.gone), names)
+        if self._differing != known and own is None:
             record = self._choose()
-            new = (self._differing if own is None else self._differing & own.lost) - known
-            first = _without_buffers({key: self._first.get(key, b"") for key in new})
-            self._take(replace(record, values=record.values | first))
+            first = {key: self._first.get(key, b"") for key in self._differing - known}
+            self._take(replace(record, values=record.values | _without_buffers(first)))
         self._accept(step, self._newest)
         self.borrowed.clear()
-        if self._rank == 0 and step:
-            self._name_the_others(step, of_all, reference.layout != self._layout)
+        if self._rank == 0 and step and is_resized:
+            self._name_differing()
         return self._newest.data()
+
+    def _of_each_rank(self) -> set[str]:
+        """Return the names of the objects that no other rank could give to this one."""
+        names = {object_of(key.removeprefix(PREFIX)) for key in self._differing}
+        return names if self._random is None else {*names, GENERATORS}
 
     def _choose(self) -> RankRecord:
         """Return the record with which this rank continues."""
@@ -831,10 +802,8 @@ class RankState:
         if own is not None:
             if (own.num_sections, own.layout) != (reference.num_sections, self._layout):
                 own = replace(own, part_sums={})
-            # The record of a section may be lost, but all ranks must agree on the version.
-            record = replace(own, num_sections=reference.num_sections)
-            record = record if own.is_complete else _caught_up(own, reference, self._differing)
-            return replace(record, values=old_values_in(reference.values) | record.values)
+            values = old_values_in(reference.values) | own.values
+            return replace(own, num_sections=reference.num_sections, values=values)
         left_out = dict.fromkeys(self._differing, b"")
         start = reference.epoch_start
         if start is not None:
@@ -850,7 +819,7 @@ class RankState:
             start = start and replace(start, values=start.values | lacking)
             record = replace(record, values=record.values | lacking, epoch_start=start)
         self._write(record.values, snapshot)
-        self.epoch_start, self._before_vote = record.epoch_start, None
+        self.epoch_start = record.epoch_start
         self.of_loaders = record.of_loaders
         record = replace(
             record,
@@ -868,49 +837,16 @@ class RankState:
             self._random.write(generators)
         elif self._random is not None and step:
             seed_all(rank, step)
-            _, own, reference = self._restored
-            if own is not None or reference.layout != self._layout:  # else see `_name_the_gone`
-                self._note(
-                    f"rank {rank}: nobody holds its random number generators at step {step}; "
-                    "they are seeded from rank and step"
-                )
 
-    def _name_the_others(self, step: int, of_all: _Summary, is_resized: bool) -> None:
-        """Name the values that do not continue as they would have without the fault."""
-        gone = list(iterate(from_spans(of_all.gone)))
-        differing = [key for key in self._differing if not key.startswith(PREFIX)]
-        if is_resized and (common := [k for k in differing if object_of(k) not in self.of_some]):
+    def _name_differing(self) -> None:
+        """Name the values that cannot continue as they would have on the old number of ranks."""
+        differing = (key for key in self._differing if not key.startswith(PREFIX))
+        if common := [key for key in differing if object_of(key) not in self.of_some]:
             self._note(
                 "the number of ranks has changed, and these values differ between the ranks: "
                 f"{_listed(common)}. Each rank continues with the values of one old rank, "
                 "and a further rank begins again. So a sum over all ranks may be wrong"
             )
-        elif gone and not is_resized:
-            self._name_the_gone(step, gone, differing)
-        if lacking := self._differing.intersection(of_all.late):
-            behind = iterate(from_spans(span for key in lacking for span in of_all.late[key]))
-            self._note(
-                f"rank {_listed(behind)} was interrupted in step {step - 1}, which other ranks "
-                "have completed. The model is correct, but these values of this rank may lack the "
-                f"end of this step: {_listed(lacking)}"
-            )
-
-    def _name_the_gone(self, step: int, ranks: list[int], differing: list[str]) -> None:
-        """Say in one line that these ranks have lost their records, if this has any effect."""
-        effects = []
-        if self._random is not None:
-            effects.append(
-                "Now nobody holds its random number generators, so they are seeded from rank and "
-                "step, and the job may end with other bits"
-            )
-        if differing:
-            effects.append(
-                "These values differ between the ranks, so they begin again there: "
-                + _listed(differing)
-            )
-        if effects:
-            cause = f"the state of rank {_listed(ranks)} is gone: no node has it at step {step}"
-            self._note(". ".join([cause, *effects]))
 
     # ------------------------------------------------------------ code that runs again
 
@@ -1000,14 +936,13 @@ def _merged(encoded: Collection[bytes]) -> _Summary:
     def joined(of_summaries: Iterable[Spans]) -> Spans:
         return spans(from_spans(span for ranks in of_summaries for span in ranks))
 
-    late = {key for summary in summaries for key in summary.late}
     return _Summary(
         next((summary.checksums for summary in summaries if summary.checksums is not None), None),
         _differing_in(summaries),
-        {key: joined(summary.late.get(key, ()) for summary in summaries) for key in late},
         {key: number for summary in summaries for key, number in summary.buffers.items()},
         frozenset[str]().union(*(summary.large for summary in summaries)),
         joined(summary.gone for summary in summaries),
+        joined(summary.finished for summary in summaries),
     )
 
 
@@ -1021,33 +956,6 @@ def _differing_in(summaries: Collection[_Summary]) -> frozenset[str]:
         *(its.differing for its in summaries),
         (key for its in complete for key, _ in its.items() ^ complete[0].items()),
     )
-
-
-def _diverged(record: RankRecord, reference: RankRecord) -> set[str]:
-    """Return the values that the reference has changed late in the step, and that a rank that is
-    behind did not have in common with it before."""
-    own = with_generators(record.generators, record.values)
-    earlier = {} if record.is_complete else reference.earlier
-    known = earlier.keys() - record.lost
-    return {key for key in known if zlib.crc32(own.get(key, b"")) not in earlier[key]}
-
-
-def _in_common(record: RankRecord, reference: RankRecord, differing: frozenset[str]) -> set[str]:
-    """Return the values that a rank that is behind takes from the reference."""
-    return {*reference.earlier, *record.lost} - differing - _diverged(record, reference)
-
-
-def _caught_up(record: RankRecord, reference: RankRecord, differing: frozenset[str]) -> RankRecord:
-    """Return the record of a rank that is behind, with what it would have computed in the rest of
-    the step, as far as this is known."""
-    own = with_generators(record.generators, record.values)
-    theirs = with_generators(reference.generators, reference.values)
-    for key in _in_common(record, reference, differing):
-        own.pop(key, None)
-        own.update({key: theirs[key]} if key in theirs else {})
-    generators = Generators(*map(own.pop, GENERATOR_KEYS))
-    early = {"epoch_start": record.epoch_start, "of_loaders": record.of_loaders}
-    return replace(reference, generators=generators, values=own, **early)
 
 
 def _watchers_in(fields: Fields) -> list[Attributes]:

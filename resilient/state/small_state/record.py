@@ -13,7 +13,6 @@ a record at once, which is always so on CPUs. Checkpoints have only such records
 from __future__ import annotations
 
 import struct
-import zlib
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -39,7 +38,6 @@ _DRAFT = b"\xc1"  # begins a head. MessagePack never uses this byte.
 _HEAD = struct.Struct("<cQ")  # `_DRAFT`, and the length of the encoded draft
 _HOLE = struct.Struct("<QQ")  # its start and its end in the tail
 _NUMBERS = frozenset({type(None), bool, int, float})
-_MAX_REPEATED_BYTES = 1 << 14  # a smaller hole is copied again, which needs no further kernel
 
 Values = dict[str, bytes]
 """Encoded fields, with keys such as "stats.total". b"" stands for a field whose value is not in the
@@ -74,14 +72,11 @@ class StateDigest(NamedTuple):
 
 
 class RankRecord(msgspec.Struct, frozen=True, array_like=True):
-    """The small state of one rank, after or within a step.
+    """The small state of one rank, after a step.
 
     Attributes:
         layout: the sizes of the mesh; see `Mesh`.
         differing: the keys of the values that have differed between the ranks.
-        is_complete: False: the rank was still in the step.
-        earlier: for each value or generator that has changed after the vote of the rank, the
-            checksum that it had before. An incomplete record has the keys of the step before.
         num_sections: the number of sections that the rank has ended after the step.
         epoch_start: None outside of the batches of `job.epochs`.
         rank: the place on this mesh for which the record was made.
@@ -91,15 +86,12 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
             committed_step/replicas.py.
         unsaved: see left_out.py.
         part_sums: see partial_loads.py. Only the rank that has made these values has them.
-        lost: the values that were still on the device when this record left; see `outline_of`.
     """
 
     generators: Generators = Generators()
     values: Values = {}
     layout: tuple[int, ...] = ()
     differing: frozenset[str] = frozenset()
-    is_complete: bool = True
-    earlier: dict[str, list[int]] = {}
     num_sections: int = 0
     epoch_start: EpochStart | None = None
     rank: int = 0
@@ -108,12 +100,11 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     digests: tuple[StateDigest, ...] = ()
     unsaved: Unsaved = Unsaved()
     part_sums: PartSums = {}
-    lost: frozenset[str] = frozenset()
 
     @property
-    def version(self) -> tuple[int, int, bool, bool]:
+    def version(self) -> tuple[int, int]:
         """A key that is larger for the newer one of two records of the same rank and step."""
-        return self.num_sections, self.generation, self.is_complete, not self.lost
+        return self.num_sections, self.generation
 
 
 # ---------------------------------------------------------------- drafts
@@ -139,7 +130,6 @@ class Draft(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         record: all that the host knows. It has b"" for each of the open `values`.
-        compared: the values before the vote and at the commit, for the rest of `record.earlier`.
         digests: these follow those of `record`. Each has pieces of bytes in place of its value.
         numbers: they belong to the metadata of the commit, and only travel with the record.
         witnesses: further paths for `record.unsaved.gradients`.
@@ -147,7 +137,6 @@ class Draft(msgspec.Struct, frozen=True, array_like=True):
 
     record: RankRecord = RankRecord()
     values: dict[str, OpenValue] = {}
-    compared: tuple[OpenValues, OpenValues] = ({}, {})
     digests: tuple[tuple[int, int, list[Any]], ...] = ()
     numbers: DeviceNumbers = []
     witnesses: OpenWitnesses = []
@@ -155,9 +144,7 @@ class Draft(msgspec.Struct, frozen=True, array_like=True):
     @property
     def has_holes(self) -> bool:
         kinds = {type(piece) for _, _, pieces in self.digests for piece in pieces}
-        return bool(
-            self.values or any(self.compared) or self.numbers or self.witnesses or kinds - {bytes}
-        )
+        return bool(self.values or self.numbers or self.witnesses or kinds - {bytes})
 
     @property
     def all_values(self) -> OpenValues:
@@ -189,51 +176,9 @@ def draft_of(record: RankRecord, values: Mapping[str, bytes | OpenValue]) -> Dra
     return Draft(replace(record, values=known), holes)
 
 
-def with_changes(draft: Draft, before: Draft) -> Draft:
-    """Return the draft of a commit with its changes since the draft before the vote."""
-    old, new = (with_generators(one.record.generators, one.all_values) for one in (before, draft))
-    keys = [key for key in before.values | draft.values if old.get(key) is not new.get(key)]
-    first, last = ({key: one.pop(key) for key in keys if key in one} for one in (old, new))
-    record = replace(draft.record, earlier=_changes(old, new))
-    return replace(draft, record=record, compared=(first, last))
-
-
-def changed_keys_of(draft: Draft) -> tuple[OpenValues, OpenValues]:
-    """Return a `compared` for the next incomplete record, whose reader needs only the keys.
-
-    The device compares the larger buffers, so that one byte takes the place of both values.
-    """
-    first, last = map(dict, draft.compared)
-    for key in first.keys() & last.keys():
-        old, new = _only_hole_of(first[key]), _only_hole_of(last[key])
-        if old is None or new is None or (old.shape, old.device) != (new.shape, new.device):
-            continue
-        if old is new:  # the old value of a constant buffer
-            del first[key], last[key]
-        elif old.nbytes > _MAX_REPEATED_BYTES:
-            has_changed = (old != new).any(0, keepdim=True).view(torch.uint8)
-            first[key], last[key] = encode(b"\0"), OpenValue(has_changed)
-    return first, last
-
-
-def _only_hole_of(value: bytes | OpenValue) -> Tensor | None:
-    hole = value.node[0] if isinstance(value, OpenValue) else None
-    return hole if isinstance(hole, Tensor) else None
-
-
 def with_digest(draft: Draft, step: int, pieces: list[Any]) -> Draft:
-    """Return a complete draft with the digest of its own version, from these bytes and holes."""
+    """Return a draft with the digest of its own version, from these bytes and holes."""
     return replace(draft, digests=(*draft.digests[-1:], (step, draft.record.num_sections, pieces)))
-
-
-def outline_of(draft: Draft, before: RankRecord | None = None) -> RankRecord:
-    """Return what is known of an incomplete record before its tail has arrived.
-
-    Args:
-        before: the complete record of the step before, if that has arrived.
-    """
-    known, lost = before or draft.record, frozenset(draft.values)
-    return replace(draft.record, earlier=known.earlier, digests=known.digests, lost=lost)
 
 
 def record_from(draft: Draft) -> RankRecord:
@@ -242,13 +187,12 @@ def record_from(draft: Draft) -> RankRecord:
     if paths := [path for some, flag in draft.witnesses if any(flag) for path in some]:
         gradients = tuple(sorted([*record.unsaved.gradients, *paths]))
         record = replace(record, unsaved=record.unsaved._replace(gradients=gradients))
-    if not (draft.values or any(draft.compared) or draft.digests):
+    if not (draft.values or draft.digests):
         return record
     new = (StateDigest(s, n, digest_of(b"".join(pieces))) for s, n, pieces in draft.digests)
     return replace(
         record,
         values=closed_values(draft.all_values),
-        earlier=record.earlier | _changes(*map(closed_values, draft.compared)),
         digests=(*record.digests, *new)[-2:],
     )
 
@@ -260,18 +204,6 @@ def closed_values(values: OpenValues) -> Values:
         for key, value in values.items()
         if isinstance(value, bytes) or not value.only_if or value.only_if[0] != value.only_if[1]
     }
-
-
-def _changes(old: Values, new: Values) -> dict[str, list[int]]:
-    return {k: [zlib.crc32(old.get(k, b""))] for k in old | new if old.get(k) != new.get(k)}
-
-
-GENERATOR_KEYS = tuple(f".{name}" for name in Generators._fields)
-
-
-def with_generators(generators: Generators, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values together with one for each generator."""
-    return dict(zip(GENERATOR_KEYS, generators, strict=True), **values)
 
 
 # ---------------------------------------------------------------- bytes

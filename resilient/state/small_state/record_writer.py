@@ -3,16 +3,13 @@
 The host writes the head of a record; see record.py. The device copies the tail into the same area,
 and then a ticket that it has multiplied by the verdict; see protocol/page.py. Two things follow.
 
-* **If any rank has a good verdict for a step, each rank has a whole record of it on its page.**
-  A rank queues these copies before its vote, and the vote runs after all earlier work.
-* **A complete record counts only if the verdict of its own rank was good.** Otherwise its values
-  may come from wrong gradients, or from an update that was withheld. The record from before the
-  vote then serves.
+* **If any rank has a good verdict for a step, each rank has a whole record of the step before on
+  its page.** A rank queues these copies before its vote, and the vote runs after all earlier work.
+* **A record counts only if the verdict of its own rank was good.** Otherwise its values may come
+  from wrong gradients, or from an update that was withheld.
 
 Only the host can send a record. If it needs the device, a thread sends it as soon as its ticket has
-arrived. A host that waits for the verdict anyway also waits for this thread, before it votes. But a
-gated vote does not, and the node may be lost in between. So an *outline* leaves before the vote.
-It has all values of the host, and lists the others as lost.
+arrived.
 """
 
 from __future__ import annotations
@@ -27,9 +24,7 @@ from torch import Tensor
 
 from resilient.protocol.page import TICKET_BYTES, Page
 from resilient.protocol.peer_page import SEND_TIMEOUT_S, RecordSender
-from resilient.state.encoding import encode
 from resilient.state.small_state.open_record import Delivery, OpenRecord
-from resilient.state.small_state.record import outline_of
 from resilient.state.threads import beside_captures, start_thread
 from resilient.torch_private import waits
 
@@ -53,12 +48,8 @@ class RecordWriter:
         self._deliveries: dict[int, tuple[Delivery, weakref.ref[OpenRecord]]] = {}  # by area
         self._courier: _Courier | None = None
 
-    def write(self, step: int, record: OpenRecord, before: OpenRecord) -> None:
-        """Write and send a record.
-
-        Args:
-            before: the newest complete record.
-        """
+    def write(self, step: int, record: OpenRecord) -> None:
+        """Write and send a record."""
         if (page := self._page) is None:
             return
         if self._deliveries:
@@ -66,18 +57,13 @@ class RecordWriter:
         if record.needs_device and (area := self._deliver(page, step, record)) is not None:
             if self.sender is not None:
                 self._courier = self._courier or _Courier(self.sender)
-                self._courier.send(area, step, record, before)
+                self._courier.send(area, step, record)
         elif record.counts():
             area = page.keep(step, data := record.data())
             if area is not None and self.sender is not None:
                 if self._courier is not None:
                     self._courier.wait_for(step)  # on the peer page, the last record counts
                 self.sender.send(area, step, data)
-
-    def send_open_values(self) -> None:
-        """Wait until the sender has the newest record, if its outline lacks any values."""
-        if self._courier is not None:
-            self._courier.wait_for_values()
 
     def end_sending(self) -> None:
         """Send the last records of the generation, because this rank may move to another node."""
@@ -156,19 +142,13 @@ class _Courier:
 
     def __init__(self, sender: RecordSender) -> None:
         self._sender = sender
-        self._queue: queue.Queue[tuple[int, int, OpenRecord, OpenRecord] | None] = queue.Queue()
-        self._last_step, self._has_open_values = -1, False
+        self._queue: queue.Queue[tuple[int, int, OpenRecord] | None] = queue.Queue()
+        self._last_step = -1
         self._thread: threading.Thread = start_thread("resilient-tails", self._run)
 
-    def send(self, area: int, step: int, record: OpenRecord, before: OpenRecord) -> None:
-        if not record.draft.record.is_complete:
-            self._sender.send(area, step, encode(outline_of(record.draft)))
-        self._last_step, self._has_open_values = step, bool(record.draft.values)
-        self._queue.put((area, step, record, before))
-
-    def wait_for_values(self) -> None:
-        if self._has_open_values:
-            self.wait_for(self._last_step)
+    def send(self, area: int, step: int, record: OpenRecord) -> None:
+        self._last_step = step
+        self._queue.put((area, step, record))
 
     @waits.reported
     def wait_for(self, step: int) -> None:
@@ -181,16 +161,7 @@ class _Courier:
         self._thread.join(SEND_TIMEOUT_S)
 
     def _run(self) -> None:
-        for item in iter(self._queue.get, None):
-            self._send_late(*item)
+        for area, step, record in iter(self._queue.get, None):
+            if record.counts():
+                self._sender.send(area, step, record.data())
             self._queue.task_done()
-
-    def _send_late(self, area: int, step: int, record: OpenRecord, before: OpenRecord) -> None:
-        draft = record.draft
-        if not draft.record.is_complete and before.has_holes and before.counts():
-            # The digest of the step before arrives a whole backward pass ahead of the vote.
-            self._sender.send(area, step, encode(outline_of(draft, before.record())))
-            if not draft.values:
-                return
-        if record.counts():
-            self._sender.send(area, step, record.data())

@@ -67,11 +67,11 @@ class UnrestoredValues:
 
     def add_to(self, draft: Draft) -> Draft:
         """Return a draft that also tells the next process what its values lack."""
-        left_out, is_complete = self._left_out, draft.record.is_complete
-        sums = left_out.part_sums() if is_complete else {}
-        record = replace(draft.record, unsaved=left_out.for_record(), part_sums=sums)
-        witnesses = left_out.open_witnesses if is_complete else []
-        return replace(draft, record=record, witnesses=witnesses)
+        left_out = self._left_out
+        record = replace(
+            draft.record, unsaved=left_out.for_record(), part_sums=left_out.part_sums()
+        )
+        return replace(draft, record=record, witnesses=left_out.open_witnesses)
 
     def restored(self, record: RankRecord, *, has_looked: bool) -> None:
         """Suspect what the restore of a record has not brought back.

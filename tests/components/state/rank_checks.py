@@ -152,7 +152,6 @@ def _step(
         param.grad /= world_size
     for buffer in objects["model"].buffers():
         dist.broadcast(buffer, 0)
-    protected.rank_state.keep(step)
     if not steps:
         return
     objects["optimizer"].step()
@@ -298,7 +297,6 @@ def gets_its_newest_record(rank: int, world_size: int) -> bool:
     protected = Protected()
     objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     torch.rand(1)
-    protected.rank_state.keep(1)
     old = protected.rank_state.by_step[1]
     _step(objects, protected, 1, world_size)
     found: list = [None] * world_size

@@ -99,7 +99,6 @@ class Run:
         """Up to, but without, the commit."""
         self.optimizer.zero_grad()
         loss = self.backward()
-        self.protected.rank_state.keep(self.step + 1)
         self.optimizer.step()
         for name, value in self.objects.items():
             if name.startswith("scheduler"):

@@ -43,8 +43,7 @@ def explain(
     if groups and not groups[0].stack.waits and fault.rank not in groups[0].ranks:
         rank = groups[0].ranks[0]
         fault = replace(fault, rank=rank, worker=workers[rank])
-    in_section = any(group.stack.in_section for group in groups[:1])
-    return replace(fault, hang=_describe(groups), in_section=in_section)
+    return replace(fault, hang=_describe(groups))
 
 
 def origin(stacks: Iterable[RankStack], *, has_mesh: bool) -> str:
@@ -90,7 +89,7 @@ def _group(stacks: Iterable[RankStack]) -> list[_Group]:
     alike: dict[RankStack, list[RankStack]] = {}
     for _, stack in sorted(first.items()):
         if stack.waits or stack.stall_s >= longest_s / 2:
-            alike.setdefault(replace(stack, rank=0, stall_s=0.0, step=None), []).append(stack)
+            alike.setdefault(replace(stack, rank=0, stall_s=0.0), []).append(stack)
     groups = [
         _Group(tuple(stack.rank for stack in found), max(found, key=lambda stack: stack.stall_s))
         for found in alike.values()

@@ -5,10 +5,9 @@ exclude a slot, or end the job. The coordinator calls them only when every rank 
 dead. With half of the reports, an error that is only a consequence would look like the cause.
 
 **The same failure of the script at the same place twice ends the job,** unless a new process or
-other hardware cures it (hardware/machines.py). Usually the job repeats the code that has failed, so
-both failures have the same step. But a rank may fail in a section, or after the other ranks have
-got its gradients and committed the step. Then the job *skips* the rest of this code, and later
-steps do not show that it works. Such a failure counts at any step."""
+other hardware cures it (hardware/machines.py). The job always repeats the code that has failed
+(job/completion.py), so both failures have the same step.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +32,6 @@ from resilient.protocol.model import (
     WaitKind,
 )
 from resilient.protocol.ranks import from_spans, full, iterate
-from resilient.protocol.resume_point import choose_copies
 from resilient_run.decisions.draft import describe_status
 from resilient_run.decisions.faults import hangs, progress
 from resilient_run.decisions.members.waits import describe_nodes
@@ -42,7 +40,6 @@ from resilient_run.decisions.state import JobState
 CONFIG_ERROR = "resilient.errors.ConfigError"
 CONFIG_ERRORS = (CONFIG_ERROR, "resilient.errors.UnsupportedFormat")
 MISSING_COPY = "resilient.errors.CheckpointMissing"
-INJECTED_ERROR = "resilient.loop.injector.InjectedError"
 HANG = "hang"
 """The kind of the symptom of a hang."""
 ANY_FAULT = "any fault"
@@ -50,9 +47,6 @@ ANY_FAULT = "any fault"
 
 _DEATHS = (FaultKind.NODE_LOST, FaultKind.DIED, FaultKind.DEVICE)
 _RAISED = (FaultKind.RAISED, FaultKind.DEVICE)
-_ANY_STEP = 1 << 60
-"""Stands for a step that is later than all others, so that no committed step removes the error from
-`errors_seen`."""
 
 
 def root_cause(faults: Sequence[Fault]) -> Fault | None:
@@ -116,12 +110,13 @@ def judge(state: JobState) -> FaultVerdict:
     reentered = error is not None and error.reentered
     needs_new_process = False
     seen = set(state.errors_seen)
-    for key, fault, what, blame in _with_skipped(state):
+    for key, fault, what, blame in _symptoms(state):
         if reentered and fault is cause:
             needs_new_process = key not in state.errors_seen
         elif key in state.errors_seen:
             state = replace(state, root_cause=fault)
-            evidence, step = f"{what} ({_details(fault)})", _due_step(state, key, fault)
+            # If the ranks fail one after the other, the commit of one of them shows nothing.
+            evidence, step = f"{what} ({_details(fault)})", key[0] + _is_late(state, fault)
             return FaultVerdict(
                 state,
                 Outcome.TRAIN_FUNCTION_FAILED,
@@ -191,7 +186,7 @@ def _cause_of(state: JobState) -> Fault | None:
     cause = outage_among(state.recovery.faults) or root_cause(state.recovery.faults)
     if cause is not None:
         cause = _without_excuse(state, explain(state, cause))
-        cause = replace(cause, skips_code=True) if _skips_code(state, cause) else cause
+        cause = replace(cause, is_late=True) if _is_late(state, cause) else cause
     return cause
 
 
@@ -315,78 +310,9 @@ def anomaly_key(fault: Fault) -> Symptom | None:
     return fault.step, _symptom_of(fault.anomaly)[0], ""
 
 
-def _with_skipped(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
-    """Yield the result of `_symptoms`. Before a symptom whose code is skipped, yield it once more
-    for any step."""
-    for key, fault, what, blame in _symptoms(state):
-        # The errors of a device have no line, so those of different machines would count as one.
-        is_of_device = fault.error is not None and fault.error.harm is Harm.CONTEXT
-        if key[0] != _ANY_STEP and not is_of_device and _skips_code(state, fault):
-            yield (_ANY_STEP, *key[1:]), fault, _again_text(fault), blame
-        yield key, fault, what, blame
-
-
-def _again_text(fault: Fault) -> str:
-    what = {FaultKind.HUNG: "hang", FaultKind.DIED: "crash"}.get(fault.kind, "error")
-    return f"the same {what} came again at step {fault.step}, in code that the job cannot repeat"
-
-
-def _skips_code(state: JobState, fault: Fault) -> bool:
-    """Return whether the script may have caused this fault, and the job would continue after the
-    code that has failed. An injected fault says nothing about the script."""
-    places: list[tuple[int | None, bool]] = []  # the committed steps, and whether in a section
-    if fault.kind in _RAISED and (error := fault.error) is not None:
-        if error.type_name != INJECTED_ERROR and error.harm is not Harm.HARDWARE:
-            places = [(fault.step, error.in_section)]
-    elif fault.kind is FaultKind.HUNG:
-        begun = hangs.suspects(state.recovery.stacks, has_mesh=True)  # only ranks that do not wait
-        places = [(group.stack.step, fault.in_section) for group in begun]
-    elif _is_own_crash(fault):
-        places = [(fault.step, fault.in_section)]
-    if not places or state.plan is None or (kept := choose_copies(state.held())) is None:
-        return False
-    ((step, in_section),) = places
-    return step is not None and state.plan.resume_point.step <= step < kept.step + in_section
-
-
-def _is_own_crash(fault: Fault) -> bool:
-    """Return whether a process has ended with an exit code, or has crashed at a known line."""
-    is_known = bool(fault.place) or (fault.status or 0) >= 0
-    return _is_crash(fault) and is_known and fault.began_s is None
-
-
-def why_not_done(state: JobState) -> str:
-    """Say why a job whose train function has returned has not succeeded; "" if it has.
-
-    The training may end while the job still tries whether a machine is to blame for skipped code.
-    """
-    if state.outage is not None and _fails_each_time(state.outage.skipped_at, state):
-        return f"the training has ended, but code was skipped in an outage ({state.outage.text})"
-    if state.exchange is not None and state.exchange.is_proven:
-        return ""
-    for finding in (trial.finding for trial in state.trials):
-        if finding.symptom and finding.symptom[0] == _ANY_STEP:
-            return f"the training has ended, but code was skipped: {finding.evidence}"
-    return ""
-
-
-def _fails_each_time(steps: tuple[int, ...], state: JobState) -> bool:
-    """Return whether code has failed at equal distances up to the end of the training.
-
-    Other failures are separate outages, between which this code may have run many times.
-    """
-    if len(steps) < 3:
-        return False
-    first, second, last = steps
-    return second - first == last - second > state.generation.finished_step - last
-
-
-def _due_step(state: JobState, key: Symptom, fault: Fault) -> int:
-    """Return the step by which a symptom would come again, if the script were to blame.
-
-    A failure in skipped code comes only when this code runs the next time.
-    """
-    return next_due_step(state, fault) if key[0] == _ANY_STEP else key[0]
+def _is_late(state: JobState, fault: Fault) -> bool:
+    """Return whether another rank has committed the step in which this fault came."""
+    return state.generation.complete_step == fault.step < state.generation.step
 
 
 def next_due_step(state: JobState, fault: Fault) -> int:
@@ -553,7 +479,7 @@ def _key(step: int, error: ErrorInfo) -> Symptom | None:
     if error.harm is Harm.HARDWARE:
         return None
     frame = error.frame if error.harm is Harm.NONE else ""
-    return _ANY_STEP if error.in_section else step, error.type_name, frame
+    return step, error.type_name, frame
 
 
 def count_deaths(state: JobState, faults: Sequence[Fault]) -> tuple[JobState, tuple[Slot, ...]]:

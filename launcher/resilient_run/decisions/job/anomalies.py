@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from resilient.protocol import events as ev
 from resilient.protocol.anomalies import (
     FirstResult,
+    LostRecords,
     NextRun,
     Partners,
     Poison,
@@ -32,7 +33,7 @@ from resilient.protocol.ranks import from_spans, full, iterate
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.policy import FaultVerdict
 from resilient_run.decisions.hardware import machines
-from resilient_run.decisions.job import spikes
+from resilient_run.decisions.job import completion, spikes
 from resilient_run.decisions.job.orders import abort
 from resilient_run.decisions.members.waits import describe_nodes
 from resilient_run.decisions.state import JobState
@@ -91,6 +92,12 @@ def note_rereading(draft: DecisionDraft, rereading: Rereading) -> None:
     before = draft.state.precautions
     draft.set(precautions=replace(before, way=max(before.way, rereading.way)))
     end_without_fault(draft, str(rereading))
+
+
+def note_lost_records(draft: DecisionDraft, lost: LostRecords) -> None:
+    """End the generation, because its resume point lacks the small state of some ranks."""
+    completion.give_up_step(draft, lost)
+    end_without_fault(draft, str(lost))
 
 
 def end_without_fault(draft: DecisionDraft, reason: str) -> None:

@@ -58,8 +58,9 @@ The decisions keep the following promises, and the simulator checks their conseq
    generations would otherwise write different states for the same step.
 3. The root cause is chosen only when every rank has reported or is dead. With half of the reports,
    a broken connection would look like the cause of the death that broke it.
-4. The resume point is the newest step of which every shard is available. It is computed from the
-   reported copies, because an aborted collective may have completed on only some of the ranks.
+4. The resume point is the newest step that every rank has finished (completion.py), and of which
+   every shard is available. It is computed from the reports, because an aborted collective may have
+   completed on only some of the ranks.
 5. If an unreachable node may have a newer step, the job waits for it for a limited time. A short
    network fault would otherwise lose committed steps.
 6. A plan discards all copies of steps after its resume point. A rank that used such a copy later
@@ -69,15 +70,15 @@ The decisions keep the following promises, and the simulator checks their conseq
 8. Every wait in a recovery has a time limit, so a stuck process cannot block the job. Only a
    debugger can.
 9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
-   deaths in each slot, and the generations without progress. A failure whose code does not run
-   again counts as repeated at any later step, so a job that keeps skipping code is never done.
-   An outage counts for none of these, and has a time limit instead (outages/back_off.py).
+   deaths in each slot, and the generations without progress. An outage counts for none of these,
+   and has a time limit instead (outages/back_off.py).
 10. No plan has fewer ranks than the user allows (`JobState.min_world_size`). After `SizeFixed`,
     no plan has another size or another mesh.
 11. A job with a checkpoint directory is done or stopped only if the newest step that any memory
     holds is on disk.
 12. A job never begins again at step 0 if it has had a checkpoint, even a damaged one. The only
-    exception is an anomaly after all its checkpoints, which were only in memory, have been lost.
+    exception is an anomaly, or the loss of a rank's record, if its checkpoints were only in memory
+    and none of them is left.
 13. A node is excluded only after a comparison with other nodes (trials.py, inspection.py).
 14. After an anomaly, the job continues or ends only with a checkpoint, or with its first state. It
     skips a step only if the user allows it, and if no machine is to blame (anomalies.py).
@@ -132,7 +133,14 @@ from resilient_run.decisions.hardware import (
     slow_remedies,
     standing,
 )
-from resilient_run.decisions.job import anomalies, evidence, invariants, late_workers, spikes
+from resilient_run.decisions.job import (
+    anomalies,
+    completion,
+    evidence,
+    invariants,
+    late_workers,
+    spikes,
+)
 from resilient_run.decisions.job.ending import (
     is_of_shard,
     note_shards,
@@ -674,6 +682,8 @@ def _unranked_left(draft: DecisionDraft, reported: ev.MemberEvent | ev.WorkerFai
     if known.status not in INSIDE or reported.generation != known.generation:
         return
     draft.know(reported.step, reported.persisted_step)
+    if draft.state.is_current(reported.generation):
+        completion.note_finished(draft, _rank_bit(draft, reported.worker), reported.finished_step)
     state_copies = draft.usable(reported.state_copies, reported.generation)
     draft.change(reported.worker, status=Status.READY, state_copies=state_copies)
     if isinstance(reported, ev.WorkerFailed) and reported.error.ends_process:
@@ -728,6 +738,7 @@ def _leave(draft: DecisionDraft, event: Leaving, who: _Reporters, status: Status
         draft.set_generation(is_step_known=True)
         if ranks & roster.restored and _is_beyond_resume_point(draft, event.step):
             draft.count_step(event.step)
+        completion.note_finished(draft, ranks, event.finished_step)
         groups = who.groups
         if groups is None:
             groups = [(span, event.state_copies) for span in spans(ranks)]
@@ -815,9 +826,11 @@ def _leave_failed(draft: DecisionDraft, events: Sequence[ev.WorkerFailed]) -> li
             _unranked_left(draft, event)
         elif rank is not None and draft.state.is_current(event.generation):
             by_rank.setdefault(rank, event)
-    by_steps: dict[tuple[int, int | None], list[int]] = {}
+    by_steps: dict[tuple[int | None, ...], list[int]] = {}
     for rank, event in by_rank.items():
-        by_steps.setdefault((event.step, event.persisted_step), []).append(rank)
+        by_steps.setdefault((event.step, event.finished_step, event.persisted_step), []).append(
+            rank
+        )
     left: set[int] = set()
     for ranks in by_steps.values():
         groups = groups_of((rank, by_rank[rank].state_copies) for rank in sorted(ranks))
@@ -857,6 +870,8 @@ def _note_finding(draft: DecisionDraft, event: ev.WorkerFailed) -> bool:
         anomalies.note_rereading(draft, error.rereading)
     elif error.recomputation is not None:
         evidence.note_finding(draft, error.recomputation)
+    elif error.lost_records is not None:
+        anomalies.note_lost_records(draft, error.lost_records)
     elif error.empty_pass and spikes.note_empty_pass(draft, event, error.empty_pass):
         pass
     elif error.anomaly is not None:
@@ -930,6 +945,7 @@ def _note_exits(draft: DecisionDraft, events: Sequence[ev.WorkerExited]) -> list
     """Remove the workers whose processes have ended, and return the faults of the ranks."""
     living = draft.state.living_among(event.worker for event in events)
     members, observed = [], []
+    by_step: dict[int | None, list[Worker]] = {}
     for event in events:
         if (known := living.pop(event.worker, None)) is None:
             continue
@@ -938,6 +954,7 @@ def _note_exits(draft: DecisionDraft, events: Sequence[ev.WorkerExited]) -> list
             _lose_unranked(draft, event, known)
             continue
         members.append(event.worker)
+        by_step.setdefault(event.finished_step, []).append(event.worker)
         draft.set_generation(is_step_known=True)
         if known.status is Status.RESTORED and _is_beyond_resume_point(draft, event.step):
             draft.count_step(event.step)
@@ -956,6 +973,8 @@ def _note_exits(draft: DecisionDraft, events: Sequence[ev.WorkerExited]) -> list
                 in_section=event.in_section,
             )
             observed.append(Observed(fault, event.in_abort))
+    for finished_step, workers in by_step.items():
+        completion.note_finished(draft, draft.bits(workers), finished_step)
     draft.drop(members)
     return observed
 

@@ -32,7 +32,6 @@ from resilient.protocol.ranks import count as count_ranks
 from resilient.protocol.ranks import full
 from resilient.protocol.resume_point import Choice, alone, choose_copies, newest_step
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.policy import why_not_done
 from resilient_run.decisions.job.orders import kill_if_late, wait_for_killed
 from resilient_run.decisions.members import waits
 from resilient_run.decisions.members.donors import slot_for_reader, starting_on
@@ -133,7 +132,7 @@ def _may_be_newer_elsewhere(state: JobState, step: int) -> bool:
     # A rank reports only its first step until it leaves the generation.
     is_unknown = state.generation.commit_status_unknown or waits.is_out_of_reach(state)
     is_unheard = state.generation.ranks_possibly_training and not state.generation.is_step_known
-    return step < state.committed_step or is_unknown or bool(is_unheard)
+    return step < state.newest_usable_step or is_unknown or bool(is_unheard)
 
 
 # ---------------------------------------------------------------- the last step
@@ -401,13 +400,12 @@ def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
         why = "nodes that did not answer in time may have a newer step than the disk"
         close(draft, Outcome.NOT_SAVED, f"{reason}; {why}. {_disk_text(state)}")
         return
-    if ending.outcome is Outcome.DONE and (why := why_not_done(state)):
-        close(draft, Outcome.TRAIN_FUNCTION_FAILED, why, has_returned=True)
-        return
     if ending.is_written:
         reason += f"; step {state.persisted_step} is on disk"
     outcome = ending.outcome
-    if outcome is Outcome.DRAINED and (num_lost := _num_lost_steps(state)):
+    if outcome is Outcome.DRAINED and _is_cut_short(state):
+        reason += "; the steps since then will be repeated, because the last one was not finished"
+    elif outcome is Outcome.DRAINED and (num_lost := _num_lost_steps(state)):
         steps = "1 step is" if num_lost == 1 else f"{num_lost} steps are"
         reached = _on_disk(state) + num_lost
         why = "the new code was still on probation"  # such steps do not count yet
@@ -416,6 +414,14 @@ def _close_without_newer(draft: DecisionDraft, ending: Ending) -> None:
             outcome, why = Outcome.NOT_SAVED, f"no whole copy of step {reached} was left"
         reason += f"; {steps} lost, because {why}"
     close(draft, outcome, reason)
+
+
+def _is_cut_short(state: JobState) -> bool:
+    """Return whether a stop has interrupted the code after the commit of a step, such as a section.
+    The newest memory checkpoint is then the newest state from which the training can continue."""
+    generation, config = state.generation, state.config
+    is_open = generation.complete_step is not None and generation.complete_step < generation.step
+    return is_open and config.persists and state.has_memory_checkpoint
 
 
 def _num_lost_steps(state: JobState) -> int:

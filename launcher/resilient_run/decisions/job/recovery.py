@@ -60,7 +60,7 @@ from resilient_run.decisions.faults.policy import (
     why_no_start,
 )
 from resilient_run.decisions.hardware import inspection, machine_records, machines, standing, trials
-from resilient_run.decisions.job import evidence, spikes
+from resilient_run.decisions.job import completion, evidence, spikes
 from resilient_run.decisions.job.ending import end, end_drain, start_reader
 from resilient_run.decisions.job.late_workers import extend_wait, worker_timeout_s
 from resilient_run.decisions.job.orders import SIGTERM, TOO_LATE, kill_late, staff
@@ -540,7 +540,7 @@ def _needs_scan(state: JobState, resume_point: ResumePoint | None, has_waited: b
         needed = may_be_newer or not recovery.scan_done
     else:
         in_memory = resume_point.kind is ResumeKind.MEMORY
-        is_newest = in_memory and resume_point.step >= state.committed_step
+        is_newest = in_memory and resume_point.step >= state.newest_usable_step
         needed = may_be_newer and not is_newest
     return needed and state.config.persists
 
@@ -599,7 +599,7 @@ def _for_lost_nodes(state: JobState, now_s: float, found: Found, by_s: float) ->
     step, kind = (0, None) if point is None else (point.step, point.kind)
     is_live = kind is ResumeKind.MEMORY and not found.is_checkpoint
     is_sure = is_live or (kind is not None and not state.generation.commit_status_unknown)
-    is_newest = is_sure and step >= state.committed_step
+    is_newest = is_sure and step >= state.newest_usable_step
     leaving = [k for k in state.unranked.values() if k.status in INSIDE and not k.killed]
     # A rank reports only its first step while it is in a generation. So a rank that is still
     # leaving may be far ahead of the checkpoint.
@@ -803,6 +803,7 @@ def _with_history(state: JobState, point: ResumePoint) -> ResumePoint:
         setbacks=progress.setbacks(state, point),
         report_step=trials.deciding_step(state),
         first_generation=state.first_generation_of(point.version),
+        unreported=completion.unreported_ranks(state, point),
         precautions=replace(
             state.precautions, skipped=skipped, spike=spike, is_at_limit=is_at_limit
         ),

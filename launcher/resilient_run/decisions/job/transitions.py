@@ -43,6 +43,7 @@ from resilient_run.decisions.hardware import (
 )
 from resilient_run.decisions.job import (
     anomalies,
+    completion,
     ending,
     evidence,
     late_workers,
@@ -295,7 +296,7 @@ def is_held_outside(state: JobState) -> bool:
     if state.probation is not None:
         return True  # the job would continue from the state of the update
     resumed = state.plan.resume_point.step if state.plan else 0
-    return ending.newest_held(state) >= max(state.committed_step, resumed)
+    return ending.newest_held(state) >= max(state.newest_usable_step, resumed)
 
 
 def _has_unreported_source(state: JobState) -> bool:
@@ -330,6 +331,8 @@ def _decide(draft: DecisionDraft) -> None:
     exclude(draft, verdict.excluded)
     draft.enter(Phase.COLLECTING)
     cause = draft.state.root_cause
+    if verdict.outcome is None:
+        completion.hide_newer_disk(draft)
     if verdict.outcome is None and cause is not None and cause.is_outage:
         back_off.note_failed_generation(draft, cause)
         return

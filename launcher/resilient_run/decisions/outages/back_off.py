@@ -40,28 +40,11 @@ _STARTING_WORKERS = (
 def note_failed_generation(draft: DecisionDraft, cause: Fault) -> None:
     """Begin a back-off, because an outage has ended the generation. Before a trial, it is short."""
     assert cause.error is not None
-    last = draft.state.outage
-    if last is not None and last.skipped_at and not cause.skips_code:
-        # The job may have trained for hours, so this outage gets the whole time.
-        is_later = cause.step > last.skipped_at[-1] + 1 and draft.state.generation.stepped
-        if is_later and draft.state.committed_step > draft.state.generation.reached_step:
-            draft.set(outage=replace(last, waited_s=0.0, num_failures=0))
-    outage = _count_failure(draft, _in_words(cause.error))
-    if cause.skips_code:  # only the next run of this code can show that the outage is over
-        _note_skipped(draft, outage, cause.step + (not cause.error.in_section))
+    _count_failure(draft, _in_words(cause.error))
     if _is_time_over(draft.state):
         origin.conclude(draft)
     elif origin.after_generation(draft, cause):
         draft.set_recovery(back_off_s=FIRST_BACK_OFF_S)
-
-
-def _note_skipped(draft: DecisionDraft, outage: Outage, step: int) -> None:
-    """Let the outage last for twice the distance between its last two failures in skipped code."""
-    state = draft.state
-    assert state.plan is not None
-    before = [old for old in outage.skipped_at or (state.plan.resume_point.step,) if old < step]
-    due_step = max(step + 2 * (step - max(before, default=step - 1)), state.committed_step)
-    draft.set(outage=replace(outage, step=due_step, skipped_at=(*before[-2:], step)))
 
 
 def note_failed_start(draft: DecisionDraft, node: str, error: ErrorInfo) -> None:
@@ -90,7 +73,7 @@ def note_failed_node(draft: DecisionDraft, node: str, text: str) -> None:
         draft.set_recovery(back_off_s=FIRST_BACK_OFF_S)
 
 
-def _count_failure(draft: DecisionDraft, text: str) -> Outage:
+def _count_failure(draft: DecisionDraft, text: str) -> None:
     state = draft.state
     last = with_time(state, draft.now_s) or Outage(text, state.committed_step)
     step = max(last.step, state.committed_step)
@@ -101,7 +84,6 @@ def _count_failure(draft: DecisionDraft, text: str) -> Outage:
     draft.set_recovery(failed_s=draft.now_s, back_off_s=back_off_s)
     if not _is_time_over(draft.state):
         draft.why(f"attempt {outage.num_failures} has failed in an outage")
-    return outage
 
 
 def _back_off_s(num_failures: int, max_s: float) -> float:

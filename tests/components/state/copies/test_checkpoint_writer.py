@@ -555,7 +555,6 @@ def train(protected, objects, first, last, directory=None, every=0):
     for step in range(first, last + 1):
         objects["optimizer"].zero_grad()
         objects["model"](torch.randn(8, 4)).square().mean().backward()
-        protected.rank_state.keep(step)
         objects["optimizer"].step()
         objects["scheduler"].step()
         protected.commit(step)

@@ -1,0 +1,61 @@
+"""Knows whether the body of the script's loop goes on after the commit of a step.
+
+`job.section` commits the step before it runs, and `job.commit` may have a tail (call_sites.py). If
+the job continued from this step, the rest of the body would be skipped. So the step is *open* until
+the script asks for its next batch, or comes to its next optimizer step. The rank reports this when
+it leaves the generation, and its page shows it to the agent; see decisions/job/completion.py.
+"""
+
+from __future__ import annotations
+
+from resilient.loop.between_steps.call_sites import CallSite, has_tail, is_before
+from resilient.protocol.page import Page
+from resilient.torch_private.tensors import count_nodes
+
+
+class LoopBody:
+    """The place of the script in the body of its loop. Steps are counted as `job.step` does."""
+
+    def __init__(self, page: Page) -> None:
+        self._page = page
+        self._open_step = 0  # 0: none
+        self._num_nodes: int | None = None  # of autograd, when the script last had the control
+        self._commit: tuple[int, CallSite] = -1, ()  # of the newest `job.commit`
+
+    def go_on(self, step: int, *, is_idle: bool = False) -> None:
+        """Note that the body has more code to run after the commit of this step.
+
+        Args:
+            is_idle: no section runs, so the next forward pass may belong to the next step.
+        """
+        self._open_step, self._num_nodes = step, count_nodes() if is_idle else None
+        self._page.set_open_step(step)
+
+    def end(self) -> None:
+        """Note that the body has ended."""
+        if self._open_step:
+            self.go_on(0)
+
+    def note_commit(self, step: int, site: CallSite) -> None:
+        """Note that a call of `job.commit` returns to the script."""
+        self._commit = step, site
+        if has_tail(site):
+            self.go_on(step, is_idle=True)
+
+    def has_committed(self, step: int) -> bool:
+        """Return whether the script has called `job.commit` for this step."""
+        return self._commit[0] == step
+
+    def follows(self, step: int, site: CallSite) -> bool:
+        """Return whether a call after the commit of a step is in the same pass of the loop."""
+        return not (self.has_committed(step) and is_before(site, self._commit[1]))
+
+    def is_open(self, step: int, *, is_interrupted: bool) -> bool:
+        """Return whether this rank may not have finished its committed step.
+
+        Args:
+            is_interrupted: the fault is that of another rank. This one usually waits in the next
+                step then, which a forward pass shows. An evaluation that fails can make one, too.
+        """
+        has_gone_on = is_interrupted and self._num_nodes not in (None, count_nodes())
+        return 0 < self._open_step == step and not has_gone_on

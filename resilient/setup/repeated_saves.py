@@ -1,0 +1,48 @@
+"""Keeps code that runs again from replacing its files with a newer model.
+
+After a fault, the code between `job.protect` and the batches of the current epoch runs a second
+time, with the restored model. It may save the result of a first phase, or the best model at the top
+of an epoch. Every rank has run this code to its end before, so its files are already as they should
+be, and the saves are left out.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import ExitStack
+from typing import Any
+
+from resilient.patches import around, patch
+
+_SAVERS = (
+    ("torch", "save", "f"),
+    ("safetensors.torch", "serialize_file", "filename"),
+    ("torch.distributed.checkpoint", "save", "checkpoint_id"),
+)
+"""The module and the name of each function, and the name of its argument for the path."""
+
+
+def skip(*, until: ExitStack) -> None:
+    """Leave out each save to a path, and the renaming of such a file, until the stack is closed."""
+    skipped: set[str] = set()
+
+    def skipping(argument: str) -> Any:
+        def save(below: Any, *args: Any, **kwargs: Any) -> Any:
+            path = args[1] if len(args) > 1 else kwargs.get(argument)
+            if not isinstance(path, str | os.PathLike):
+                return below(*args, **kwargs)
+            skipped.add(os.path.abspath(path))
+            return None
+
+        return around(save)
+
+    def rename(below: Any, src: Any, *args: Any, **kwargs: Any) -> Any:
+        is_skipped = os.path.abspath(src) in skipped and not os.path.exists(src)
+        return None if is_skipped else below(src, *args, **kwargs)
+
+    for module, name, argument in _SAVERS:
+        if hasattr(sys.modules.get(module), name):
+            patch(sys.modules[module], name, skipping(argument), until=until)
+    patch(os, "replace", around(rename), until=until)
+    patch(os, "rename", around(rename), until=until)
