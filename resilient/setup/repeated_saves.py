@@ -3,7 +3,7 @@
 After a fault, the code between `job.protect` and the batches of the current epoch runs a second
 time, with the restored model. It may save the result of a first phase, or the best model at the top
 of an epoch. Every rank has run this code to its end before, so its files are already as they should
-be, and the saves are left out.
+be. A save to a new path is carried out, because the script may read it again.
 """
 
 from __future__ import annotations
@@ -24,22 +24,27 @@ _SAVERS = (
 
 
 def skip(*, until: ExitStack) -> None:
-    """Leave out each save to a path, and the renaming of such a file, until the stack is closed."""
-    skipped: set[str] = set()
+    """Leave out each save that would replace a file, until the stack is closed. This includes a
+    save to a temporary file that is renamed afterwards."""
+    written: set[str] = set()
 
     def skipping(argument: str) -> Any:
         def save(below: Any, *args: Any, **kwargs: Any) -> Any:
             path = args[1] if len(args) > 1 else kwargs.get(argument)
-            if not isinstance(path, str | os.PathLike):
-                return below(*args, **kwargs)
-            skipped.add(os.path.abspath(path))
-            return None
+            if isinstance(path, str | os.PathLike):
+                # All ranks must find the same, and a distributed checkpoint gets this file last.
+                if os.path.isfile(path) or os.path.isfile(os.path.join(path, ".metadata")):
+                    return None
+                written.add(os.path.abspath(path))
+            return below(*args, **kwargs)
 
         return around(save)
 
-    def rename(below: Any, src: Any, *args: Any, **kwargs: Any) -> Any:
-        is_skipped = os.path.abspath(src) in skipped and not os.path.exists(src)
-        return None if is_skipped else below(src, *args, **kwargs)
+    def rename(below: Any, src: Any, dst: Any, **kwargs: Any) -> None:
+        if os.path.abspath(src) in written and os.path.isfile(dst):
+            os.remove(src)
+        else:
+            below(src, dst, **kwargs)
 
     for module, name, argument in _SAVERS:
         if hasattr(sys.modules.get(module), name):

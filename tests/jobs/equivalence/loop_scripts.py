@@ -142,7 +142,7 @@ def fit_with_evaluations(job, *, is_section):
     return {"model": model, "optimizer": optimizer, "losses": results.losses}
 
 
-@row("rank=1,step=8", also_in=("exact",))
+@row("rank=1,at=evaluation.4 rank=1,step=8", also_in=("exact",))
 def evaluation_in_a_section(job):
     return fit_with_evaluations(job, is_section=True)
 

@@ -55,6 +55,13 @@ def unreported_ranks(state: JobState, point: ResumePoint) -> Spans:
     return spans(full(last.world_size) & ~generation.reported)
 
 
+def has_only_unfinished(state: JobState) -> bool:
+    """Return whether the job has only one checkpoint, in memory and of an unfinished step."""
+    step = state.generation.complete_step
+    steps = {its.step for held in state.in_memory.values() for its in held if its.distance}
+    return step is not None and steps == {step + 1} and not state.doubts_disk
+
+
 def hide_newer_disk(draft: DecisionDraft) -> None:
     """Roll back if the disk has a step that is not complete.
 

@@ -637,7 +637,7 @@ def _without_resume_point(
         return KeepNodes(holders)
     if state.recomputation is not None:
         return None if state.recomputation.may_begin_again else GiveUp(None)
-    may_begin_again = _has_had_no_copy(state)
+    may_begin_again = _has_had_no_copy(state) or completion.has_only_unfinished(state)
     if state.roll_back is not None:
         # A request that is repeated before the first step discards nothing.
         assert state.plan is not None

@@ -210,18 +210,16 @@ def test_a_parameter_without_a_gradient_ends_the_job_as_under_torchrun(launch: L
 
 
 def test_the_traceback_of_an_error_that_the_job_survives(launch: Launcher) -> None:
-    """It comes after the optimizer step, so this code does not run again."""
+    """It comes after the optimizer step, so the job repeats this step."""
     launch.script(MANAGED.replace("STEP", "pass").replace("AFTER", "raise ValueError('no log')"))
     run = launch("--nproc-per-node", 2, "script.py")
     assert run.wait() == 0, run.stderr
     assert run.stderr.count("\n  ValueError: no log\n") == 1, run.stderr
     assert run.stderr.count("Traceback") == 1, run.stderr
-    if "continue from step 4" in run.stderr:  # else the abort has come before the step of rank 0
-        assert run.stderr.count("because the other ranks have completed the step") == 1, run.stderr
-        assert "done, but code was skipped" in run.stderr, run.stderr
+    assert "continue from step 4" not in run.stderr, run.stderr
 
 
-SKIPPED = {
+LATE = {
     "error": ("raise ValueError('no log')", ()),
     "crash": ("import ctypes; ctypes.string_at(0)", ()),
     "hang": ("time.sleep(3600)", ("--hang-timeout=2", "--interrupt-timeout=1")),
@@ -229,12 +227,12 @@ SKIPPED = {
 
 
 @pytest.mark.parametrize("name", ["error", slow("crash"), slow("hang")])
-def test_a_failure_that_keeps_skipping_code_ends_the_job(launch: Launcher, name: str) -> None:
-    """Rank 1 fails only when rank 0 has begun the next step, so the job never repeats the code."""
-    code, options = SKIPPED[name]
+def test_a_bug_after_the_optimizer_ends_the_job(launch: Launcher, name: str) -> None:
+    """Rank 1 fails only when rank 0 has committed the step, and has begun the next one."""
+    code, options = LATE[name]
     text = MANAGED.replace("if job.step == 3 and job.rank == 1: STEP", "open(f'{job.step}', 'a')")
     fail = (
-        "if job.step in (2, 5, 8) and job.rank == 1:\n"
+        "if job.step == 8 and job.rank == 1:\n"
         "                wait_at_gate(lambda: os.path.exists(f'{job.step + 1}'))\n"
         f"                {code}"
     )
@@ -243,9 +241,8 @@ def test_a_failure_that_keeps_skipping_code_ends_the_job(launch: Launcher, name:
     launch.script(f"import time\nfrom tests.support.waiting import wait_at_gate{text}")
     run = launch("--nproc-per-node=2", "--checkpoint-dir=saved", *options, "script.py")
     assert run.wait() == 1, run.stderr
-    assert f"the same {name} came again at step" in run.stderr, run.stderr
-    step = 9 if name == "error" else 6  # the others come in a new process at their second time
-    assert f"The next start continues from step {step}" in run.stderr, run.stderr
+    assert name in run.stderr and "step 8" in run.stderr, run.stderr
+    assert "The next start continues from step 9" not in run.stderr, run.stderr
     if name == "hang":
         assert run.stderr.index("rank 1 has been in") < run.stderr.index("killing rank 1")
 

@@ -389,18 +389,14 @@ main()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [0, 2, 4, 5])
-def test_a_sum_that_lacks_a_step_is_named(launch, shared_script, unbroken, step):
+def test_a_sum_lacks_no_step(launch, shared_script, unbroken, step):
     """The rank dies after its optimizer step. Each epoch has five steps."""
     script, fault = shared_script(SUMS), f"--inject=kill:rank=1,step={step},at=after-step"
     expected = unbroken(script=script, num_ranks=2)
     run = launch(fault, script=script, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
     assert len(expected.stdout.splitlines()) == 4
-    differs = set(run.stdout.splitlines()) != set(expected.stdout.splitlines())
-    named = re.findall("lack the end of this step: (.*)", run.stderr)
-    assert named == ["stats.total"] * differs, run.text()
-    assert run.stderr.count("so rank 1 did not run the rest of this step") == differs, run.text()
-    assert not differs or step in (2, 5), "the first step and the last one of an epoch are safe"
+    assert set(run.stdout.splitlines()) == set(expected.stdout.splitlines()), run.text()
 
 
 SCHEDULE = """
