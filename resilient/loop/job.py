@@ -521,8 +521,6 @@ class Job:
 
         If a fault or a stop interrupts the section, the job goes back and runs it again, so it must
         be able to write its files twice.
-        If a fault or a stop interrupts the section, the job returns to an earlier step, and the
-        section runs again. A task of `every` is repeated without its step.
 
         Args:
             name: name of the section in the report, and in messages about hanging ranks.

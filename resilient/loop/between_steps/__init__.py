@@ -1,2 +1,2 @@
-"""What lies between two steps: the work of the runtime on the committed one (monitors.py), and the
-rest of the script's loop (body.py)."""
+"""The work of the runtime on committed steps, and the rest of the script's loop after a commit.
+Begin to read at monitors.py."""

@@ -81,6 +81,7 @@ def main(job):
     while job.step < 14:
         if job.step in (3, 12):
             evaluate(job, kept, "top")
+        optimizer.zero_grad()
         model(torch.ones(2)).backward()
         optimizer.step()
         if job.step == 5:
