@@ -488,8 +488,7 @@ class TrainCall:
             context.random_state.write(generators)
             context.protected.replay.expect_repetition(is_unknown=self.epochs.repeats_later_code)
             context.protected.replay.drop_added_groups()
-            if not self.generation_context.resume_point.is_start:  # it may only export the model
-                self.epochs.skip_saves()
+            self.epochs.begin_repetition()
         for optimizer in steps.optimizers if step else ():
             mark_as_stepped(optimizer)
         if self.loop_changes is not None:

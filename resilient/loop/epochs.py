@@ -265,7 +265,7 @@ class Epochs(Replicated):
             self._rewind(is_early=is_last and is_within and self._continues(num_epochs, max_steps))
             if self._loop < self._restored_loop:
                 self._replay.drop_added_groups()
-                self.skip_saves()
+                self._skip_saves()
                 return
             if self.has_returned:
                 self._skip_the_rest()
@@ -382,7 +382,7 @@ class Epochs(Replicated):
         self._start, self.repeated_step = start, start.step
         self._replay.repeat_epoch(start)
 
-        self.skip_saves()
+        self._skip_saves()
 
         def note_use(*_: Any) -> None:
             if not torch.compiler.is_compiling():
@@ -392,7 +392,12 @@ class Epochs(Replicated):
         # A hook of the model itself would also get into its copies, and into pickles of it.
         hook = self._forward_hook = register_module_forward_pre_hook(note_use)
 
-    def skip_saves(self) -> None:
+    def begin_repetition(self) -> None:
+        """Prepare for the code between `job.protect` and the first loop, which has run before."""
+        if not self._generation_context.resume_point.is_start:  # it may only export the model
+            self._skip_saves()
+
+    def _skip_saves(self) -> None:
         """Keep the code that runs again from saving the newer model, until `close`."""
         repeated_saves.skip(until=self._skipped_saves)
 

@@ -530,9 +530,12 @@ class Summarizer:
             self._note_remedy(effect)
         self._advance(event, record)
         is_left = any(isinstance(effect, ev.AbortGeneration) for effect in record.effects)
-        error = event.error if isinstance(event, ev.WorkerFailed) else None
-        goes_back = error is not None and bool(error.rereading or error.lost_records)
-        if is_left and not goes_back and self.open is None and self.ended_s is None:
+        if (
+            is_left
+            and not _is_part_of_recovery(event)
+            and self.open is None
+            and self.ended_s is None
+        ):
             self._pause(record)  # for others, that stand by
 
     # ------------------------------------------------------------ faults
@@ -1182,3 +1185,9 @@ def _end_cause(
     cause = reader.finish_cause or failed.causes[-1]
     others = (failed.causes[-1], *failed.collateral)
     return cause, tuple(fault for fault in others if fault.worker != cause.worker)
+
+
+def _is_part_of_recovery(event: ev.Event) -> bool:
+    """Return whether a rank has left only because its restore needs an earlier state."""
+    error = event.error if isinstance(event, ev.WorkerFailed) else None
+    return error is not None and bool(error.rereading or error.lost_records)

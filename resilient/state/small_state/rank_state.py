@@ -703,18 +703,9 @@ class RankState:
                 for this rank, whichever rank has made them.
         """
         step, reference = snapshot.step, self._with_new_fields(record_of(snapshot.metadata.record))
-        own = self._with_new_fields(record_of(data)) if data else None
+        own = self._own_record(step, data, reference)
         if data:  # the node from which it has come may be lost before `settle`
             self.borrowed.append((step, data))
-        if (
-            step
-            and own
-            and own.layout == self._layout
-            and own.num_sections < reference.num_sections
-        ):
-            own = None  # the record of a section has not reached the next node
-        if own is None and step == 0:  # as in a run without faults
-            own = RankRecord(self._read_generators(), self._first, self._layout, rank=self._rank)
         self._restored = _Restored(step, own, reference)
         self._differing = reference.differing
         if own is not None:
@@ -734,6 +725,19 @@ class RankState:
         # At step 0, the ranks do not know yet whether their large fields differ.
         is_first = not step and not reference.num_sections
         self._take(record, None if is_first and is_of_other else snapshot)
+
+    def _own_record(
+        self, step: int, data: bytes | None, reference: RankRecord
+    ) -> RankRecord | None:
+        """Return the record with which this rank has ended a step, or None if it is gone."""
+        if data:
+            own = self._with_new_fields(record_of(data))
+            # The record of a section may not have reached the next node.
+            is_older = own.layout == self._layout and own.num_sections < reference.num_sections
+            return None if step and is_older else own
+        if step == 0:  # as in a run without faults
+            return RankRecord(self._read_generators(), self._first, self._layout, rank=self._rank)
+        return None
 
     def note_finished(self, records: Iterable[bytes]) -> None:
         """Note all records of the restored step that this rank has seen. Each of them shows that
