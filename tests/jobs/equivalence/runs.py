@@ -138,14 +138,18 @@ class Runs:
 
         return read_result(self._references((HERE / "converted.py", cell.name), make) / "run0")
 
-    def broken(self, cell: Cell) -> Result:
-        """Run a cell with kills or with an error, and check that each of its faults happens."""
+    def broken(self, cell: Cell, *words: str) -> Result:
+        """Run a cell with kills or with an error, and check that each of its faults happens.
+
+        Args:
+            words: further arguments of converted.py.
+        """
         faults = _faults_of(cell)
         own = [fault for fault in faults if "step=" not in fault or "second-batch" in fault]
         options = [f"--inject={fault}" for fault in faults if fault not in own]
         if cell.fault != "kill":
             options += ["--spares=0", *["--replace=no"] * (cell.fault == "fewer")]
-        run = self.launch(cell, *options, faults=own)
+        run = self.launch(cell, *options, faults=[*own, *words])
         assert run.status == 0 and len(run.effects("PublishPlan")) > 1, run.stderr
         assert "did not happen" not in run.stderr, run.stderr
         assert all((run.directory / fault).exists() for fault in own), run.stderr

@@ -84,6 +84,26 @@ def test_with_the_same_ranks(runs: Runs, cell: Cell) -> None:
         assert warns == cell.row.warns, broken.stderr
 
 
+KILLED = [its for its in CELLS if (its.fault, its.mode) == ("kill", "no_arena")]
+SUSPECTED_BY_DAY = "evaluation_in_a_section", "trainer", "lightning_with_dropout_and_buffers"
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [case_of(its, is_quick=False, is_by_day=its.row.name in SUSPECTED_BY_DAY) for its in KILLED],
+)
+def test_repeated_steps_clear_a_harmless_suspicion(runs: Runs, cell: Cell) -> None:
+    """Each row must have the same checksums after a restore as after its repeated steps."""
+    broken = runs.broken(cell, "suspect")
+    assert_same_states(
+        broken, runs.unbroken(cell.reference) if cell.reference else runs.original(cell)
+    )
+    assert "to verify the recovery" in broken.stderr, broken.stderr
+    assert "have differed" not in broken.stderr and "cannot verify" not in broken.stderr, (
+        broken.stderr
+    )
+
+
 @for_cells_with("fewer")
 def test_on_fewer_ranks(runs: Runs, cell: Cell) -> None:
     original, shrunk = runs.original(cell), runs.broken(cell)
