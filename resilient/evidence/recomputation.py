@@ -335,8 +335,6 @@ class Evidence:
             return "the training has given another result when it began again at step 0"
         if running.is_start and known.has_changes:
             return "the settings of the script have changed"
-        if self._steps.rounds is not None:
-            return "a checkpoint lacks the optimizer state of some groups of DiLoCo"
         # Each process then chooses its kernels by their speed, and may choose alike in all runs.
         is_timed = self._device.type == "cuda" and torch.backends.cudnn.benchmark
         return _NOT_DETERMINISTIC if is_timed else ""

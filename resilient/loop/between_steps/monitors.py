@@ -34,6 +34,7 @@ class Monitors:
         self._verifier: Verifier | None = None
         self._recorder: Recorder | None = None
         self._compared_step = max(1, generation_context.resume_point.step)
+        self._seen_version = -1, 0  # see `_compare_small_state`
         self._disk = DiskTrigger(context, generation_context, steps)
 
     def attach(self) -> None:
@@ -130,6 +131,10 @@ class Monitors:
     def _compare_small_state(self) -> None:
         """Compare the ranks if it is time, or if a checkpoint would take them for replicas."""
         step = self._context.step
+        # A rank comes here again if it alone looks at a batch, and the others would not answer.
+        if (version := (step, self._protected.rank_state.num_sections)) == self._seen_version:
+            return
+        self._seen_version = version
         is_saved = self._disk.may_write(step) or self._protected.memory.is_due(step)
         if is_comparison_due(step):
             self._compare_ranks()

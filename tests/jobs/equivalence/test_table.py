@@ -85,7 +85,7 @@ def test_with_the_same_ranks(runs: Runs, cell: Cell) -> None:
 
 
 KILLED = [its for its in CELLS if (its.fault, its.mode) == ("kill", "no_arena")]
-SUSPECTED_BY_DAY = "evaluation_in_a_section", "trainer", "lightning_with_dropout_and_buffers"
+SUSPECTED_BY_DAY = "code_before_the_batches", "trainer", "lightning_with_dropout_and_buffers"
 
 
 @pytest.mark.parametrize(
