@@ -863,11 +863,7 @@ class Steps:
         """Do the work of `settle`, and return whether the verdict is good."""
         context, is_good = self._context, self._protected.settle()
         if nccl.coverage.has_missed_abort():
-            say(
-                f"the newest update at step {context.step} may be wrong: torch has aborted a "
-                f"failed collective of rank {self._generation_context.rank} at about the time of "
-                "its vote. To be sure, continue from an earlier checkpoint"
-            )
+            self.body.doubt(context.step + (not self._is_provisional))
         was_provisional, self._is_provisional = self._is_provisional, False
         if was_provisional and is_good:
             self._confirm(context.step)

@@ -103,7 +103,7 @@ def test_a_word_that_meets_a_collective_of_the_script_ends_the_generation(launch
 
 @pytest.mark.skipif(IS_NEW, reason="only a wait of the old back end aborts")
 @pytest.mark.parametrize("wait", ["caught", "failed", "unseen"])
-def test_a_wait_of_torch_that_aborts_is_never_silent(launch, tmp_path, wait):
+def test_a_step_in_which_a_wait_of_torch_aborts_is_repeated(launch, tmp_path, wait):
     script = Path(__file__).parent / "scripts" / "failed_wait_script.py"
     job = launch(
         "--memory-checkpoint-every=8",
@@ -113,8 +113,7 @@ def test_a_wait_of_torch_that_aborts_is_never_silent(launch, tmp_path, wait):
     )
     run = job.wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    is_confirmed = run.plans()[-1].resume_point.step > int((tmp_path / "struck").read_text())
-    assert is_confirmed == ("may be wrong" in run.stderr) == (wait == "unseen"), run.text()
+    assert run.plans()[-1].resume_point.step <= int((tmp_path / "struck").read_text()), run.text()
 
 
 def test_an_abort_between_the_vote_and_the_commit_loses_no_step(launch):

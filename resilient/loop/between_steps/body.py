@@ -18,7 +18,7 @@ class LoopBody:
 
     def __init__(self, page: Page) -> None:
         self._page = page
-        self._open_step = 0  # 0: none
+        self._open_step = self._doubted_step = 0  # 0: none
         self._num_nodes: int | None = None  # of autograd, when the script last had the control
         self._commit: tuple[int, CallSite] = -1, ()  # of the newest `job.commit`
 
@@ -33,8 +33,13 @@ class LoopBody:
 
     def end(self) -> None:
         """Note that the body has ended."""
-        if self._open_step:
+        if self._open_step and not self._doubted_step:
             self.go_on(0)
+
+    def doubt(self, step: int) -> None:
+        """Never finish this step, because its update may be wrong in spite of a good verdict."""
+        self._doubted_step = step
+        self.go_on(step)
 
     def note_commit(self, step: int, site: CallSite) -> None:
         """Note that a call of `job.commit` returns to the script."""
@@ -58,4 +63,4 @@ class LoopBody:
                 step then, which a forward pass shows. An evaluation that fails can make one, too.
         """
         has_gone_on = is_interrupted and self._num_nodes not in (None, count_nodes())
-        return 0 < self._open_step == step and not has_gone_on
+        return 0 < self._doubted_step == step or (0 < self._open_step == step and not has_gone_on)
