@@ -127,7 +127,7 @@ def record(data: bytes, version: int, read_metadata: Callable[[], bytes] = bytes
         _complete_record(value, decode(decode(read_metadata())["record"]))
     if version < 6:
         _record_to_6(value)
-    return encode([*value[:4], *value[6:14]])
+    return encode([*value[:4], *value[6:12]])
 
 
 def result(data: bytes, name: str) -> bytes:
@@ -227,7 +227,7 @@ def _complete_record(own: list[Any], other: list[Any]) -> None:
         values.pop(key, None)
         values.update({key: theirs[key]} if key in theirs else {})
     own[0], own[1], own[3] = [values.pop(key) for key in keys], values, sorted(differing)
-    own[6], own[11:] = other[6], other[11:13]
+    own[6], own[11:] = other[6], other[11:12]
 
 
 # ---------------------------------------------------------------- from format 5 to 6

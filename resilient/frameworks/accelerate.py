@@ -25,7 +25,6 @@ from resilient.adapter import (
     Adapter,
     CallPlace,
     ConfigError,
-    Internals,
     Loop,
     Program,
     Replicated,
@@ -199,7 +198,6 @@ def _find_accelerators(kind: Any) -> None:
 
 
 def _note_accelerator(accelerator: Any) -> None:
-    Internals.watch("accelerator", accelerator)
     is_numbered = accelerator.project_configuration.automatic_checkpoint_naming
     if is_numbered and accelerator not in _accelerators:
         _accelerators.append(accelerator)

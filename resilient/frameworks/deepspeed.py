@@ -125,9 +125,7 @@ class EngineShard(Shard):
             "optimizer": self._view,
             "scheduler": scheduler,
             "frozen": self._frozen or None,
-            "internals": Internals(
-                ["deepspeed"], {self._name: self._engine}, {f"{self._name}._config": config}
-            ),
+            "internals": Internals(["deepspeed"], restored={f"{self._name}._config": config}),
         }
 
     def tensors(self) -> dict[str, Tensor]:

@@ -22,7 +22,6 @@ from torch.utils.data import BatchSampler, RandomSampler
 from resilient.adapter import (
     Adapter,
     CallPlace,
-    Internals,
     Loop,
     Program,
     note_timeout,
@@ -133,7 +132,6 @@ def _watch() -> None:
 def _adapt(package: Any) -> None:
     def init(fabric: Any, *args: Any, **kwargs: Any) -> None:
         create(fabric, *args, **kwargs)
-        Internals.watch("fabric", fabric)
         strategy = fabric.strategy
         note_timeout(vars(strategy).get("_timeout"))
         devices = getattr(strategy, "parallel_devices", None)
@@ -143,7 +141,6 @@ def _adapt(package: Any) -> None:
     def set_up_loader(
         fabric: Any, loader: Any, use_distributed_sampler: bool = True, move_to_device: bool = True
     ) -> Any:
-        Internals.watch("fabric", fabric)  # it may be older than the patch
         if not isinstance(loader, JobLoader):
             return set_up(fabric, loader, use_distributed_sampler, move_to_device)
         package.utilities.data._auto_add_worker_init_fn(loader, fabric.global_rank)

@@ -300,19 +300,15 @@ class HuggingFaceAdapter(TrainerCallback):
             callback
             for callback in trainer.callback_handler.callbacks
             if type(callback).__module__ not in OF_PROGRAM.without_state
+            if not isinstance(callback, ExportableState)
         ]
-        others = [callback for callback in callbacks if not isinstance(callback, ExportableState)]
         objects = {
             **trained_objects(trainer),
             "loader": self._loader,
             "trainer": self._state,
             "sums": self._sums,
-            NAME: script_attributes([trainer, *others], _PACKAGES, **_options_of(trainer)),
-            "internals": Internals(
-                _PACKAGES,
-                {"trainer": trainer, **by_class(callbacks)},
-                skipped=["control", *OF_PROGRAM.restored, *OF_PROGRAM.skipped],
-            ),
+            NAME: script_attributes([trainer, *callbacks], _PACKAGES, **_options_of(trainer)),
+            "internals": Internals(_PACKAGES, restored={}),  # checkpoints have this name
         }
         if trainer.accelerator.scaler is not None:
             objects["scaler"] = trainer.accelerator.scaler

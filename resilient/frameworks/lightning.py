@@ -330,9 +330,7 @@ class LightningAdapter:
                 ),
                 "internals": Internals(
                     _PACKAGES,
-                    {"trainer": trainer, **by_class(trainer.callbacks)},
-                    {"datamodule": trainer.datamodule, "strategy": trainer.strategy},
-                    skipped=["should_stop"],
+                    restored={"datamodule": trainer.datamodule, "strategy": trainer.strategy},
                 ),
                 **{f"optimizer{i}": its for i, its in enumerate(trainer.optimizers)},
                 **{f"scheduler{i}": its for i, its in enumerate(schedulers)},

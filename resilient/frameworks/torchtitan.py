@@ -453,7 +453,7 @@ class TitanTraining:
         engine, states = self._engine, self._saver.states if self._saver else {}
         objects = _trained_objects(engine) | {"counters": self._counters}
         objects |= {name: state for name, state in states.items() if name not in _KNOWN_STATES}
-        objects["internals"] = Internals(["torchtitan"], {"trainer": self._trainer})
+        objects["internals"] = Internals(["torchtitan"], restored={})  # checkpoints have this name
         if engine.optim.ema is not None:
             objects["ema"] = _Averages(engine.optim.ema)
         if self._loop.has_mesh:

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any, TypeVar
 from weakref import WeakSet
 
@@ -65,7 +66,6 @@ from resilient.services.waiting import ServiceWaits
 from resilient.setup import first_call, first_weights, roll_backs, starts
 from resilient.setup.build import modules_in
 from resilient.setup.first_values import FirstValues, restored_ids
-from resilient.setup.loop_changes import LoopChanges
 from resilient.state.copies.checkpoint_reader import newest_objects
 from resilient.state.encoding import note_device
 from resilient.state.gather import distinct_words, make_own_group, maxima, reduce_words
@@ -77,6 +77,7 @@ from resilient.state.objects.plain import State
 from resilient.state.objects.shard import derived_ids, shards_in
 from resilient.state.objects.walk import ATOMS
 from resilient.state.small_state.rng import Generators, seed_rank
+from resilient.state.unsaved.variables import GlobalVariables
 from resilient.stderr import say
 from resilient.torch_private import ddp
 from resilient.torch_private.process_groups import backend_of, join_axes, split_axis
@@ -92,7 +93,7 @@ class TrainCall:
 
     Attributes:
         first_values: None if this process calls the train function only once.
-        loop_changes: None in a rehearsal, and without an agent.
+        global_variables: None in a rehearsal, and without an agent.
         handled_names: the arguments of `job.mark_handled`.
         after_set_up: functions that are called at the beginning of `protect`.
         must_stop: the script has called `job.stop`, and the job has not stopped yet.
@@ -120,7 +121,7 @@ class TrainCall:
         if context.has_sequel and point.step:
             self.steps.before_commit.append(_refuse_further_step)
         self.first_values: FirstValues | None = None
-        self.loop_changes: LoopChanges | None = None
+        self.global_variables: GlobalVariables | None = None
         self.handled_names: set[str] = set()
         self.after_set_up: list[Callable[[], None]] = []
         self._checks: ScriptChecks | None = None
@@ -471,6 +472,7 @@ class TrainCall:
             steps.set_up_s = time.monotonic() - self._began_s
         generators = context.random_state.read()
         self._end_fills(objects, mesh)
+        self._watch_variables()
         step = self._restore_and_compare(objects, mesh)
         self.fills.close(is_restored=True)
         self._check_optimizers_resize()
@@ -491,9 +493,6 @@ class TrainCall:
             self.epochs.begin_repetition()
         for optimizer in steps.optimizers if step else ():
             mark_as_stepped(optimizer)
-        if self.loop_changes is not None:
-            watched = self.first_values.watched_ids() if self.first_values else ()
-            self.loop_changes.begin(objects, watched, self.handled_names)
         is_restored = context.protected.rank_state.is_restored_tensor
         self._checks = ScriptChecks(
             objects, self.generation_context, steps, is_restored, self.handled_names
@@ -538,6 +537,13 @@ class TrainCall:
         context = self.generation_context
         place = context.rank, context.world_size, context.mesh, self.is_rehearsal
         self.context.first_call.compare_settings(objects, place)
+
+    def _watch_variables(self) -> None:
+        """Let a recovery compare the global variables, except for what the loaders look after."""
+        self.context.protected.rank_state.unrestored.variables = self.global_variables
+        if self.global_variables is not None:
+            for hooks in filter(attrgetter("protected"), self._batch_hooks):
+                self.global_variables.left_out += hooks.writes.watch.parts.values()
 
     def _approach_loop(self, step: int) -> None:
         """Prepare for the code between `protect` and the first step."""

@@ -36,8 +36,8 @@ def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any], rebuild: bool 
         what = "mesh=" if call.context.has_own_mesh else "parallel="
         what = "exact=True" if call.context.exact else what
         raise ConfigError(f"job.adapt() does not support {what}")
-    if call.loop_changes is not None:
-        call.loop_changes.leave_out(trainer)
+    if call.global_variables is not None:
+        call.global_variables.left_out.append(trainer)
     adapter.adapt(FrameworkLoop(call, objects, rebuild), trainer)
 
 
@@ -139,8 +139,8 @@ class FrameworkLoop:
         self._call.protect(objects | self._objects)
 
     def leave_out(self, *objects: Any) -> None:
-        if self._call.loop_changes is not None:
-            self._call.loop_changes.leave_out(*objects)
+        if self._call.global_variables is not None:
+            self._call.global_variables.left_out += objects
 
     def end_at_abort(self, back_end: str) -> None:
         self._call.context.client.ends_at_abort = True

@@ -246,7 +246,6 @@ class Steps:
         self._is_late = False  # the loader of this epoch has ended within a step
         self._has_cut_round = False  # the last batch of the newest round had no optimizer step
         self._has_prepared = False  # an optimizer was about to step since the last commit
-        self._may_name_gradients = generation_context.rank == generation_context.generation == 0
         self._num_local_steps = 0  # steps in `no_sync()`
         self._after_batches: Section | None = None  # in the phases HELD and AMENDING
         self._gate = Gate()
@@ -980,11 +979,11 @@ class Steps:
         """
         self.end_batches()
         self.end_late_step()
-        if self._is_late and self._may_name_gradients and self._protected.live.has_gradients():
-            self._may_name_gradients = False
-            say(
-                "an epoch ends with gradients that no optimizer has used. If the next step needs "
-                "them, a fault there loses them: call optimizer.step() after the last batch, too"
+        if self._is_late and self._protected.live.has_gradients():
+            suspect(
+                "gradients",
+                "an epoch ends with gradients that no optimizer has used",
+                "Call optimizer.step() after the last batch, too",
             )
         self._is_late = self._has_left_out = False
         section, self._context.client.is_interruptible = self._after_batches, False

@@ -102,7 +102,6 @@ from resilient.services.orders import OrderBook
 from resilient.services.waiting import service_of
 from resilient.setup import profilers, roll_backs, starts
 from resilient.setup.first_values import FirstValues
-from resilient.setup.loop_changes import LoopChanges
 from resilient.state.committed_step.live import FIRST_STEPS
 from resilient.state.copies import checkpoint_writer
 from resilient.state.copies.arena import Arena
@@ -113,6 +112,7 @@ from resilient.state.objects import fills
 from resilient.state.protect import Protected
 from resilient.state.small_state.rank_state import RecordsLost
 from resilient.state.small_state.record import by_sections, record_of
+from resilient.state.unsaved.variables import GlobalVariables
 from resilient.stderr import MAX_TRACEBACK_CHARS, say, say_directly, shortened, write
 from resilient.torch_private import compiler, gloo, lazy_gloo
 from resilient.torch_private.names import ARENA, FILLS, RECOMPILE_LIMITS, REHEARSAL
@@ -773,7 +773,7 @@ class _Worker:
         self._init_process_group = init_process_group
         settings = startup.read_settings()
         self.first_values = FirstValues(*script) if script and not settings.new_processes else None
-        self._loop_changes = LoopChanges(*script) if script else None
+        self._global_variables = GlobalVariables(*script) if script else None
         self._context = self._new_context(exact, parallel)
         self._entry: tuple[wire.Start, TrainCall | None]  # the newest order, and its call
         # The error that the train function has raised in the newest generation, unless an abort or
@@ -883,8 +883,6 @@ class _Worker:
         assert call is not None
         client.is_interruptible = False
         self._finish(call)
-        if self._loop_changes is not None:
-            self._loop_changes.end()  # the script has gone on after its loop, and does so again
         self._finished(last, call)
         if isinstance(order := self._serve(), wire.EndScript):
             _end_at_once(order.exit_code)
@@ -907,7 +905,7 @@ class _Worker:
         self._first_store = self._first_store or (last.store_host, last.store_port)
         client.enter(start.generation, self._first_store, start.world_size)
         self._entry = start, call
-        call.loop_changes = self._loop_changes
+        call.global_variables = self._global_variables
         call.seed_generators((), start.seed)
         libraries.begin_call(call.steps.check)
         return call
@@ -987,13 +985,7 @@ class _Worker:
             if order.is_error_shown:
                 failure.hide_traceback(error)
             raise error
-        if order.exit_code == os.EX_TEMPFAIL:  # a later start continues the training
-            self._name_loop_changes()
         sys.exit(order.exit_code)
-
-    def _name_loop_changes(self) -> None:
-        for line in self._loop_changes.end() if self._loop_changes else ():
-            say(line)
 
     # ------------------------------------------------------------ one generation
 
@@ -1003,7 +995,6 @@ class _Worker:
         self._take_rank(start.rank)
         context.protected.sections.include(start.resume_point.version)
         context.protected.rank_state.borrowed.extend(self._client.take_lent_records())
-        self._name_loop_changes()
         self._error = None  # its traceback may keep the objects of the last call
         self._renew_if_needed(start, predecessor)
         self._leave_groups()  # they still exist if the last call has returned, see `_finished`
@@ -1076,7 +1067,7 @@ class _Worker:
 
     def _call(self, call: TrainCall) -> None:
         call.first_values = self.first_values
-        call.loop_changes = None if call.is_rehearsal else self._loop_changes
+        call.global_variables = None if call.is_rehearsal else self._global_variables
         if self._inherits_stop and not call.is_rehearsal:
             call.stop()
         with self.first_values.calling() if self.first_values else nullcontext():

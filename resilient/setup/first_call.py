@@ -19,8 +19,8 @@ from torch.distributed import Store
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
+from resilient.evidence.suspicions import suspect
 from resilient.state.objects.protectable import Replicated
-from resilient.stderr import say
 
 NAME = "job.first_call"
 """Name of the `FirstCall` object among the protected objects."""
@@ -28,6 +28,8 @@ NAME = "job.first_call"
 CHOICE = "choice:"
 """The beginning of the keys in `FirstCall.choices`."""
 
+_MAX_SUSPECTED = 10
+_OF_COMPILER = "_torchdynamo"  # it keeps the addresses of objects in the modules
 _CLASS = "class"
 _EDITED = "edited:"
 _SEED_KEY = "first_call/seed"
@@ -53,10 +55,10 @@ class FirstCall(Replicated):
         self._settings: dict[object, dict[str, str]] = {}  # of this process, by its place
 
     def compare_settings(self, objects: Mapping[str, Any], place: object) -> None:
-        """Say so if a number in a module differs from that of the last set-up at this place.
+        """Suspect each number in a module that differs from that of the last set-up at this place.
 
         This shows the effect of state that first_values.py cannot see. A clock or a file can have
-        the same effect, which a new process would not avoid. So the rank only gets a line.
+        the same effect, which a new process would not avoid.
         """
         now = {
             f"{path}.{key}": repr(value)
@@ -64,13 +66,16 @@ class FirstCall(Replicated):
             if isinstance(top, nn.Module)
             for path, module in top.named_modules(prefix=name)
             for key, value in vars(module).items()
-            if type(value) in (int, float)
+            if type(value) in (int, float) and not key.startswith(_OF_COMPILER)
         }
         last, self._settings = self._settings.get(place, {}), {place: now}
-        for path in [path for path in now if last.get(path, now[path]) != now[path]][:1]:
-            say(
-                f"the set-up has made {path} {now[path]}, but {last[path]} in its last call. If "
-                "this value depends on the state of a library, use --new-processes"
+        for path in [path for path in now if last.get(path, now[path]) != now[path]][
+            :_MAX_SUSPECTED
+        ]:
+            suspect(
+                path,
+                f"the set-up has made it {now[path]}, but {last[path]} in its last call",
+                "If this value depends on the state of a library, use --new-processes",
             )
 
     def offer_seed(self, store: Store) -> None:

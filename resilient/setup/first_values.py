@@ -11,7 +11,7 @@ The rule has two exceptions:
 * **What an import changes stays,** because Python imports a module only once in a process. So the
   changes of an import in the train function become a part of the first values.
 * **A variable's container that the preamble has left empty stays as it is.** It exists to collect
-  something, such as all losses, which the script would lose. One line names such a *collector*.
+  something, such as all losses, which the script would lose. Such a *collector* is suspected.
 
 `job.build` leaves out a factory in the second call. So it repeats the `Effects` of this factory.
 """
@@ -31,11 +31,11 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.optim import Optimizer
 
+from resilient.evidence.suspicions import suspect
 from resilient.packages import Packages
 from resilient.patches import around, patch
 from resilient.setup import switches
 from resilient.setup.holders import MISSING, Content, Holder, HolderTable, is_same, put
-from resilient.stderr import say
 
 OF_PYTHON = frozenset(map(id, (os.environ, sys.argv, sys.path, sys.modules)))
 """The ids of the objects that are no values of the script, even if it has names for them."""
@@ -114,7 +114,7 @@ class FirstValues:
         self._removed_handlers: list[tuple[logging.Logger, logging.Handler]] = []
         self._probe: list[None] | None = None  # an object that is as old as the last call
         self._stuck = ""  # the path of a value that cannot be set back
-        self._named: set[Holder] = set()  # the collectors that have had their line
+        self._named: set[Holder] = set()  # the collectors that are suspected
         self._import_patch = ExitStack()
         self._caller = 0, 0  # the process and the thread
 
@@ -167,11 +167,6 @@ class FirstValues:
         path = self._script.first_change() or next(filter(None, others), "")
         return {name: values for name, values in switched.items() if values}, path
 
-    def watched_ids(self) -> set[int]:
-        """Return the ids of the objects whose changes would cost this rank its process."""
-        pairs = self._script.by_id.items()
-        return {key for key, holders in pairs if any(holder.write is None for holder in holders)}
-
     def _restore_handlers(self) -> None:
         """Put back the log handlers that this call has not created again, because the code that
         creates them runs only once in a process."""
@@ -213,10 +208,11 @@ class FirstValues:
         names = [] if holder in self._named else list(holder.changes(holder.first))
         names = [name for name in names if name in holder.first or not holder.keeps_new_names]
         if names and holder.is_collector:
-            say(
-                f"{holder.path} still has what the last call of the train function has put into "
-                "it, but it is empty in a new process. If the training depends on it, create it in "
-                "the train function, or pass it to job.protect()"
+            suspect(
+                holder.path,
+                "it keeps what the last call of the train function has put into it, but is empty "
+                "in a new process",
+                "If the training needs it, create it in the train function, or protect it",
             )
             self._named.add(holder)
             return ""

@@ -204,6 +204,8 @@ class Protected:
             self.changes.read_restored()
         self.replicas.plan_comparison(registry, restoration)
         resumption.settle(resume_point, handled)
+        if resume_point.step:
+            self.rank_state.unrestored.restored(is_start=resume_point.is_start)
         self.replicas.check_restored(restoration)
         self.poison.begin()
         self._sealing.seal()
@@ -255,7 +257,6 @@ class Protected:
         snapshot = self.live.commit(step, is_last=self.result.is_returning)
         self.result.commit(snapshot)
         self.replicas.check_mesh(snapshot)
-        self.replicas.name_left_out()
         self._sealing.seal()
 
     def settle(self) -> bool:

@@ -16,7 +16,7 @@ from __future__ import annotations
 import json
 import warnings
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any, NamedTuple, NoReturn
 
@@ -28,6 +28,7 @@ from torch.nn.parallel import DistributedDataParallel
 from resilient.errors import ConfigError
 from resilient.patches import around, patch
 from resilient.torch_private import waits
+from resilient.torch_private.tensors import unwrapped
 
 Send = Callable[[list[Tensor]], None]
 
@@ -272,6 +273,13 @@ def end_generation() -> None:
 def modules() -> list[DistributedDataParallel]:
     """Return the DDP modules of this generation that exchange gradients."""
     return list(_with_reducer)
+
+
+def wrappers_in(parts: Mapping[str, Any]) -> dict[str, DistributedDataParallel]:
+    """Return the DDP modules around these modules, by their paths with the suffix "(DDP)"."""
+    wrappers = {id(unwrapped(wrapper)): wrapper for wrapper in modules()}
+    found = ((path, wrappers.get(id(part))) for path, part in parts.items())
+    return {f"{path}.(DDP)".lstrip("."): its for path, its in found if its is not None}
 
 
 def comm_hook_states() -> list[Any]:

@@ -289,12 +289,6 @@ def runs_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
     return bool(getattr(type(optimizer).step, "hooked", False))
 
 
-def state_dict_hooks(optimizer: torch.optim.Optimizer) -> list[Any]:
-    """Return the hooks that take part in the `state_dict()` of an optimizer."""
-    tables = "_optimizer_state_dict_pre_hooks", "_optimizer_state_dict_post_hooks"
-    return [hook for name in tables for hook in getattr(optimizer, name, {}).values()]
-
-
 def complete_optimizer(optimizer: torch.optim.Optimizer) -> None:
     """Give an optimizer the tables that it lacks if it has not called the constructor of torch."""
     for name in (*_HOOK_TABLES, "defaults", "state"):

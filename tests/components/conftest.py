@@ -51,3 +51,13 @@ def suspected(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
             f"resilient.{module}.suspect", lambda name, why, _: found.update({name: why})
         )
     return found
+
+
+@pytest.fixture
+def suspects(monkeypatch) -> list[str]:
+    """The names of the values that the objects and the set-up suspect, in this order."""
+    names: list[str] = []
+    modules = "state.unsaved.unrestored", "state.objects.optimizer_attributes"
+    for module in (*modules, "setup.first_values", "setup.first_call"):
+        monkeypatch.setattr(f"resilient.{module}.suspect", lambda name, *_: names.append(name))
+    return names

@@ -41,7 +41,7 @@ def test_a_write_through_data_to_an_attribute_is_in_the_next_commit(kind):
     old, new = (Rank("module", mask=torch.zeros(1000, device=kind)) for _ in range(2))
     old.holder.mask.data[7] = 1
     new.take_over(old, step=3)
-    assert new.holder.mask.sum() == 1 and old.notes == new.notes == []
+    assert new.holder.mask.sum() == 1
 
 
 class Stored:

@@ -98,7 +98,7 @@ class MegatronShard(Shard):
         holders = {f"chunk{index}": chunk for index, chunk in enumerate(chunks)}
         holders |= {f"optimizer{index}": member for index, member in enumerate(self._members)}
         configs = {f"{name}.config": holder.config for name, holder in holders.items()}
-        self._internals = Internals(["megatron"], holders | {"optimizer": optimizer}, configs)
+        self._internals = Internals(["megatron"], restored=configs)
 
     def _step(self, below: Any, *args: Any, **kwargs: Any) -> Any:
         """Replaces `optimizer.step`. An overflow or a large norm leaves out the update."""

@@ -171,11 +171,6 @@ class Replicas:
         if live.num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
             self._say(shard_checks.check_states(registry))
 
-    def name_left_out(self) -> None:
-        """Say which state of the optimizers is not restored."""
-        if (registry := self._live.registry) is not None:
-            self._say(registry.take_lines())
-
     def _say(self, lines: list[str]) -> None:
         """Say each line once. The other ranks run the same script."""
         for line in lines if self._context.rank == 0 else ():

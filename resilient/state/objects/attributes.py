@@ -3,30 +3,29 @@
 An attribute that has changed since `job.protect` is copied at each commit. All other attributes
 stay as the train function has set them. They may depend on the rank, or be too large to copy.
 
-**Each attribute that changes is restored, or is named in a line.** walk.py says which parts count,
-and a `Mark` shows each change of them. Three cases need a line:
+**Each attribute that changes is restored, or is suspected** (unsaved/unrestored.py). walk.py says
+which parts count, and a `Mark` shows each change of them. Three cases lead to a suspicion:
 
 * The value cannot be copied, because it is a function or a new module, for example. Or it belongs
-  to a module, and each commit would take too long for it.
+  to a module, and each commit would take too long for it. The record then lists the attribute.
 * The change was found late. A step must stay cheap, so it compares only `STEP_COST` of each
   protected object exactly. At the rest it only glances. `look` compares the rest exactly: when the
   ranks compare their values, at a checkpoint, and at a fault.
-* No mark can show a change, as with an iterator, or the process has died before it could `look`. A
-  restore names such a *blind spot*.
+* The value is too large for a mark, or the process has died before it could `look`.
 """
 
 from __future__ import annotations
 
+import functools
+import gc
 import io
-import math
-from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field, is_dataclass
-from itertools import compress, count, repeat
-from operator import attrgetter, is_, is_not, ne
-from types import MethodType, SimpleNamespace
+from dataclasses import dataclass, field
+from itertools import compress, count, filterfalse, repeat
+from operator import attrgetter, is_, is_not
+from types import FunctionType, MappingProxyType, MethodType
 from typing import Any
 
 import numpy
@@ -35,6 +34,8 @@ from torch.jit import RecursiveScriptModule
 from torch.nn.parallel import DistributedDataParallel
 
 from resilient.errors import ConfigError
+from resilient.imports import is_of_framework, is_script_module
+from resilient.notices import warn
 from resilient.state.encoding import pack
 from resilient.state.objects.aliases import NO_ALIASES, Aliases
 from resilient.state.objects.marks import GLANCE_COST, Mark, UnseenWrites, glance_at, is_same
@@ -72,11 +73,14 @@ from resilient.state.objects.walk import (
     is_constant,
     is_of_platform,
     is_of_process,
+    is_of_runtime,
+    is_options,
     is_readable,
     is_value,
     names_of_framework,
     walk,
 )
+from resilient.torch_private.ddp import wrappers_in
 from resilient.torch_private.tensors import (
     derived_attributes,
     forward_hooks,
@@ -94,23 +98,19 @@ reads of their arrays; see `marks.MAX_COST`. The bytes suffice for any array of 
 MAX_FIRST_COST = 1 << 24
 """The cost of the largest value whose first content is kept, so that a change can be undone."""
 
-LATE = "a step does not compare all of a large value"
-"""The reason for a change that only `look` has found. The value is copied from then on."""
-
-OTHER_FORM = "the set-up gives this parameter another shape or type"
-"""The reason for a parameter with new `.data` that no recovery could write into the old one."""
-
 _LARGE = "it is large, and has not changed"
 _UNCOPYABLE = "a new process could not create its value"
 _TOO_MUCH = f"the changed attributes of a module may have only {MAX_SMALL_BYTES >> 20} MiB"
 _DESCRIBES = "it may describe another attribute or a hook that is not restored"
-_UNSEEN = "it is too large for each step to compare it"
-_OTHER_CLASS = "the set-up creates a submodule of another class there"
 
 _LEFT_OUT = "(left out)"  # the field that lists the attributes which have changed, but are missing
 _DELETED = "<resilient.deleted>"  # stands for the value of an attribute that does not exist
 
 MODELS = ("transformers", "peft")  # their modules keep private attributes for their own use
+
+_WITH_CACHES = (*MODELS, "diffusers", "sentence_transformers", "timm")
+_OF_TORCH = ("_dynamo", "_fsdp", "_ddp", "_is_", "_has_", "_local_tensor", "_spec")
+"""The beginnings of the attributes that torch and the frameworks give to a parameter."""
 
 _OF_SAVING = frozenset({"architectures", "dtype"})  # `save_pretrained` notes these in the config
 _OF_SAVED_MODULES = ("_weight_conversions",)  # it also changes how the names of weights were read
@@ -128,12 +128,14 @@ class Surroundings:
         classifier: knows the protected objects.
         converter: the one that will encode the fields.
         has_new_hooks: returns whether the script has added hooks to its modules since `protect`.
+        has_shards: a framework keeps its own things in the attributes of the parameters.
     """
 
     classifier: Classifier = field(default_factory=Classifier)
     converter: Converter = field(default_factory=Converter)
     aliases: Aliases = NO_ALIASES
     has_new_hooks: Callable[[], bool] = lambda: False
+    has_shards: bool = False
 
 
 @dataclass(eq=False)
@@ -157,8 +159,6 @@ class AttributeWatch:
         owners: the objects, by names that are the same in each call of the train function.
     """
 
-    _MAX_WALK = math.inf  # see `Mark`
-
     def __init__(self, owners: Mapping[str, Any]) -> None:
         self.owners = dict(owners)
         self._name, self._classifier = "", Classifier()
@@ -169,7 +169,7 @@ class AttributeWatch:
         self._changed: set[_Key] = set()
         self._watched: list[_Mutable] = []
         self._mutated: list[_Mutable] = []  # those that have changed, and have several holders
-        self._code: dict[int, tuple[str, Any]] = {}
+        self._unread: dict[int, tuple[str, Any]] = {}
 
     def _begin_watch(self) -> None:
         """Take the current values as the first ones."""
@@ -177,9 +177,10 @@ class AttributeWatch:
         self._watch(self._first)
         self._list_attributes()
 
-    def code(self) -> list[tuple[str, Any]]:
-        """Return the classes of the owners, and the code in their first values; see `Mark.code`."""
-        return [*self._code.values(), *(("", kind) for kind in {*map(type, self.owners.values())})]
+    def surroundings(self) -> list[tuple[str, Any]]:
+        """Return the classes of the owners, and `Mark.unread` of their first values."""
+        kinds = dict.fromkeys(map(type, self.owners.values()))
+        return [*self._unread.values(), *(("", kind) for kind in kinds)]
 
     def _find_all(self) -> dict[_Key, Any]:
         return {
@@ -196,9 +197,9 @@ class AttributeWatch:
             if not (_is_flat(value) or is_constant(value)):
                 holders.setdefault(id(value), []).append(key)
         for keys in holders.values():
-            mark = Mark(values[keys[0]], self._classifier, self.path_of(keys[0]), self._MAX_WALK)
-            self._code |= mark.code
-            if mark.cost or mark.blind_spots:
+            mark = Mark(values[keys[0]], self._classifier, self.path_of(keys[0]))
+            self._unread |= mark.unread
+            if mark.cost:
                 self._watched.append(_Mutable(values[keys[0]], keys, mark))
         cost = num_bytes = 0
         costly = [watched for watched in self._watched if watched.mark.cost >= GLANCE_COST]
@@ -226,7 +227,7 @@ class AttributeWatch:
     def _list_attributes(self) -> None:
         """Find the new attributes, and prepare the comparison of those that have not changed."""
         self._changed.update(self._find_all().keys() - self._first.keys())
-        self._dicts = {path: self._read(owner) for path, owner in self.owners.items()}
+        self._dicts = {path: _as_dict(self._read(owner)) for path, owner in self.owners.items()}
         self._num_attributes = sum(map(len, self._dicts.values()))
         self._keys = [key for key in self._first if key[0] in self._dicts]
         self._owners_of_keys = [self._dicts[path] for path, _ in self._keys]
@@ -306,7 +307,7 @@ class Attributes(AttributeWatch, Fields):
     """The attributes of some objects that have changed since they were protected.
 
     An adapter protects the callbacks and the trainer of a script with this class. Each attribute is
-    one field. If it cannot be restored, one line names it, and the job goes on.
+    one field. If it cannot be restored, a recovery repeats steps to see whether it matters.
 
     Args:
         owners: the objects, by names that are the same in each call of the train function.
@@ -330,11 +331,11 @@ class Attributes(AttributeWatch, Fields):
         self._options: dict[str, Any] = {}  # see `_find_options`
         self._first_content: dict[int, bytes] = {}  # by id, unless it is large or cannot be kept
         self._left_out: dict[_Key, str] = {}  # with the reason
-        self._news: dict[str, str] = {}  # see `take_news`
-        self._declared: set[_Key] = set()  # see `declared`
-        self._remade: set[_Key] = set()  # see `remade`
+        self._missing: list[_Key] = []  # those that the last restored fields have left out
         self._of_set_up: dict[_Key, Any] = {}  # see `_is_no_state`
-        self._has_committed = False
+        self._made_early: set[_Key] = set()  # those of them that the next call may lack
+        self.has_committed = False
+        self.replaced: set[str] = set()  # the paths of the owners that have got another class
         self._sizes: dict[_Key, int] = {}  # of the values of the current read that have a limit
         self._tensors: dict[str, Tensor] = {}  # all that a step has compared, by path
 
@@ -358,7 +359,7 @@ class Attributes(AttributeWatch, Fields):
         self._converter.set_anchor("first", ((self.path_of(k), v) for k, v in self._mutable()))
         for watched in self._watched:
             path = self.path_of(watched.holders[0])
-            if watched.mark.cost <= MAX_FIRST_COST and not watched.mark.blind_spots:
+            if watched.mark.cost <= MAX_FIRST_COST and not watched.mark.has_native:
                 with suppress(ConfigError):
                     plain = self._converter.to_plain(watched.value, path)
                     self._first_content[id(watched.value)] = dump(plain, path, MAX_SMALL_BYTES)
@@ -371,7 +372,7 @@ class Attributes(AttributeWatch, Fields):
         """
         found: dict[int, tuple[str, Any]] = {}
         for key, value in self._find_all().items():
-            if type(value) not in ATOMS and _is_options(type(value)):
+            if type(value) not in ATOMS and is_options(type(value)):
                 found.setdefault(id(value), (".".join(filter(None, key)), value))
         return {k: v for k, v in found.values() if self._classifier.classify(v) == COPIED}
 
@@ -380,7 +381,8 @@ class Attributes(AttributeWatch, Fields):
         self._ignored = {path: self._ignored_in(owner) for path, owner in self.owners.items()}
         for path, owner in self._settings.items():
             self._ignored[path] = _no_settings_in(owner, self._ignored[path])
-        kinds = set(map(type, self.owners.values()))
+        # The slots of a DTensor are torch's own.
+        kinds = {type(owner) for owner in self.owners.values() if not isinstance(owner, Tensor)}
         has_others = RecursiveScriptModule in kinds or any(map(has_slots, kinds))
         self._read = _all_attributes if has_others else vars
 
@@ -478,9 +480,11 @@ class Attributes(AttributeWatch, Fields):
         ruling = self._classifier.classify(value)
         if (ruling.fate is not Fate.REFERENCE and ruling != IS_CODE) or isinstance(value, Tensor):
             return ruling.fate is Fate.PROCESS
-        if not self._has_committed and self._first.get(key) is None:
+        if not self.has_committed and self._first.get(key) is None:
             self._of_set_up[key] = value
-            self._remade.add(key)
+            # A framework calls the hooks for the beginning of a training again after a fault.
+            if ruling == IS_CODE or isinstance(self.owners[key[0]], nn.Module):
+                self._made_early.add(key)
         return key in self._of_set_up and is_same(self._of_set_up[key], value)
 
     def _obstacle(self, key: _Key, value: Any) -> str:
@@ -524,7 +528,7 @@ class Attributes(AttributeWatch, Fields):
 
         Examples are `_is_ready` beside a new writer, and `cached_length` beside a large table. With
         such a flag restored, the script would not create the other thing again. The name is only a
-        guess, so a line names each attribute that it leaves out.
+        guess, so each attribute that it leaves out is suspected.
 
         Args:
             incomplete: the owners in which an attribute has got a value that is not restored.
@@ -539,17 +543,11 @@ class Attributes(AttributeWatch, Fields):
 
     def _leave_out(self, key: _Key, reason: str) -> None:
         self._left_out[key] = reason
-        if self._is_of_library(key):
-            self._remade.add(key)
-        elif self._knows_its_state(key):
-            self._declared.add(key)
-        else:
-            self._news[self.path_of(key)] = reason
 
     def _is_of_library(self, key: _Key) -> bool:
-        """Return whether an attribute is private to a class of `MODELS`, and so usually a cache."""
+        """Return whether an attribute is private to a library's class, and so usually a cache."""
         bases = [base for base in type(self.owners[key[0]]).__mro__ if not is_of_platform(base)]
-        is_stock = bool(bases) and all(belongs_to(base, MODELS) for base in bases)
+        is_stock = bool(bases) and all(belongs_to(base, _WITH_CACHES) for base in bases)
         return is_stock and key[1].startswith("_")
 
     def _knows_its_state(self, key: _Key) -> bool:
@@ -569,11 +567,13 @@ class Attributes(AttributeWatch, Fields):
 
     def read(self) -> dict[str, Any]:
         fields = self._fields_of(self._restored_values())
-        return fields | {_LEFT_OUT: sorted(self._left_out)} if self._left_out else fields
+        missing = sorted(filterfalse(self._has_returned, {*self._left_out, *self._made_early}))
+        return fields | {_LEFT_OUT: missing} if missing else fields
 
     def write(self, values: dict[str, Any]) -> None:
         new = self._attributes_in({k: v for k, v in values.items() if k != _LEFT_OUT})
-        for key in self._restored_values().keys() - new.keys() - {*values.get(_LEFT_OUT, ())}:
+        self._missing = values.get(_LEFT_OUT, [])
+        for key in self._restored_values().keys() - new.keys() - {*self._missing}:
             first = self._first.get(key, _DELETED)
             if content := self._first_content.get(id(first)):
                 holders = (holder for holder, value in self._mutable() if value is first)
@@ -589,7 +589,9 @@ class Attributes(AttributeWatch, Fields):
         owner, name = self.owners[key[0]], key[1]
         if type(value) is str and value == _DELETED:
             with suppress(AttributeError):
-                object.__delattr__(owner, name)
+                (type if isinstance(owner, type) else object).__delattr__(owner, name)
+        elif isinstance(owner, type):
+            type.__setattr__(owner, name, value)
         elif name in scripted_names(owner):
             setattr(owner, name, value)
         elif has_slots(type(owner)):
@@ -607,41 +609,25 @@ class Attributes(AttributeWatch, Fields):
         pairs = zip(keys, fields.values(), strict=True)
         return {(path or first, name): value for (path, name), value in pairs}
 
-    def take_news(self, *, is_commit: bool) -> dict[str, str]:
-        """Return the reason for each path that a line must name, and forget them."""
-        news, self._news = self._news, {}
-        self._has_committed |= is_commit
-        return news
+    def lost(self) -> list[str]:
+        """Return the changed paths that the restored fields lack, unless their class has loaded
+        them, or they are the caches of a library."""
+        keys = [key for key in self._missing if key[0] in self.owners]
+        if any(map(self._knows_its_state, keys)):
+            self.look()
+        loaded = filter(self._knows_its_state, self._changed.intersection(keys))
+        lost = filterfalse(self._is_of_library, set(keys).difference(loaded))
+        return list(map(self.path_of, lost))
 
-    def looks_after(self, path: str, name: str) -> bool:
-        """Return whether an attribute of an owner has changed, and is restored or named for it."""
-        return (path, name) in self._changed
-
-    def declared(self) -> set[str]:
-        """Return the changed paths that are left out, because their class may restore them."""
-        return {self.path_of(key) for key in self._declared if not self._has_returned(key)}
-
-    def remade(self) -> set[str]:
-        """Return the changed paths that are left out, because the next step may make them again."""
-        return {self.path_of(key) for key in self._remade if not self._has_returned(key)}
-
-    def blind_spots(self, *, has_looked: bool) -> dict[str, str]:
-        """Return the reason for each path whose changes a restored step may lack.
+    def uncompared(self, *, has_looked: bool) -> list[str]:
+        """Return the paths of the large attributes whose changes the last commit may lack.
 
         Args:
-            has_looked: `look` has run after this step, in the process that has made it.
+            has_looked: `look` has run after this commit, in the process that has made it.
         """
-        self.see_writes()
-        unseen = [] if has_looked else self._glanced_at()
-        found = [(w, {self.path_of(w.holders[0]): _UNSEEN}) for w in unseen]
-        return {
-            path: reason
-            for watched, spots in (*found, *((w, w.mark.blind_spots) for w in self._watched))
-            if spots
-            and not self._is_of_library(key := watched.holders[0])
-            and not self._knows_its_state(key)
-            for path, reason in spots.items()
-        }
+        large = [w for w in self._glanced_at() if w.mark.is_too_large or not has_looked]
+        keys = filterfalse(self._is_of_library, (watched.holders[0] for watched in large))
+        return list(map(self.path_of, filterfalse(self._knows_its_state, keys)))
 
     def fates(self) -> Iterator[tuple[str, Ruling]]:
         """Yield the ruling of each attribute, and of each part that is not copied with it."""
@@ -654,8 +640,8 @@ class Attributes(AttributeWatch, Fields):
             elif key in restored:
                 yield path, Ruling(Fate.COPIED, "it has changed")
             elif key in watched and watched[key].glance is not None:
-                yield path, Ruling(Fate.LEFT_OUT, watched[key].mark.blind_spots.get(path, _LARGE))
-            else:
+                yield path, Ruling(Fate.LEFT_OUT, _LARGE)
+            elif not isinstance(self.owners[key[0]], type):  # a class has mostly methods
                 for place, _, ruling in walk(path, value, self._classifier.classify):
                     if ruling != COPIED:
                         yield place, ruling
@@ -720,6 +706,9 @@ class PlainObject(Attributes):
 class ModuleAttributes(Attributes):
     """The attributes of a module and its submodules, `requires_grad`, and the states of metrics.
 
+    The attributes that a script gives to the parameters, to the classes of its modules and to a DDP
+    module around them count, too.
+
     All attributes with the same name are one field, with the values by submodule. So a field is the
     same for all stages of a pipeline. Attributes are never large fields, because a module that
     keeps its last activations must not turn the state of each rank into a shard. So the changed
@@ -732,6 +721,7 @@ class ModuleAttributes(Attributes):
     def __init__(self, module: nn.Module, taken: Iterable[int] = ()) -> None:
         super().__init__({})
         self._module, self._taken = module, set(taken)
+        self._further: dict[str, Any] = {}  # the owners that are no submodules
         self.metrics = {
             f"{path}.metric_state".lstrip("."): PlainObject(
                 part,
@@ -751,6 +741,18 @@ class ModuleAttributes(Attributes):
         self._seen_trained: list[bool] = []
         self._trained: dict[str, bool] = {}  # where it differs from the first value
 
+    def _follow_owners(self) -> None:
+        parts = submodules(self._module)
+        kinds = (base for kind in dict.fromkeys(map(type, parts.values())) for base in kind.__mro__)
+        further: dict[str, Any] = {f"({k.__name__})": k for k in kinds if _is_class_of_script(k)}
+        further |= wrappers_in(parts)
+        if not self._surroundings.has_shards:  # a tied parameter has one path
+            further |= dict({id(its): (path, its) for path, its in self._params.items()}.values())
+        self._further = further
+        self.owners |= further
+        self._classifier = self._classifier.variant(further.values())
+        super()._follow_owners()
+
     def begin(self, name: str, surroundings: Surroundings) -> None:
         super().begin(name, surroundings)
         for key, metric in self.metrics.items():
@@ -767,6 +769,9 @@ class ModuleAttributes(Attributes):
 
     def _find_all(self) -> dict[_Key, Any]:
         found = super()._find_all()
+        for key in [key for key in found if key[0] in self._further]:
+            if _is_bookkeeping(self._further[key[0]], key[1]):
+                del found[key]
         for path, owner in self.owners.items() if self._taken else ():
             if id(owner) in self._taken:  # also those that it has got since `begin`
                 for name in vars(owner).keys() - {"training"}:
@@ -780,9 +785,9 @@ class ModuleAttributes(Attributes):
         self._find_parts()
         self._follow_owners()
         new = {path for path, owner in self.owners.items() if before.get(path) is not owner}
-        for path in new if self._has_committed else ():
+        for path in new - self._further.keys() if self.has_committed else ():
             if type(before.get(path)) is not type(self.owners[path]):
-                self._news[self.path_of((path, ""))] = _OTHER_CLASS
+                self.replaced.add(self.path_of((path, "")))
         # Only a constant can be compared with that of the submodule which was there before.
         now = {key: value for key, value in self._find_all().items() if key[0] in new}
         for key in [key for key in self._first if key[0] in new and key not in now]:
@@ -802,16 +807,18 @@ class ModuleAttributes(Attributes):
                 del values[key]
         return values
 
-    def take_news(self, *, is_commit: bool) -> dict[str, str]:
-        # The forms are not kept in a list, which would wake the garbage collector in each step.
-        if is_commit and any(map(ne, map(_form_of, self._params.values()), self._forms)):
-            forms = list(map(_form_of, self._params.values()))
-            for path, before, now in zip(self._params, self._forms, forms, strict=True):
-                # DeepSpeed empties the parameters that it has divided among the ranks.
-                if before != now and 0 not in (*before[0], *now[0]):
-                    self._news[f"{self._name}.{path}"] = OTHER_FORM
-            self._forms = forms
-        return super().take_news(is_commit=is_commit)
+    def look(self) -> list[str]:
+        forms = list(map(_form_of, self._params.values()))
+        for path, before, now in zip(self._params, self._forms, forms, strict=True):
+            # DeepSpeed empties the parameters that it has divided among the ranks.
+            if before != now and 0 not in (*before[0], *now[0]):
+                warn(
+                    "converted parameter",
+                    f"{self._name}.{path} has got another shape or type than the set-up gives it, "
+                    "so a fault would now end the job. Convert it before job.protect()",
+                )
+        self._forms = forms
+        return super().look()
 
     def _has_limit(self, key: _Key, value: Any) -> bool:
         return True
@@ -873,10 +880,34 @@ def _fits_in_step(cost: int, num_bytes: int) -> bool:
     return cost <= STEP_COST and num_bytes <= STEP_BYTES
 
 
-def _is_options(kind: type) -> bool:
-    return (issubclass(kind, (Namespace, SimpleNamespace)) or is_dataclass(kind)) and not has_slots(
-        kind
-    )
+def _as_dict(variables: Any) -> dict[str, Any]:
+    """Return the dictionary behind a result of `vars`, which is a mere view for a class."""
+    found: dict[str, Any] = variables
+    return gc.get_referents(found)[0] if type(variables) is MappingProxyType else found
+
+
+@functools.cache
+def _names_of_ddp() -> frozenset[str]:
+    """Return the names that the methods of DDP use, and those that each module has."""
+    methods = (method for base in DistributedDataParallel.__mro__ for method in vars(base).values())
+    names = set(vars(nn.Module()))
+    for method in methods:
+        while isinstance(method, FunctionType):
+            names.update(method.__code__.co_names)
+            method = vars(method).get("__wrapped__")
+    return frozenset(names)
+
+
+def _is_bookkeeping(owner: Any, name: str) -> bool:
+    """Return whether Python or torch has given an attribute to a class, a parameter or DDP."""
+    if isinstance(owner, DistributedDataParallel):
+        return name in _names_of_ddp()
+    return name.startswith("__" if isinstance(owner, type) else _OF_TORCH)
+
+
+def _is_class_of_script(kind: type) -> bool:
+    is_foreign = is_of_platform(kind) or is_of_runtime(kind) or is_of_framework(kind.__module__)
+    return not is_foreign and is_script_module(kind.__module__)
 
 
 def _is_flat(value: Any) -> bool:

@@ -4,7 +4,7 @@ A `Mark` is exact. One walk finds all containers, arrays and tensors of the obje
 comparison then needs no walk: it compares the identities of all elements, and a checksum of each
 array. So it sees a change at any depth, and a write through `.data` or through a view of NumPy.
 
-A *glance* reads only a sample. It may choose a message, or show early what a mark would show later.
+A *glance* reads only a sample. It shows early most of what a mark would show later.
 """
 
 from __future__ import annotations
@@ -63,8 +63,6 @@ _ELEMENT_COST, _OBJECT_COST, _ARRAY_COST = 1 << 7, 1 << 12, 1 << 16
 GLANCE_COST = _ARRAY_COST
 """Below this cost, the comparison of a mark is faster than a glance."""
 
-TOO_LARGE = "it is too large to be compared"
-
 _form_of = attrgetter("dtype", "shape")
 
 
@@ -74,20 +72,17 @@ class Mark:
     Attributes:
         cost: that of a comparison; see `MAX_COST`.
         num_bytes: the part of the cost that is the content of arrays and tensors.
-        blind_spots: the reason for each path whose changes this mark cannot show.
-        code: the functions and the classes at which the walk has ended, each after a path, by id.
+        is_too_large: the mark has given up, and shows no change.
+        unread: the code and the native objects at which the walk has ended, and the classes of the
+            parts, each after a path, by id.
+        has_native: there are such native objects.
         tensors: each tensor after its path.
-
-    Args:
-        max_walk: a lower limit for the cost without `num_bytes`, because the walk is slow.
     """
 
-    def __init__(
-        self, value: Any, classifier: Classifier, path: str = "", max_walk: float = math.inf
-    ) -> None:
+    def __init__(self, value: Any, classifier: Classifier, path: str = "") -> None:
         self.cost = self.num_bytes = 0
-        self.blind_spots: dict[str, str] = {}
-        self.code: dict[int, tuple[str, Any]] = {}
+        self.is_too_large = self.has_native = False
+        self.unread: dict[int, tuple[str, Any]] = {}
         self.tensors: list[tuple[str, Tensor]] = []
         self._views: list[Any] = []  # each shows the current elements of a container
         self._plain: list[Any] = []  # objects that have the rest in their `__dict__`
@@ -95,15 +90,14 @@ class Mark:
         self._on_host: list[Any] = []  # arrays, tensors and generators
         self._on_device: list[Tensor] = []
         for place, part, ruling in walk(path, value, classifier.classify):
-            if ruling == UNREADABLE:
-                self.blind_spots[place] = ruling.reason
+            if ruling in (UNREADABLE, IS_CODE):
+                self.unread[id(part)] = place, part
+                self.has_native |= ruling == UNREADABLE
             elif ruling.is_entered and not is_constant(part):
                 self._add(place, part)
-                self.code[id(type(part))] = place, type(part)
-            elif ruling == IS_CODE:
-                self.code[id(part)] = place, part
-            if self.cost > MAX_COST or self.cost - self.num_bytes > max_walk:
-                self.blind_spots, self.tensors, self._plain = {path: TOO_LARGE}, [], []
+                self.unread[id(type(part))] = place, type(part)
+            if self.cost > MAX_COST:
+                self.is_too_large, self.unread, self.tensors, self._plain = True, {}, [], []
                 self._views, self._others, self._on_host, self._on_device = [], [], [], []
                 break
         self._elements, self._contents = self._read_elements(), self._read_contents()

@@ -7,14 +7,14 @@ be the number of the rank, so it stays as the set-up has made it.
 
 The objects that the set-up has made are *anchors*; see values.py. A saved value refers to an anchor
 by its path, and a restore writes into it. So other names for it stay valid, and so do its views.
-What cannot be saved is *left out*, and a line names it when it changes; see optimizer_probe.py.
+What cannot be saved is *left out*, and is suspected if it changes; see unsaved/unrestored.py.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
 from operator import setitem
@@ -28,6 +28,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from resilient.errors import ConfigError
+from resilient.evidence.suspicions import suspect
 from resilient.state.encoding import Node, Put, check_tensor, encode, pack
 from resilient.state.objects.optimizer_values import (
     TAG,
@@ -75,6 +76,7 @@ from resilient.torch_private.tensors import (
 MAX_PARTS = 100_000
 """An object with more parts is data, and no helper of the optimizer."""
 
+_ADVICE = "If this is state, keep it in numbers and tensors, or pass it to job.protect() itself"
 _HANDLES = (logging.Logger, torch.Stream, dist.ProcessGroup, dist.DeviceMesh)
 _DELETED = (TAG, "deleted")
 _WHOLE = ""  # the only key of an anchor that has no keys of its own, such as a list
@@ -216,7 +218,6 @@ class OptimizerAttributes:
         filled: the ids of the anchors whose content is saved. The others are only referred to.
         left_out: the other anchors that may have state, by path.
         protected: the objects that have names of their own, by id.
-        lines: what the user should read. The caller removes them.
 
     Args:
         roots: the optimizer and a dict with the tensors of its groups, by path.
@@ -233,7 +234,7 @@ class OptimizerAttributes:
         self.anchors: dict[str, Any] = {}
         self.paths: dict[int, str] = {}
         self.filled: set[int] = set()
-        self.lines: list[str] = []
+        self._suspected: set[str] = set()
         self.left_out: dict[str, Any] = {}
         # A restored value stays saved, because a new process may begin with another one.
         self._restored: set[tuple[int, Any]] = set()
@@ -318,7 +319,8 @@ class OptimizerAttributes:
         """
         reader = self._walk(_AttributeReader(self, known, bases))
         items, put = reader.tensors | self._changes(reader), keep(reader.places)
-        self._name([path for paths in reader.failed.values() for path in paths.values()])
+        for paths in reader.failed.values():
+            self._suspect(paths.values(), "it has more than numbers and tensors")
         # An anchor that the optimizer has dropped would keep its tensors alive.
         if dropped := self.paths.keys() - reader.reached:
             self._forget(dropped)
@@ -330,12 +332,10 @@ class OptimizerAttributes:
         self.paths = {key: path for key, path in self.paths.items() if key not in ids}
         self.filled -= ids
 
-    def _name(self, paths: list[str]) -> None:
-        if paths:
-            self.lines.append(
-                f"a fault does not restore {', '.join(paths[:5])}, which the training changes. If "
-                "this is state, keep it in numbers and tensors, or give it to job.protect() itself"
-            )
+    def _suspect(self, paths: Iterable[str], why: str) -> None:
+        for path in sorted(set(paths) - self._suspected):
+            self._suspected.add(path)
+            suspect(path, why, _ADVICE)
 
     def write(
         self, saved: Mapping[str, Node], known: KnownNames, get: GetTensor, values: Tensors
@@ -356,7 +356,7 @@ class OptimizerAttributes:
         for path, node in saved.items():
             item = _Item(*unpacked(node))
             if item.anchor not in self.anchors:
-                self._name_other(path)
+                self._suspect_other(path)
             elif isinstance(anchor := builder.anchor_at(item.anchor), Tensor):
                 self._write_tensor(anchor, item, values, builder)
             else:
@@ -371,7 +371,7 @@ class OptimizerAttributes:
             try:
                 _write_item(self.anchors[own], builder.build(key), builder.build(value))
             except _NoAnchor:
-                self._name_other(path)
+                self._suspect_other(path)
         return builder
 
     def _write_tensor(
@@ -379,18 +379,18 @@ class OptimizerAttributes:
     ) -> None:
         tensor, key = plain_parts(anchor, "").get(item.key), item.value.key
         if tensor is None:
-            return self._name_other(key)
+            return self._suspect_other(key)
         if key in values and local_tensor(values[key]) is not local_tensor(tensor):
             target, source = local_of(tensor), local_of(values[key])
             if (target.shape, target.dtype) != (source.shape, source.dtype):
-                return self._name_other(key)
+                return self._suspect_other(key)
             if 0 not in target.stride() or not same_bits(target, source):  # it may be expanded
                 target.copy_(source)
         builder.tensors[key] = tensor
         return None
 
-    def _name_other(self, path: str) -> None:
-        self.lines.append(f"{path} begins again, because the set-up makes it otherwise than before")
+    def _suspect_other(self, path: str) -> None:
+        self._suspect([path], "the set-up makes it otherwise than before")
 
 
 def _bytes_of(plain: Any) -> bytes:

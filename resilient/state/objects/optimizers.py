@@ -3,8 +3,7 @@
 **The content of an optimizer chooses how it is kept, and never its class.** The job reads its
 groups, its `state` and its attributes, and uses neither `state_dict()` nor `load_state_dict()`.
 These methods may copy, convert or gather the tensors. optimizer_values.py takes the values apart,
-and optimizer_attributes.py says which attributes are state. small_state/optimizer_probe.py finds
-the state that only these methods know.
+and optimizer_attributes.py says which attributes are state.
 
 The state tensors are not copied. All other values rarely change between two commits. So
 `state_dict` only checks whether they are still the same objects.

@@ -171,14 +171,6 @@ class ProtectedObjects:
             for part in (optimizer.param_groups, *optimizer.param_groups, optimizer.state)
         ]
 
-    def take_lines(self) -> list[str]:
-        """Return the lines about attributes of optimizers that are not restored."""
-        lines = []
-        for entry in self.optimizers:
-            lines += entry.attributes.lines
-            entry.attributes.lines = []
-        return lines
-
     @property
     def hooked(self) -> list[Optimizer]:
         """Every optimizer whose step makes the state dirty."""

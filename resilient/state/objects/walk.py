@@ -25,10 +25,12 @@ import numbers
 import random
 import sys
 import threading
+from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from concurrent.futures import Executor, Future
 from contextlib import suppress
+from dataclasses import is_dataclass
 from enum import Enum
 from itertools import pairwise
 from pathlib import PurePath
@@ -39,6 +41,7 @@ from types import (
     MemberDescriptorType,
     MethodType,
     ModuleType,
+    SimpleNamespace,
 )
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -373,6 +376,12 @@ def variables_of(value: Any) -> dict[str, Any]:
 def has_slots(kind: type) -> bool:
     """Return whether `vars` does not show all attributes of the objects of a class."""
     return not kind.__dictoffset__ or any(vars(base).get("__slots__") for base in kind.__mro__)
+
+
+def is_options(kind: type) -> bool:
+    """Return whether a class is a namespace or a dataclass, as scripts use them for options."""
+    is_record = issubclass(kind, (Namespace, SimpleNamespace)) or is_dataclass(kind)
+    return is_record and not has_slots(kind)
 
 
 def script_values_in(holder: Any) -> dict[str, Any]:

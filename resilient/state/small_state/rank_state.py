@@ -56,6 +56,7 @@ from resilient.state.objects.attributes import (
 )
 from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.plain import Fields, StateDict
+from resilient.state.objects.shard import shards_in
 from resilient.state.objects.values import Converter, dump, is_generator, load, why_too_large
 from resilient.state.objects.walk import Classifier, Fate, Ruling
 from resilient.state.owners import object_of
@@ -76,8 +77,8 @@ from resilient.state.small_state.record import (
 )
 from resilient.state.small_state.record_writer import RecordWriter
 from resilient.state.small_state.rng import Generators, RandomState, seed_all
-from resilient.state.small_state.unrestored import UnrestoredValues
 from resilient.state.snapshot import StateSnapshot, Tensors, on_device
+from resilient.state.unsaved.unrestored import UnrestoredValues
 from resilient.state.verdict import Verdict
 
 MAX_NAMED = 10
@@ -201,7 +202,7 @@ class RankState:
         self._classifier = Classifier()
         self._modules: list[nn.Module] = []
         self._watchers: list[Attributes] = []
-        self._unrestored: UnrestoredValues | None = None
+        self.unrestored = UnrestoredValues()
         self._unlimited: set[str] = set()  # fields that were restored beyond the limit of size
         self._first: Values = {}  # before the objects were restored
         self._new: Values = {}  # see `find_new_fields`
@@ -249,7 +250,11 @@ class RankState:
         self._converter = Converter(classifier.is_foreign, aliases, copied)
         # A reference to another protected object is no state of the object that has it.
         surroundings = Surroundings(
-            classifier.variant(objects.values()), self._converter, aliases, watch_hooks(modules)
+            classifier.variant(objects.values()),
+            self._converter,
+            aliases,
+            watch_hooks(modules),
+            bool(shards_in(protected or objects)),
         )
         self._watchers = []
         for name, fields in self._objects.items():
@@ -260,9 +265,7 @@ class RankState:
         self._first, self._new = self._read()[0], {}
         self._converter.learns = False
         parts = dict(self._converter.anchored())
-        self._unrestored = UnrestoredValues(
-            protected or objects, self._watchers, parts, classifier, optimizers
-        )
+        self.unrestored.attach(protected or objects, self._watchers, parts, classifier, optimizers)
 
     def follow_modules(self, others: Iterable[Any]) -> None:
         """Watch the parts that the script has put into its modules since `attach`.
@@ -277,8 +280,7 @@ class RankState:
         for fields in self._objects.values():
             if isinstance(fields, ModuleAttributes):
                 fields.follow_module()
-        if self._unrestored is not None:
-            self._unrestored.follow_modules()
+        self.unrestored.follow_modules()
 
     def generators(self) -> dict[str, Any]:
         """Return the random number generators in the protected objects, by their paths."""
@@ -311,10 +313,7 @@ class RankState:
             resets: return them to the values with which they were attached. An object may outlive
                 the call of the train function, and must not keep values of an interrupted step.
         """
-        with suppress(ConfigError, RuntimeError):  # the fault may be one of the device
-            self.look()
-        if self._unrestored is not None:
-            self._unrestored.close()
+        self.unrestored.detach(is_interrupted=resets)
         if resets:
             self._objects = {
                 name: its
@@ -324,7 +323,7 @@ class RankState:
             with suppress(ConfigError):  # a value that cannot be kept has ended the function
                 self._write(self._first)
         self._objects, self._converter = {}, Converter()
-        self._aliases, self._unrestored, self._watchers, self._modules = NO_ALIASES, None, [], []
+        self._aliases, self._watchers, self._modules = NO_ALIASES, [], []
 
     def _read(self) -> tuple[Values, dict[str, Any]]:
         """Return the same as `_read_open`, without holes. This waits for the device."""
@@ -396,10 +395,9 @@ class RankState:
             is_final: False: `amend` follows. A device then writes only the amended record.
         """
         if is_comparison_due(step):
-            self.look()
+            self.unrestored.look()
         values, large = self._read_open()
-        if self._unrestored is not None:
-            self._unrestored.commit(has_looked=is_comparison_due(step))
+        self.unrestored.commit(has_looked=is_comparison_due(step))
         record = OpenRecord(self._draft(values), self.verdict())
         self._previous = self._newest
         self._accept(step, record, writes=is_final or not record.needs_device)
@@ -433,11 +431,6 @@ class RankState:
         """The newest record. This waits for the device."""
         return self._newest.record()
 
-    def look(self) -> None:
-        """Compare exactly what a step does not compare; see unrestored.py."""
-        if self._unrestored is not None:
-            self._unrestored.look()
-
     def fates(self) -> Iterator[tuple[str, Ruling]]:
         """Yield what a fault does to each path of the objects of this class."""
         for name, fields in self._objects.items():
@@ -448,13 +441,11 @@ class RankState:
                 yield name, Ruling(Fate.COPIED, reason or "it is state as a whole")
             for key in getattr(fields, "metrics", ()):
                 yield f"{name}.{key}", Ruling(Fate.COPIED, "it is state as a whole")
-        yield from self._unrestored.fates() if self._unrestored else ()
+        yield from self.unrestored.fates()
 
     def read(self) -> RankSnapshot:
         """Return the same as `commit`, as if a section had ended now. Nothing is written."""
         values, large = self._read_open()
-        if self._unrestored is not None:
-            self._unrestored.end_section()
         draft = self._draft(values, self.num_sections + 1)
         return self._for_snapshot(OpenRecord(draft), large)
 
@@ -541,8 +532,7 @@ class RankState:
             of_loaders=self.of_loaders,
             digests=last.record.digests,
         )
-        draft = replace(draft_of(record, values), digests=last.digests)
-        return draft if self._unrestored is None else self._unrestored.add_to(draft)
+        return replace(draft_of(record, values), digests=last.digests)
 
     def _read_generators(self) -> Generators:
         return Generators() if self._random is None else self._random.read()
@@ -774,9 +764,6 @@ class RankState:
             values = _without_buffers(own.values)
             summary = _Summary({key: zlib.crc32(its) for key, its in values.items()}, known)
         summary = replace(summary, finished=spans(self._finished & from_spans(unreported)))
-        if step and self._unrestored is not None:
-            has_looked = is_comparison_due(step) or step <= max(self._steps(), default=0)
-            self._unrestored.restored(self._committed, has_looked=has_looked)
         has_news = self._committed.values or known or own is None or summary.finished
         of_all = self._exchange(summary if has_news else None, group)
         is_resized = reference.layout != self._layout
@@ -802,10 +789,7 @@ class RankState:
     def _choose(self) -> RankRecord:
         """Return the record with which this rank continues."""
         _, own, reference = self._restored
-        reference = replace(reference, part_sums={})
         if own is not None:
-            if (own.num_sections, own.layout) != (reference.num_sections, self._layout):
-                own = replace(own, part_sums={})
             values = old_values_in(reference.values) | own.values
             return replace(own, num_sections=reference.num_sections, values=values)
         left_out = dict.fromkeys(self._differing, b"")
@@ -901,7 +885,7 @@ class RankState:
 
     def leave_in_background(self, disk: Any, directory: str, step: int) -> None:
         """Write the record of one step to disk. The training does not wait for the storage."""
-        self.look()
+        self.unrestored.look(is_checkpoint=True)
         arguments = (disk, directory, step, {self.num_sections: self._own(step)})
         threading.Thread(target=self._leave, args=arguments, daemon=True).start()
 

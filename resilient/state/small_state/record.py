@@ -29,9 +29,6 @@ from resilient.state.manifest import Metadata
 from resilient.state.objects.optimizers import DeviceNumbers
 from resilient.state.objects.plain import MAX_SMALL_BYTES
 from resilient.state.objects.values import pack_small, sizes_of
-from resilient.state.small_state.gradients import OpenWitnesses
-from resilient.state.small_state.left_out import Unsaved
-from resilient.state.small_state.partial_loads import PartSums
 from resilient.state.small_state.rng import Generators
 
 _DRAFT = b"\xc1"  # begins a head. MessagePack never uses this byte.
@@ -84,8 +81,6 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         of_loaders: `Hooks.own_state` of each protected loader.
         digests: of the state that replicas have in common, in the last two versions; see
             committed_step/replicas.py.
-        unsaved: see left_out.py.
-        part_sums: see partial_loads.py. Only the rank that has made these values has them.
     """
 
     generators: Generators = Generators()
@@ -98,8 +93,6 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     generation: int = -1
     of_loaders: Values = {}
     digests: tuple[StateDigest, ...] = ()
-    unsaved: Unsaved = Unsaved()
-    part_sums: PartSums = {}
 
     @property
     def version(self) -> tuple[int, int]:
@@ -132,19 +125,17 @@ class Draft(msgspec.Struct, frozen=True, array_like=True):
         record: all that the host knows. It has b"" for each of the open `values`.
         digests: these follow those of `record`. Each has pieces of bytes in place of its value.
         numbers: they belong to the metadata of the commit, and only travel with the record.
-        witnesses: further paths for `record.unsaved.gradients`.
     """
 
     record: RankRecord = RankRecord()
     values: dict[str, OpenValue] = {}
     digests: tuple[tuple[int, int, list[Any]], ...] = ()
     numbers: DeviceNumbers = []
-    witnesses: OpenWitnesses = []
 
     @property
     def has_holes(self) -> bool:
         kinds = {type(piece) for _, _, pieces in self.digests for piece in pieces}
-        return bool(self.values or self.numbers or self.witnesses or kinds - {bytes})
+        return bool(self.values or self.numbers or kinds - {bytes})
 
     @property
     def all_values(self) -> OpenValues:
@@ -184,9 +175,6 @@ def with_digest(draft: Draft, step: int, pieces: list[Any]) -> Draft:
 def record_from(draft: Draft) -> RankRecord:
     """Return the record for a draft that has bytes in place of all holes."""
     record = draft.record
-    if paths := [path for some, flag in draft.witnesses if any(flag) for path in some]:
-        gradients = tuple(sorted([*record.unsaved.gradients, *paths]))
-        record = replace(record, unsaved=record.unsaved._replace(gradients=gradients))
     if not (draft.values or draft.digests):
         return record
     new = (StateDigest(s, n, digest_of(b"".join(pieces))) for s, n, pieces in draft.digests)
@@ -273,7 +261,7 @@ def by_sections(records: Iterable[bytes]) -> dict[int, bytes]:
 def with_values_of(record: bytes, earlier: bytes) -> bytes:
     """Return a record with the generators and the values of an earlier one."""
     new, old = record_of(record), record_of(earlier)
-    new = replace(new, generators=old.generators, values=old.values, part_sums=old.part_sums)
+    new = replace(new, generators=old.generators, values=old.values)
     return encode(new)
 
 

@@ -1,1 +1,1 @@
-"""Finds the changes of values that no commit saves. Begin to read at scans.py."""
+"""Finds the changes of values that no commit saves. Begin to read at unrestored.py."""

@@ -26,6 +26,7 @@ from torch.utils.data import (
 
 import resilient
 from resilient.errors import ConfigError
+from resilient.evidence import suspicions
 
 DATA = TensorDataset(torch.randn(64, 4), torch.randint(0, 2, (64,)))
 
@@ -378,7 +379,7 @@ def test_a_wrapper_that_reads_ahead_is_suspected(suspected, reads_ahead):
     assert ("prefetched batches" in suspected) == reads_ahead
 
 
-def test_gradients_that_are_carried_into_the_next_epoch_are_named_once(capfd):
+def test_gradients_that_are_carried_into_the_next_epoch_are_suspected():
     @resilient.train
     def main(job):
         model = DDP(nn.Linear(4, 2))
@@ -391,9 +392,9 @@ def test_gradients_that_are_carried_into_the_next_epoch_are_named_once(capfd):
                 if index % 3 == 2:
                     optimizer.step()
                     optimizer.zero_grad()
+        return suspicions.found.pop("gradients").why
 
-    main()
-    assert capfd.readouterr().err.count("an epoch ends with gradients that no optimizer") == 1
+    assert "no optimizer has used" in main()
 
 
 def test_exact_refuses_a_communication_hook(capfd):

@@ -24,7 +24,9 @@ from resilient.setup import holders
 from resilient.setup.build import BuildCache
 from resilient.setup.first_call import FirstCall
 from resilient.setup.first_values import FirstValues, restored_ids
-from resilient.setup.loop_changes import LoopChanges
+from resilient.state.objects.walk import Classifier
+from resilient.state.unsaved.unrestored import UnrestoredValues
+from resilient.state.unsaved.variables import GlobalVariables
 
 IMPORTS = """
 import argparse, collections, dataclasses, functools, gc, itertools, os, random, sys, threading
@@ -333,14 +335,18 @@ def test_a_patch_of_torch_costs_a_process(start: Start, monkeypatch: pytest.Monk
     assert process.first.set_back() == "torch.nn.functional.gelu"
 
 
-IN_THE_LOOP = {  # the path that is named
+IN_THE_LOOP = {  # the paths that are suspects
     "count": SET_BACK["a helper's global"],
     "draw.count": SET_BACK["a closure"],
     "CFG.size": SET_BACK["a class as options"],
     "a, b, c, d": SET_BACK["generators"],
     "scale": ("scale = torch.ones(3)", "scale.data[1] = 2"),
     "files": SET_BACK["shuffled data"],
-    "teacher": ("teacher = torch.nn.Linear(2, 2)", "teacher.weight.data.mul_(0.9)"),
+    "case_helper._count": USES["in the call"],
+    "teacher._parameters.weight": (
+        "teacher = torch.nn.Linear(2, 2)",
+        "teacher.weight.data.mul_(0.9)",
+    ),
     "late": ("", "global late; late = 1"),
     "": (
         "from random import shuffle\nfrom numpy.random import rand\nkept = {'a': [1, 2]}\n"
@@ -351,32 +357,40 @@ IN_THE_LOOP = {  # the path that is named
 
 
 @pytest.mark.parametrize("path", IN_THE_LOOP)
-def test_what_the_loop_has_changed_is_named_once(start: Start, path: str) -> None:
+def test_what_the_loop_has_changed_is_suspected(
+    start: Start, tmp_path: Path, path: str, suspects: list[str]
+) -> None:
+    (tmp_path / "site-packages/case_helper.py").write_text(HELPER)
     process = start(*IN_THE_LOOP[path])
-    changes = LoopChanges(process.script.main, {})
-    for expected in (path, ""):
-        changes.begin({"kept": vars(process.script).get("kept")})
-        process.call()
-        named = [line.partition("changed ")[2].partition(" without")[0] for line in changes.end()]
-        assert named == [expected] * bool(expected)
-
-
-def test_data_that_nothing_compares_is_named(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("resilient.setup.loop_changes.MAX_COST", 1 << 16)
-    process = start("early = numpy.ones(1 << 14)", "global late; late = numpy.ones(1 << 14)")
+    importlib.import_module("case_helper")
+    values = watching(process)
     process.call()
-    changes = LoopChanges(process.script.main, {})
-    changes.begin({}, process.first.watched_ids())
-    (line,) = changes.end()
-    assert "continues with late as the set-up makes it" in line
+    values.detach(is_interrupted=True)
+    assert ", ".join(suspects) == path
 
 
-def test_a_setting_that_differs_at_the_same_place_is_named(capfd: pytest.CaptureFixture) -> None:
+def watching(process: Process) -> UnrestoredValues:
+    values = UnrestoredValues()
+    values.variables = GlobalVariables(process.script.main, {})
+    values.attach({"kept": vars(process.script).get("kept")}, [], {}, Classifier(), [])
+    values.commit(has_looked=True)
+    return values
+
+
+def test_data_that_cannot_be_compared_is_suspected(
+    start: Start, monkeypatch: pytest.MonkeyPatch, suspects: list[str]
+) -> None:
+    monkeypatch.setattr("resilient.state.unsaved.unrestored.MAX_COST_GLOBAL", 1 << 16)
+    process = start("large, small = numpy.ones(1 << 14), numpy.ones(8)", "pass")
+    watching(process).detach(is_interrupted=True)
+    assert suspects == ["large"]
+
+
+def test_a_setting_that_differs_at_the_same_place_is_suspected(suspects: list[str]) -> None:
     first = FirstCall()
     for place, share in (0, 0.1), (0, 0.1), (1, 0.2), (1, 0.4):
         first.compare_settings({"model": torch.nn.Sequential(torch.nn.Dropout(share))}, place)
-    (line,) = capfd.readouterr().err.splitlines()
-    assert "model.0.p 0.4, but 0.2" in line
+    assert suspects == ["model.0.p"]
 
 
 def test_the_weights_of_a_protected_module_cost_no_process(start: Start) -> None:
@@ -403,10 +417,10 @@ def test_an_object_of_a_library_may_change_by_use_in_the_loop(start: Start, is_i
     assert process.first.set_back() == ("event._flag" if is_in_set_up else "")
 
 
-def test_a_collector_stays_and_is_named_once(start: Start, capfd: pytest.CaptureFixture) -> None:
+def test_a_collector_stays_and_is_suspected(start: Start, suspects: list[str]) -> None:
     process = start("losses = []", "losses.append(1); return len(losses)")
     assert [(process.first.set_back(), process.call()) for _ in range(3)][-1] == ("", 3)
-    assert capfd.readouterr().err.count("losses still has what the last call") == 1
+    assert suspects == ["losses"]
 
 
 def test_what_an_import_has_changed_stays(start: Start, tmp_path: Path) -> None:

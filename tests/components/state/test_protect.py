@@ -225,10 +225,8 @@ BUILDS = {
         slow("in backward", True),
     ],
 )
-def test_interrupted_and_entered_again(name, where, reuse, monkeypatch):
+def test_interrupted_and_entered_again(name, where, reuse):
     """Three steps, an interruption somewhere in the fourth, four more: as if nothing had been."""
-    # A restore overwrites its witnesses in any case, and a real model has further gradients.
-    monkeypatch.setattr("resilient.state.small_state.gradients._MAX_FURTHER", 0)
     build = BUILDS[name]
     torch.manual_seed(5)
     unbroken = Run(Protected(), build).train(8)
@@ -249,7 +247,7 @@ def test_interrupted_and_entered_again(name, where, reuse, monkeypatch):
     again = Run(protected, build, ResumePoint.in_memory(step, (0,)), model)
     assert again.step == step
     assert_same(state_of(again.objects), expected)
-    assert all(p.grad is None or not p.grad.any() for p in again.model.parameters())
+    assert all(p.grad is None for p in again.model.parameters())
     again.train(8 - step)
     assert_same(state_of(again.objects), state_of(unbroken.objects))
 

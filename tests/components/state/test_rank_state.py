@@ -32,6 +32,7 @@ from resilient.state.objects.values import _KIND, Converter
 from resilient.state.protect import Protected
 from resilient.state.small_state import rank_state
 from resilient.state.small_state.rank_state import RankState
+from resilient.state.small_state.record import record_of
 from resilient.state.snapshot import StateSnapshot
 from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_until
@@ -323,36 +324,32 @@ class Fabric:
 @pytest.mark.parametrize("kind", [Meter, resilient.State])
 @pytest.mark.parametrize(("holder", "part"), [(Uploader, "meter"), (Fabric, "callbacks.0")])
 @pytest.mark.parametrize("is_protected", [False, True])
-def test_state_in_a_thread_or_in_fabric_is_named_once(kind, holder, part, is_protected):
-    saver, meter, notes = kind(), Meter(), []
+def test_state_in_a_thread_or_in_fabric_is_suspected(kind, holder, part, is_protected, suspects):
+    saver, meter = kind(), Meter()
     saver.helper = holder(meter)
-    state = attached({"saver": saver} | ({"meter": meter} if is_protected else {}), notes=notes)
+    state = attached({"saver": saver} | ({"meter": meter} if is_protected else {}))
     if holder is Uploader:
         saver.helper.todo.put("best.pt")
         saver.helper.start()
         saver.helper.join()
+    meter.total += 1
     state.commit(1)
-    assert not notes
-    for step in (2, 3):
-        meter.total += 1
-        state.commit(step)
-    named = [line.partition(" has changed")[0] for line in notes]
-    assert named == ([] if is_protected else [f"rank 0: saver.helper.{part}"])
+    state.detach(resets=True)
+    assert suspects == ([] if is_protected else [f"saver.helper.{part}.total"])
 
 
-def test_state_in_a_thread_that_is_created_later_is_named():
-    state = attached({"saver": (saver := Meter())}, notes=(notes := []))
-    saver.helper = threading.Timer(1, print)
+@pytest.mark.parametrize("has_state", [False, True])
+def test_state_in_a_thread_that_is_created_later_is_suspected(has_state, suspects):
+    state = attached({"saver": (saver := Meter())})
+    saver.helper = Uploader(Meter()) if has_state else threading.Timer(1, print)
     state.commit(1)
-    assert not notes
-    saver.helper = Uploader(Meter())
-    state.commit(2)
-    assert len(notes) == 1 and "saver.helper.meter" in notes[0]
+    state.detach(resets=True)
+    assert ("saver.helper.meter" in suspects) == bool(suspects) == has_state
 
 
 @pytest.mark.parametrize("is_committed", [False, True])
-def test_a_patch_is_named_only_if_it_outlasts_a_step(is_committed):
-    state, model, owner = Protected(note=(notes := []).append), nn.Linear(1, 1), Meter()
+def test_a_patch_is_left_out_only_if_it_outlasts_a_step(is_committed):
+    state, model, owner = Protected(), nn.Linear(1, 1), Meter()
     objects = {"model": model, "sgd": torch.optim.SGD(model.parameters())}
     objects["x"] = Attributes({"0": owner})
     state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
@@ -361,9 +358,8 @@ def test_a_patch_is_named_only_if_it_outlasts_a_step(is_committed):
     owner.forward = lambda: None
     if is_committed:
         state.commit(2)
-    state.state_copies()
-    state.rank_state.detach(resets=True)
-    assert ["x.0.forward has changed" in line for line in notes] == [True] * is_committed
+    values = record_of(state.rank_state.by_step[1 + is_committed]).values
+    assert ("x.(left out)" in values) == is_committed
 
 
 def test_an_alias_of_a_parameter_or_a_buffer_follows_the_new_model():

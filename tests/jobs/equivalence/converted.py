@@ -17,6 +17,7 @@ from tests.jobs.equivalence.table import all_rows
 
 @resilient.train(exact=sys.argv[3] == "exact")
 def main(job, out, name, layout, *faults):
+    job.mark_handled("tests.jobs.equivalence.recording")  # the notes of the test
     stops = [int(fault.partition(":")[2]) for fault in faults if fault.startswith("stop:")]
     if stops:
         register_optimizer_step_post_hook(lambda *_: job.step + 1 in stops and job.stop())

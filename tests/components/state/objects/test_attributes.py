@@ -1,10 +1,9 @@
-"""Each attribute of a module, a callback or a plain object is restored, or is named in a line."""
+"""Each attribute of a module, a callback or a plain object is restored, or is suspected."""
 
 from __future__ import annotations
 
 import enum
 import http
-import itertools
 import sys
 import threading
 import types
@@ -42,17 +41,20 @@ class Rank:
             "plain": lambda: self.holder,
         }[kind]()
         self.path = "x" if kind == "plain" else "x.0"
-        self.notes: list[str] = []
-        self.state = attached({"x": given}, notes=self.notes)
+        self.state = attached({"x": given})
 
     def take_over(self, old: Rank, step: int = 5) -> None:
+        """Restore a step of a rank that was killed."""
         self.state.restore(committed(old.state, step), old.state.by_step[step])
         self.state.settle(None)
+        self.state.unrestored.restored()
 
-    @property
-    def named(self) -> list[str]:
-        paths = [line.partition(" has changed")[0].partition(": ")[2] for line in self.notes]
-        return [path.replace(f"{self.path}.", "") for path in paths]
+    def interrupt(self) -> None:
+        self.state.commit(5)
+        self.state.detach(resets=True)
+
+    def names(self, suspects: list[str]) -> list[str]:
+        return [path.removeprefix(f"{self.path}.") for path in suspects]
 
 
 def deep(value):
@@ -84,7 +86,7 @@ CHANGES = {  # the first value, its change, and how to read it
 
 @pytest.mark.parametrize("kind", HOLDERS)
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_change_is_restored(kind, change):
+def test_a_change_is_restored(kind, change, suspects):
     make, write, read = CHANGES[change]
     for name in ("value", "_value", "cached"):
         old, new = Rank(kind, **{name: make()}), Rank(kind, **{name: (first := make())})
@@ -94,7 +96,7 @@ def test_a_change_is_restored(kind, change):
         new.take_over(old)
         assert read(getattr(new.holder, name)) == read(after) != read(make())
         assert (getattr(new.holder, name) is first) == (after is before)
-        assert old.notes == new.notes == []
+        assert not suspects
 
 
 @pytest.mark.parametrize("kind", HOLDERS)
@@ -126,7 +128,7 @@ def test_only_the_changed_options_return(kind):
 
 @pytest.mark.parametrize("kind", HOLDERS)
 @pytest.mark.parametrize("moment", ["fault", "comparison"])
-def test_large_data_is_read_only_when_it_matters(kind, moment, monkeypatch):
+def test_large_data_is_read_only_when_it_matters(kind, moment, monkeypatch, suspects):
     rank = Rank(kind, data=numpy.zeros(1 << 22), same=numpy.zeros(1 << 22))
     with monkeypatch.context() as patches:
         patches.setattr(marks, "_content_of", None)
@@ -134,18 +136,17 @@ def test_large_data_is_read_only_when_it_matters(kind, moment, monkeypatch):
         rank.holder.data[7] = 1
         rank.state.commit(6)
     rank.state.detach(resets=True) if moment == "fault" else rank.state.commit(8)
-    assert rank.named[0] == "data" and "the steps before now lack" in rank.notes[0]
+    assert rank.names(suspects) == ["data"]
 
 
 @pytest.mark.parametrize("kind", HOLDERS)
-def test_large_data_is_named_if_its_rank_has_died_before_it_could_look(kind):
+def test_large_data_is_suspected_if_its_rank_has_died_before_it_could_look(kind, suspects):
+    Rank(kind, data=numpy.zeros(1 << 22)).interrupt()
+    assert not suspects
     old, new = (Rank(kind, data=numpy.zeros(1 << 22)) for _ in range(2))
     old.holder.data[7] = 1
     new.take_over(old)
-    assert [line.partition(" is as")[0] for line in new.notes] == [f"{new.path}.data"]
-    survivor = Rank(kind, data=numpy.zeros(1 << 22))
-    survivor.take_over(survivor)
-    assert not survivor.notes
+    assert new.names(suspects) == ["data"]
 
 
 class Scripted(nn.Linear):
@@ -177,45 +178,38 @@ def test_the_attributes_of_torchscript_and_of_a_wrapper_are_restored():
     assert not scripted.training
 
 
-def test_what_no_mark_can_see_is_named_at_a_restore(monkeypatch):
+def test_what_no_mark_can_see_is_suspected_even_by_a_survivor(monkeypatch, suspects):
     monkeypatch.setattr(marks, "MAX_COST", 1 << 20)
-    constant = numpy.frombuffer(bytes(1 << 21))
-
-    def make():
-        values = {"data": numpy.zeros(1 << 20), "ids": itertools.count(), "constant": constant}
-        return Rank("module", **values, lock=threading.Lock(), act=torch.relu)
-
-    old, new = make(), make()
-    new.take_over(old)
-    assert not old.notes
-    assert [line.partition(" is as")[0] for line in new.notes] == ["x.0.data", "x.0.ids"]
+    values = {"data": numpy.zeros(1 << 20), "constant": numpy.frombuffer(bytes(1 << 21))}
+    Rank("module", **values, lock=threading.Lock(), act=torch.relu).interrupt()
+    assert suspects == ["x.0.data"]
 
 
 @pytest.mark.parametrize("kind", ["module", "callback"])
 @pytest.mark.parametrize("value", [torch.tanh, nn.Linear(1, 1), iter([1]), [print]], ids=type)
-def test_what_cannot_be_copied_is_named_once_with_its_flags(kind, value):
+def test_what_cannot_be_copied_is_suspected_with_its_flags(kind, value, suspects):
     old, new = (Rank(kind, helper=None, _is_ready=False, count=0) for _ in range(2))
     old.state.commit(1)
     vars(old.holder).update(helper=value, _is_ready=True, count=1)
     old.state.commit(2)
     new.take_over(old)
-    assert old.named == ["helper", "_is_ready"]
+    assert new.names(suspects) == ["_is_ready", "helper"]
     assert (new.holder.helper, new.holder._is_ready, new.holder.count) == (None, False, 1)
 
 
-def test_a_flag_for_a_hook_is_not_restored():
+def test_a_flag_for_a_hook_is_not_restored(suspects):
     old, new = Rank("module", _is_hooked=False), Rank("module", _is_hooked=False)
     old.holder.register_forward_hook(lambda *_: None)
     old.holder._is_hooked = True
     new.take_over(old)
-    assert old.named == ["_is_hooked"] and not new.holder._is_hooked
+    assert new.names(suspects) == ["<hooks>", "_is_hooked"] and not new.holder._is_hooked
 
 
-def test_a_module_keeps_no_large_attribute():
+def test_a_module_keeps_no_large_attribute(suspects):
     old, new = (Rank("module", table=None, cached_length=0, count=0) for _ in range(2))
     vars(old.holder).update(table=torch.ones(1 << 19), cached_length=9, count=1)
     new.take_over(old)
-    assert old.named == ["table", "cached_length"]
+    assert new.names(suspects) == ["cached_length", "table"]
     assert (new.holder.table, new.holder.cached_length, new.holder.count) == (None, 0, 1)
 
 
@@ -233,22 +227,21 @@ def test_a_growing_list_in_a_module_is_copied_only_up_to_the_limit(make, num_kep
     rank = Rank("module", outputs=[], total=None)
     rank.holder.outputs += [make() for _ in range(num_kept)]
     rank.state.commit(1)
-    assert not rank.notes
+    assert list(rank.state._objects["x"].read()) == ["outputs"]
     rank.holder.total = torch.zeros(1 << 16)  # only both together are too much
     rank.state.commit(2)
-    assert rank.named == ["outputs"] and "may have only 1 MiB" in rank.notes[0]
     assert list(rank.state._objects["x"].read()) == ["total", "(left out)"]
 
 
 def test_the_module_of_a_framework_has_the_limit_except_for_its_public_tensors():
-    module, notes = nn.Identity(), []
-    state = attached({"model": module, "x": Attributes({"0": module})}, notes=notes)
+    module = nn.Identity()
+    state = attached({"model": module, "x": (fields := Attributes({"0": module}))})
     module._batch = [torch.ones(1 << 19)]
     module.output = types.SimpleNamespace(logits=torch.ones(1 << 19))
     assert not state.commit(1).tensors
-    assert len(notes) == 1 and "x.0._batch, x.0.output has changed" in notes[0]
+    assert fields.read()["(left out)"] == [("0", "_batch"), ("0", "output")]
     module.queue, module.losses = torch.ones(1 << 19), [torch.ones(()) for _ in range(300)]
-    assert list(state.commit(2).fields) == ["x.0.queue"] and len(notes) == 1
+    assert list(state.commit(2).fields) == ["x.0.queue"]
     assert len(state._objects["x"].read()["0.losses"]) == 300
 
 
@@ -278,35 +271,36 @@ def test_a_view_that_repeats_its_elements_is_not_expanded(name):
     assert mark.has_changed()
 
 
-def test_a_plain_object_may_have_a_helper_but_gets_no_module():
-    rank = Rank("plain", writer=types.SimpleNamespace(write=print, num_lines=0))
+def test_a_plain_object_may_have_a_helper_but_gets_no_module(suspects):
+    rank, new = (
+        Rank("plain", writer=types.SimpleNamespace(write=print, num_lines=0)) for _ in "ab"
+    )
     rank.holder.writer.num_lines += 1
-    rank.state.commit(1)
-    assert rank.named == ["writer"]
+    new.take_over(rank, 1)
+    assert new.names(suspects) == ["writer"]
     rank.holder.values.append(nn.Linear(1, 1))
     with pytest.raises(ConfigError, match="is a Linear inside another object"):
         rank.state.commit(2)
 
 
-def test_a_submodule_of_another_class_is_named():
-    model, notes = nn.Sequential(nn.Dropout()), []
-    state = attached({"model": model}, notes=notes)
+def test_a_submodule_of_another_class_is_suspected(suspects):
+    state = attached({"model": (model := nn.Sequential(nn.Dropout()))})
     state.commit(1)
     model[0] = nn.Identity()
     state.follow_modules([])
     state.commit(2)
-    assert len(notes) == 1 and "model.0 has changed" in notes[0]
+    assert suspects == ["model.0"]
 
 
-def test_a_parameter_of_another_type_is_named_at_its_commit():
+def test_a_parameter_of_another_type_gets_a_warning(capfd):
     rank = Rank("module")
     rank.holder.bias.data = rank.holder.bias.data.double()
-    rank.state.commit(5)
-    assert rank.named == ["bias"] and "a fault would now end the job" in rank.notes[0]
+    rank.state.commit(4)
+    assert "x.0.bias has got another shape or type" in capfd.readouterr().err
 
 
 @pytest.mark.filterwarnings("ignore:.*weight_norm")
-def test_the_modules_of_torch_need_no_field_and_no_line():
+def test_the_modules_of_torch_need_no_field_and_no_suspicion(suspects):
     layers = [nn.Linear(4, 4) for _ in range(3)]
     prune.identity(layers[0], "weight")
     model = nn.Sequential(
@@ -316,8 +310,7 @@ def test_the_modules_of_torch_need_no_field_and_no_line():
         nn.TransformerEncoderLayer(4, 2, 4),
         nn.LSTM(4, 4),
     )
-    notes: list[str] = []
-    state = attached({"model": model}, notes=notes, others=[*model.parameters(), *model.buffers()])
+    state = attached({"model": model}, others=[*model.parameters(), *model.buffers()])
     for step in (1, 2, 3):
         model(torch.ones(2, 4))[0].sum().backward()
         torch.optim.SGD(model.parameters()).step()
@@ -326,7 +319,8 @@ def test_the_modules_of_torch_need_no_field_and_no_line():
         snapshot = committed(state, step)
     state.restore(snapshot, state.by_step[3])
     state.settle(None)
-    assert not notes and state._objects["model"].read() == {}
+    state.unrestored.restored()
+    assert not suspects and state._objects["model"].read() == {}
 
 
 def test_a_step_makes_no_call_for_each_submodule():
@@ -360,10 +354,10 @@ class Base:
 def test_the_class_decides_what_belongs_to_a_framework():
     trainer = type("Installed", (Base,), {"__module__": "installed.trainer"})()
     fields = Attributes({"trainer": trainer}, ["framework"])
-    attached({"x": fields}, notes=(notes := []))
+    attached({"x": fields})
     trainer.step()
     vars(trainer).update(setting=2, _private=1, epoch=3, other=Base())
-    assert fields.read() == {"trainer.setting": 2, "trainer.epoch": 3} and not notes
+    assert fields.read() == {"trainer.setting": 2, "trainer.epoch": 3}
 
 
 def test_an_optimizer_in_a_module_is_found_under_any_name_and_in_any_package():

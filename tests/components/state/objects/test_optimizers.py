@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import gc
 import itertools
-import re
 import threading
 import weakref
 from pathlib import Path
-from types import ModuleType
 
-import msgspec
 import numpy
 import pytest
 import torch
@@ -184,97 +181,36 @@ class WithLeftOut(torch.optim.SGD):
             self.tick()
 
 
-def test_what_is_not_restored_is_named_once():
-    notes = []
-    protected = Protected(note=notes.append)
-    train(protected, *enter(protected, WithLeftOut), range(3))
+def test_what_is_not_restored_is_suspected(suspects):
+    train(protected := Protected(), *enter(protected, WithLeftOut), range(3))
+    assert suspects == ["optimizer.group", "optimizer.is_ready", "optimizer.lock"]
     protected.state_copies()
-    train(protected, *enter(protected, WithLeftOut, ResumePoint.in_memory(3, (0,))), [3])
-    assert [re.split(", which|, but|, because", line)[0] for line in notes] == [
-        "rank 0: optimizer.logbook, optimizer.tick.times has changed",
-        "a fault does not restore optimizer.lock, optimizer.group, optimizer.is_ready",
-        "optimizer.ticks is as the set-up has made it",
-    ]
+    protected.rank_state.detach(resets=True)
+    assert suspects[3:] == ["optimizer.logbook.num_lines", "optimizer.tick.times"]
 
 
-TOTALS = {"global": 0}
+@pytest.mark.parametrize("is_survivor", [False, True])
+def test_state_that_only_state_dict_knows_is_suspected(is_survivor, suspects):
+    counts = [0]
 
-
-class Reporter:
-    @property
-    def total(self):
-        return TOTALS["global"]
-
-
-def with_outside_state(place):
-    """Return a class whose `state_dict()` has values from outside. Its third step changes one."""
-    counts, of_hook, unread, in_cpp = [0], [0], [0], torch.Generator()
-
-    class Outside(kinds.OwnFormat):
+    class Outside(Counting):
         total = 0
 
-        def __init__(self, params):
-            super().__init__(params)
-            self.count, self.first, self.reporter = 0, params[0], Reporter()
-            self.first.sums = torch.zeros(3)
-            self.register_state_dict_post_hook(lambda _, saved: saved | {"hook": of_hook[0]})
-
         def step(self, closure=None):
-            self.count += 1
-            self.first.data += 1
-            if self.count >= 3:
-                {
-                    "state_dict.counts": lambda: counts.append(1),
-                    "Outside.total": lambda: setattr(Outside, "total", self.count),
-                    "model.0.weight.sums": lambda: self.first.sums.data.add_(1),
-                    "model.0.weight.late": lambda: setattr(self.first, "late", 1),
-                    "state_dict.in_cpp": lambda: in_cpp.manual_seed(self.count),
-                    "of_hook": lambda: of_hook.append(1),
-                    "TOTALS": lambda: TOTALS.update({"global": TOTALS["global"] + 1}),
-                    "nowhere": lambda: unread.append(1),
-                }[place]()
+            Outside.total += 1
+            counts[0] += 1
 
         @torch.no_grad()
         def state_dict(self):
-            self.first.zero_()  # a call would do harm
-            values = [counts, self.total, in_cpp, self.reporter.total, self.count, self.first]
-            values += self.first.sums, getattr(self.first, "late", None)
-            return super().state_dict() | {"step": values}
+            raise AssertionError("a call may do harm")
 
-    return Outside
-
-
-@pytest.mark.parametrize(
-    "place",
-    [
-        *("state_dict.counts", "Outside.total", "model.0.weight.sums", "model.0.weight.late"),
-        *("state_dict.in_cpp", "of_hook", "TOTALS", "nowhere"),
-    ],
-)
-def test_state_that_only_state_dict_knows_is_named_at_the_commit_of_its_first_change(place):
-    notes = []
-    model, optimizer = enter(protected := Protected(note=notes.append), with_outside_state(place))
-    train(protected, model, optimizer, range(2))
-    assert not notes
-    for step in (2, 3):
-        train(protected, model, optimizer, [step])
-        is_named = [note.partition(",")[0].endswith(f"{place} has changed") for note in notes]
-        assert is_named == ([] if place == "nowhere" else [True]), notes
-    assert optimizer.first.min() > 3
-
-
-@pytest.mark.parametrize(
-    "code", ["globals()[name]", "getattr(own, name)", "own.__dict__[name]", "own.other"]
-)
-def test_what_state_dict_takes_under_a_computed_name_is_named(code):
-    module, notes = ModuleType("helper"), []
-    vars(module).update(own=module, total_1=0, other=0)
-    exec(f"def read(self):\n name = f'total_{{self.rank}}'\n return {code}", vars(module))
-    kind = type("Computed", (Counting,), {"state_dict": module.read})
-    objects = enter(protected := Protected(note=notes.append), kind)
-    module.total_1 = 1
-    train(protected, *objects, range(1))
-    assert ["helper.total_1 has changed" in note for note in notes] == [True] * ("name" in code)
+    train(protected := Protected(), *enter(protected, Outside), range(2))
+    protected.state_copies()
+    protected.rank_state.detach(resets=is_survivor)
+    enter(protected, Outside, ResumePoint.in_memory(2, (0,)))
+    names = sorted(name.rpartition("Outside.")[2] for name in suspects)
+    seen = "total" if is_survivor else "optimizer.state_dict()"
+    assert names == sorted(["optimizer.step.counts", seen])
 
 
 def test_a_key_that_the_training_deletes_from_a_group_stays_deleted():
@@ -303,25 +239,6 @@ def test_a_step_that_knows_the_number_of_ranks_is_noticed():
     train(protected := Protected(), *enter(protected, Scaling), range(1))
     (entry,) = protected.live.registry.optimizers
     assert entry.reads_world_size
-
-
-def test_what_state_dict_takes_from_native_code_or_a_large_value_is_named_after_a_fault():
-    class Native(Counting):
-        def state_dict(self):
-            return {"native": msgspec.to_builtins(large)}
-
-    notes, large = [], torch.zeros(1 << 21)
-    protected = Protected(note=notes.append)
-    train(protected, *enter(protected, Native), range(2))
-    protected.state_copies()
-    assert not notes
-    enter(protected, Native, ResumePoint.in_memory(2, (0,)))
-    paths = {path for note in notes for path in note.partition(" is as the set")[0].split(", ")}
-    assert paths == {
-        "state_dict.large",
-        f"{Native.__qualname__}.state_dict",
-        "the state behind to_builtins()",
-    }
 
 
 class Prepared(torch.optim.Adagrad):

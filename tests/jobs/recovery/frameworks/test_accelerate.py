@@ -31,13 +31,6 @@ def test_killed_ranks_change_neither_the_model_nor_the_accuracies(
     assert_same_state(run, reference(unbroken, "accelerate", *arguments))
 
 
-@pytest.mark.cpu_only
-def test_a_line_names_a_lost_setting_of_the_accelerator(launch):
-    faults = ["--inject=raise:rank=1,step=4"]
-    run = finish(launch, "accelerate", "--regroup=2", "--epochs=1", faults=faults)
-    assert " accelerator.gradient_accumulation_steps is as the set-up" in run.stderr, run.text()
-
-
 def test_the_learning_rate_does_not_depend_on_lost_ranks(launch, unbroken):
     """Accelerate's schedulers make a step for each rank."""
     faults = ("--replace=no", "--inject=kill:rank=1,step=8")

@@ -43,6 +43,6 @@ def test_kills_and_a_new_start_change_no_bit(layout, launch, references, tmp_pat
     assert first.generations == 3 and second.plans()[0].resume_point.step >= 10, first.text()
     assert len(expected) >= len(ON_ANY_MESH)
     torch.testing.assert_close(final_state(second.out), expected, rtol=0, atol=0)
-    for words in ("does not restore", "begins again", "as the set-up", "differs between the ranks"):
+    for words in ("does not restore", "to verify the recovery", "differs between the ranks"):
         assert words not in first.stderr + second.stderr, first.text()
     assert ("only on the same mesh" in first.stderr) == (layout == "FSDP2"), first.text()

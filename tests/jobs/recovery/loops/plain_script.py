@@ -23,12 +23,11 @@ class Progress:
 
 
 class Calls:
-    count = handled = 0
+    count = 0
 
     @classmethod
     def note(cls):
         cls.count += 1
-        cls.handled += 1
 
 
 progress = Progress()
@@ -60,7 +59,7 @@ def main(job):
     model = DDP(torch.nn.Linear(4, 8))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     stats = resilient.State(best=9e9, total=0.0, weights=None)
-    job.mark_handled("Calls.handled")
+    job.mark_handled("Calls.count")
     job.protect(model=model, optimizer=optimizer, stats=stats, progress=progress)
     for step in range(job.step, 12):
         for _ in range(num_microbatches):

@@ -29,7 +29,6 @@ parser.add_argument("--precision", default="no")
 parser.add_argument("--epochs", type=int, default=4)
 parser.add_argument("--no-dropout", action="store_true")
 parser.add_argument("--no-metric", action="store_true", help="save no sums of single ranks")
-parser.add_argument("--regroup", type=int, default=-1, help="accumulate from this step on")
 parser.add_argument("--die", action="append", default=[])
 script_parts.add_arguments(parser)
 ARGS = parser.parse_args()
@@ -86,8 +85,6 @@ def main(job: resilient.Job) -> None:
     for epoch in job.epochs(ARGS.epochs):
         for x, y in loader:
             script_parts.pass_gate(ARGS, job.step)
-            if job.step == ARGS.regroup:
-                accelerator.gradient_accumulation_steps = 2
             with accelerator.accumulate(model):
                 logits = model(x)
                 metric.update(logits, y)
