@@ -247,6 +247,9 @@ class Hooks(Protocol):
     def begin_pass(self) -> bool:
         """Handle the first request to an iterator. Return False if it may only show batches."""
 
+    def is_in_loop(self) -> bool:
+        """Return whether the body of a `for` statement over the newest pass is running."""
+
     def ask_to_look(self) -> None:
         """Handle a further request to such an iterator. Raise ConfigError if the script trains."""
 

@@ -243,7 +243,8 @@ class KeptLoader(StandIn, Replicated):
 
     def _batches(self, opened: list[NewPass]) -> Iterator[Any]:
         hooks, reader = self._hooks, self._reader
-        if (self._is_looping and self.num_done) or not hooks.begin_pass():
+        is_further = self._is_looping and (self.num_done or hooks.is_in_loop())
+        if is_further or not hooks.begin_pass():
             for batch in self._look(opened):
                 yield batch
                 hooks.ask_to_look()

@@ -367,7 +367,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         hooks = self._hooks
         if not hooks.protected:
             self.end_epoch()
-        if (self._loop is not None and self.num_done) or not hooks.begin_pass():
+        is_further = self._loop is not None and (self.num_done or hooks.is_in_loop())
+        if is_further or not hooks.begin_pass():
             yield from self._look()
             return
         loop = self._loop = object()

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 
 from resilient.checks.reads import NUM_STEPS
+from resilient.data.beside.consumers import IteratorCall, Place, is_in_body
 from resilient.data.beside.passes import Passes
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.data.loader import READ_TWICE, JobLoader
@@ -39,6 +40,7 @@ from resilient.protocol.model import BadBatch
 from resilient.state.gather import maxima, reduce_words
 from resilient.torch_private import ddp
 
+_PACKAGES = ("resilient.data", "resilient.data.beside", "resilient.loop")
 _BLAMED = "_resilient_batch"  # the attribute of an error that `BatchHooks.blame` sets
 
 
@@ -80,6 +82,7 @@ class BatchHooks:
         self._at_first_request, self._verify = at_first_request, verify
         self.writes, self._first_passes, self._handled = Writes(), first_passes, handled
         self._place = ""  # the lines of the script that have begun the current pass
+        self._reader: Place | None = None  # the instruction that has made its first request
         self._steps_of_pass: set[int] = set()  # those in which this pass has given a batch
         self._num_updates = 0  # that of the steps, when this pass began
 
@@ -238,12 +241,18 @@ class BatchHooks:
             its.f_lineno for its in frames if is_script_module(its.f_globals.get("__name__", ""))
         ]
         self._place = " ".join(map(str, lines))
+        outside = (its for its in frames if its.f_globals.get("__package__") not in _PACKAGES)
+        self._reader = IteratorCall.of(next(outside)).place
         if self.is_on_trial:
             return True
         may_train = self._epochs.may_train(self._place)
         if may_train and self.loader in self._epochs.new_loaders.loaders:
             self._epochs.new_loaders.restore_writes(self)
         return may_train
+
+    def is_in_loop(self) -> bool:
+        frames = (its for its, _ in traceback.walk_stack(sys._getframe(1)))
+        return self._reader is not None and is_in_body(self._reader, frames)
 
     def end_look(self) -> None:
         """Take back a batch at which the script has only looked, because another pass begins."""

@@ -1,1 +1,1 @@
-"""Protected loaders that repeat beside the one that ends the epoch. Begin with passes.py."""
+"""Protected loaders that repeat beside another one. Begin to read at passes.py."""

@@ -11,7 +11,7 @@ import functools
 import gc
 import inspect
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import CodeType, FrameType, GeneratorType
 from typing import Any, NamedTuple
 
@@ -25,7 +25,7 @@ _WRAPPERS = (tuple, zip, map, filter, enumerate, itertools.islice)
 _MAX_WRAPPERS = 4
 
 
-class Request(NamedTuple):
+class IteratorCall(NamedTuple):
     """A call of `iter` or `next`.
 
     Attributes:
@@ -37,12 +37,12 @@ class Request(NamedTuple):
     place: Place
 
     @staticmethod
-    def of(frame: FrameType) -> Request:
+    def of(frame: FrameType) -> IteratorCall:
         generators = []
         while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:
             generators.append(frame)
             frame = frame.f_back
-        return Request(generators, (frame.f_code, frame.f_lasti))
+        return IteratorCall(generators, (frame.f_code, frame.f_lasti))
 
     @property
     def is_of_loop(self) -> bool:
@@ -74,6 +74,20 @@ def _is_in_loop(code: CodeType, offset: int) -> bool:
             todo.add(index + 1)
         todo -= seen
     return bool(todo)
+
+
+@functools.lru_cache(maxsize=64)
+def _body_of(code: CodeType, offset: int) -> range:
+    """Return the offsets in the body of a `for` statement, or none for another instruction."""
+    found = (one for one in dis.get_instructions(code) if one.offset == offset)
+    return next(
+        (range(offset + 1, one.argval) for one in found if one.opname == "FOR_ITER"), range(0)
+    )
+
+
+def is_in_body(place: Place, frames: Iterable[FrameType]) -> bool:
+    """Return whether one of the frames runs the body of the `for` statement at this place."""
+    return any(its.f_code is place[0] and its.f_lasti in _body_of(*place) for its in frames)
 
 
 def _computes(code: CodeType) -> bool:

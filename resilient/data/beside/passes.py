@@ -26,12 +26,12 @@ import sys
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 import msgspec
 
 from resilient.data.beside import consumers
-from resilient.data.beside.consumers import Place, Request
+from resilient.data.beside.consumers import IteratorCall, Place
 from resilient.errors import ConfigError
 from resilient.evidence.suspicions import suspect
 from resilient.state.small_state.rng import RandomState
@@ -143,6 +143,8 @@ class Passes:
         self._has_heir = self._is_heir = False  # any iterator may resume it; the requesting one may
         self._is_cycled = False  # the requesting iterator is read by a cycle
         self._early: weakref.ref[Any] | None = None  # `next` has read it before any leader
+        self._requester: weakref.ref[_WatchedPass] | None = None  # it has had its first request
+        self._owner: weakref.ref[_WatchedPass] | None = None  # it has the pass
         self._are_cycled: dict[Place, bool] = {}  # by the place of `iter`
 
     def join(self, group: PassGroup, name: str, hooks: Any) -> None:
@@ -189,14 +191,14 @@ class Passes:
         group, self._is_heir = self._group, False
         if group is None:
             return False
-        request, is_in_steps = Request.of(sys._getframe(2)), group.is_in_steps()
+        request, is_in_steps = IteratorCall.of(sys._getframe(2)), group.is_in_steps()
         self._is_heir = self._is_restored and self._pass.is_open and self._may_resume(request)
         self._has_heir |= self._is_heir
         if is_in_steps and not self._is_heir:
             self._pass = self._pass._replace(is_next_unread=True)
         return self._is_heir and self.is_beside
 
-    def _may_resume(self, request: Request) -> bool:
+    def _may_resume(self, request: IteratorCall) -> bool:
         group = self._group
         assert group is not None
         if group.epoch is None:
@@ -219,7 +221,7 @@ class Passes:
         caller = sys._getframe(2)
         return _WatchedPass(self, batches, (caller.f_code, caller.f_lasti), self._is_heir)
 
-    def begin(self, iterator: _WatchedPass, request: Request) -> None:
+    def begin(self, iterator: _WatchedPass, request: IteratorCall) -> None:
         """Find out from the first request to an iterator whether the loader leads."""
         group, repeaters = self._group, request.repeaters
         assert group is not None
@@ -236,11 +238,21 @@ class Passes:
             is_in_step = group.head is not None and not self._hooks.is_after_batches
             self.is_beside |= self._is_cycled or is_in_step
             is_early = group.head is None and not request.is_of_loop
-            self.is_look = self.is_beside and (is_early or self._is_cycle_in_use)
+            # Debuggers and tracebacks can keep an old iterator alive. So that alone makes no look.
+            is_for_steps = iterator.is_before_steps or self._is_cycled or bool(repeaters)
+            is_second = self._is_cycle_in_use and not is_for_steps
+            self.is_look = self.is_beside and (is_early or is_second)
+            if is_for_steps and not self.is_look:
+                self._retire_iterator()
+            self._requester = weakref.ref(iterator)
             self.was_read |= not self.is_look
             self._early = weakref.ref(iterator) if is_early else None
             self._check_generators(repeaters)
         self._has_heir &= not (self.is_look and iterator.is_heir)
+
+    def _retire_iterator(self) -> None:
+        if self.is_beside and self._owner is not None and (old := self._owner()) is not None:
+            old.retire()
 
     def _has_cycle(self, iterator: _WatchedPass, *, is_driven: bool) -> bool:
         if iterator.place not in self._are_cycled:
@@ -253,7 +265,7 @@ class Passes:
         if self.is_beside:
             self._hooks.loader.restart()
         group.head, self.is_beside, self._pass, self.cycle = head, False, _SavedPass(), None
-        self.was_read, self.has_led = False, True
+        self.was_read, self.has_led, self._requester = False, True, None
         for other in group.members:
             if other.was_read and not other.is_beside:
                 other._follow_leader()
@@ -298,7 +310,7 @@ class Passes:
             self._pass = self._pass._replace(epoch=self._hooks.current_epoch)
         if self._is_cycled and self._pass.in_cycle is None:
             self._pass = self._pass._replace(in_cycle=0)
-        self._is_restored = False
+        self._is_restored, self._owner = False, self._requester
 
     def end(self, *, is_dropped: bool) -> None:
         self._pass = self._pass._replace(is_open=not is_dropped, has_ended=not is_dropped)
@@ -356,9 +368,14 @@ class _WatchedPass(Iterator[Any]):
     def __init__(self, passes: Passes, batches: Iterator[Any], place: Place, is_heir: bool) -> None:
         self.passes, self.place, self.is_heir = passes, place, is_heir
         self._batches, self._is_new = batches, True
+        self.is_before_steps = not (passes._group and passes._group.is_in_steps())
+
+    def retire(self) -> None:
+        """End the pass, because another iterator takes the place of this one."""
+        self._batches = map(_refuse_second_pass, itertools.repeat(self.passes.name))
 
     def __next__(self) -> Any:
-        passes, request = self.passes, Request.of(sys._getframe(1))
+        passes, request = self.passes, IteratorCall.of(sys._getframe(1))
         if (group := passes._group) is None or passes not in group.members:
             return next(self._batches)
         passes.is_look = False
@@ -380,6 +397,13 @@ class _WatchedPass(Iterator[Any]):
         if isinstance(self._batches, _CycledPass):
             return self._batches.read(self)
         return next(self._batches)
+
+
+def _refuse_second_pass(name: str) -> NoReturn:
+    raise ConfigError(
+        f"the steps read two iterators over {name} in turns, but it has only one position: create "
+        "and protect a loader for each of them"
+    )
 
 
 class _CycledPass:

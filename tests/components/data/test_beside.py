@@ -107,6 +107,14 @@ def begun_again_across_epochs(*arguments):
     begun_again(*arguments, in_each_epoch=False)
 
 
+def with_old_iterators_alive(epochs, many, few, step):
+    kept = []
+    for _ in epochs:
+        kept.append(forever(few))
+        for batch in many:
+            step((batch, next(kept[-1])))
+
+
 def first_batch_in_each_step(epochs, many, few, step):
     for _ in epochs:
         for batch in many:
@@ -145,7 +153,7 @@ FORMS = [
     *(cycled, cycled_first, cycled_across_epochs, generator, generator_first_across_epochs),
     *(generator_of_each_epoch, generator_across_epochs, begun_again, begun_again_across_epochs),
     *(first_batch_in_each_step, whole_pass_in_each_step, until_it_ends, with_looks),
-    with_an_early_look,
+    *(with_an_early_look, with_old_iterators_alive),
 ]
 
 
