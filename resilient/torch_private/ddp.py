@@ -231,7 +231,8 @@ def fill_buckets(module: Any, order: list[int]) -> None:
     """
     inputs, old = _with_reducer[module], module.reducer  # it keeps autograd's nodes and streams
     old._remove_autograd_hooks()
-    params, is_sparse = ([values[index] for index in order] for values in inputs[:2])
+    params = [inputs.params[index] for index in order]
+    is_sparse = [inputs.is_sparse[index] for index in order]
     names = {place: inputs.names[index] for place, index in enumerate(order) if inputs.names}
     with _requiring_gradients(params):
         module._ddp_init_helper(params, is_sparse, names, module.static_graph)

@@ -95,7 +95,7 @@ MUTANTS = {
     ),
     "the gradients of an interrupted step stay": Mutant(
         "resilient/state/protect.py",
-        old="param.grad = None",
+        old="params[name].grad = None",
         new="pass",
         killer=PROTECT + "test_interrupted_and_entered_again[dirty-True-SGD]",
     ),

@@ -123,8 +123,13 @@ class Replicas:
         by_shard: dict[int, list[tuple[StateDigest, ...]]] = {}
         for report in reports:
             by_shard.setdefault(report.shard, []).extend(report.digests)
-        if not any(map(_differ, by_shard.values())):
-            return
+        if any(map(_differ, by_shard.values())):
+            self._handle_difference(reports)
+
+    def _handle_difference(self, reports: Sequence[_DigestReport]) -> None:
+        """Go back if that helps, and otherwise go on only if each rank still has its own values."""
+        live, point = self._live, self._context.resume_point
+        assert live.committed is not None
         text = f"the replicas have begun to differ shortly before step {point.step}"
         can_return = self._memory.is_on and self._is_whole
         can_return &= all(report.is_live for report in reports)

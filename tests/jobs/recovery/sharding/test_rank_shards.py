@@ -63,6 +63,12 @@ def test_a_later_comparison_finds_a_difference(launch) -> None:
     assert_models(run, expected("late"))
 
 
+@pytest.mark.slow
+def test_a_job_that_cannot_go_back_does_not_give_a_rank_the_values_of_another(launch) -> None:
+    run = run_job(launch, "late", "--memory-checkpoint-every=0", *kills("rank=1,step=3"), code=2)
+    assert "a rank has lost its own values" in run.stderr, run.text()
+
+
 @pytest.mark.parametrize("kind", [slow("owner"), slow("stateless")])
 def test_a_kill_between_the_collectives_of_the_optimizer(launch, kind: str) -> None:
     """Without optimizer state, the ranks are replicas. Shards always have memory checkpoints."""
