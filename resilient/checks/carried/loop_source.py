@@ -5,19 +5,28 @@ from __future__ import annotations
 import ast
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, TypeGuard
 
 from resilient.checks.carried.source_writes import (
     FORMS,
     POSITION,
     caches_in,
+    clocks_in,
     places_in,
     positions_in,
     positions_of,
     used_by,
     written_in,
 )
-from resilient.checks.liveness import FUNCTIONS, Loop, Names, filled_by, read_by, stored
+from resilient.checks.liveness import (
+    FUNCTIONS,
+    LiveVariables,
+    Loop,
+    Names,
+    filled_by,
+    read_by,
+    stored,
+)
 
 _HANDLE = re.compile(r"\.submit\(|(Thread|Process|Popen|async_save)\(|async_op=True")
 _ENDS_STEP = re.compile(r"step_due|sync_gradients|zero_grad\(|opt\w*\.step\(|\.step\(opt")
@@ -153,6 +162,37 @@ def _sets(name: str, node: ast.AST, of_loop: Names, counters: Names) -> bool:
     elif not isinstance(node, (ast.If, ast.With, ast.While, ast.Try, ast.ExceptHandler)):
         return name in stored(node)
     return any(_sets(name, its, of_loop, counters) for its in ast.iter_child_nodes(node))
+
+
+def setters_of(
+    name: str, function: ast.FunctionDef, loop: Loop, tree: ast.Module
+) -> list[ast.FunctionDef]:
+    """Return the functions that assign a variable with `nonlocal` or `global` while a loop runs."""
+    if name in stored(function.args, *function.body):
+        scopes = [its for its in ast.walk(function) if its is not function]
+    else:  # the others belong to the set-up
+        scopes = [its for its in tree.body if getattr(its, "name", "") in read_by(loop)]
+    is_flag = _is_stop_flag(name, function, loop)
+    return [its for its in scopes if _assigns_outside(name, its) and not is_flag]
+
+
+def is_set_first(name: str, helper: ast.FunctionDef, loop: Loop) -> bool:
+    """Return whether each turn of a loop lets a helper assign a variable before it reads it."""
+    first = next((its for its in loop.body if read_by(its) & {name, helper.name}), loop)
+    is_whole = name not in LiveVariables().before(helper.body, frozenset([name]))
+    return is_whole and helper.name in read_by(first) and not isinstance(first, ast.If)
+
+
+def _assigns_outside(name: str, node: ast.AST) -> TypeGuard[ast.FunctionDef]:
+    """Return whether a function assigns a variable of an outer scope that is no clock or cache."""
+    if not isinstance(node, ast.FunctionDef):
+        return False
+    scopes = (its for its in node.body if isinstance(its, (ast.Global, ast.Nonlocal)))
+    if not any(name in its.names for its in scopes) or name in clocks_in(node):
+        return False
+    if "signum" in stored(node.args) or "frame" in stored(node.args):  # a signal comes only once
+        return False
+    return any(_sets(name, its, stored(node.args), frozenset()) for its in node.body)
 
 
 def is_switched(name: str, loop: Loop) -> bool:

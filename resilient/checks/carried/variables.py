@@ -38,18 +38,20 @@ from resilient.checks.carried.corrections import Carried, Correction, LoopFindin
 from resilient.checks.carried.dead_code import DeadCode
 from resilient.checks.carried.helpers import UNKNOWN, ParsedFiles, helpers_in, is_helper, value_of
 from resilient.checks.carried.positions import LoopPositions
+from resilient.checks.carried.restored import ids_of, is_view_of
 from resilient.checks.liveness import (
     LiveVariables,
     Loop,
     Names,
     loops_around,
     outer_variables,
+    read_by,
     stored,
 )
 from resilient.data.variables import Writes
 from resilient.imports import is_script_module, may_be_edited
 from resilient.protocol.startup import read_settings
-from resilient.state.objects.marks import MAX_COMPARED, glance_at, ids_in, items_of, module_parts
+from resilient.state.objects.marks import MAX_COMPARED, glance_at, items_of, module_parts
 from resilient.state.objects.plain import State
 from resilient.state.objects.values import is_generator
 from resilient.state.objects.walk import (
@@ -110,7 +112,7 @@ class CarriedVariables:
             The variables. None: call again after the next step.
         """
         self._steps.add(step)
-        self._ids, self._has_loop, self._turn = _ids_of(self._protected), False, ""
+        self._ids, self._has_loop, self._turn = ids_of(self._protected), False, ""
         if self._emptied:  # the helpers may have left something in them this time
             self._emptied, self._followed = set(), set()
         stack = (its for its, _ in traceback.walk_stack(frame))
@@ -164,7 +166,8 @@ class CarriedVariables:
         # The next call of a helper may have other arguments, and so other variables.
         own = stored(function.args, *function.body) if self._has_loop else frozenset()
         changing = frozenset(name for name in own if type(values.get(name)) in ATOMS)
-        settings = values | {name: object() for name, its in values.items() if id(its) in self._ids}
+        given = set(map(id, self._protected))
+        settings = values | {name: object() for name, its in values.items() if id(its) in given}
         changing |= stored(
             *(its for its in function.body if loops and its.lineno > loops[0].lineno)
         )
@@ -195,8 +198,7 @@ class CarriedVariables:
             for name in names:
                 value = values.get(name, UNKNOWN)
                 if not (self._is_emptied(name, value) or loop_source.ends_with_step(name, loop)):
-                    first = loop_source.first_value(function, name, loop, tree)
-                    self._note_if_lost(name, value, first, loop, place)
+                    self._note_if_lost(name, value, tree, loop, place)
             caches = loop_source.unsteady_caches(loop, self._models_in(values)) & {*names}
             for name in sorted(its for its in caches if self._is_open(values.get(its))):
                 what = "fills it with values that may differ the next time"
@@ -268,16 +270,21 @@ class CarriedVariables:
         return key in self._clock_attributes[kind]
 
     def _note_if_lost(
-        self, name: str, value: Any, first: str | None, loop: Loop, place: str
+        self, name: str, value: Any, tree: ast.Module, loop: Loop, place: str
     ) -> None:
-        """Note a live variable if the loop changes it. `first` is a result of `first_value`."""
+        """Note a live variable if the loop changes it."""
+        first = loop_source.first_value(self._function, name, loop, tree)
         if type(value) in (bool, set) and source_writes.is_reminder(name, self._function):
             return
         if id(value) in self._ids:
             if first is not None and loop_source.is_switched(name, loop):
                 self._findings.note(name, place, Correction.ASSIGN)
         elif name not in stored(loop):
-            self._note_if_changed(name, value, loop, place)
+            setters = loop_source.setters_of(name, self._function, loop, tree)
+            if not setters:
+                self._note_if_changed(name, value, loop, place)
+            elif name not in source_writes.positions_in(self._function):
+                self._note_setters(name, setters, loop, place)
         elif first is None or self._loops.reads_loader(value):
             return
         elif loop_source.is_warm_up(name, self._function, loop):
@@ -287,6 +294,16 @@ class CarriedVariables:
             is_local = self._has_loop and not re.fullmatch(r"[-\d.]+|True|False", first)
             correction = Correction.LOADER if hasattr(type(value), "__next__") else Correction.STATE
             self._findings.note(name, place, correction, "None" if is_local else first)
+
+    def _note_setters(
+        self, name: str, setters: list[ast.FunctionDef], loop: Loop, place: str
+    ) -> None:
+        """Note a live variable that these functions assign."""
+        for helper in setters:
+            if helper.name not in read_by(loop):  # the source does not show when it runs
+                self._findings.suspect(name, place, "reads what a hook sets", Correction.STATE)
+            elif not loop_source.is_set_first(name, helper, loop):
+                self._findings.note(name, place, Correction.STATE, name)
 
     def _note_from_weights(
         self,
@@ -391,7 +408,8 @@ class CarriedVariables:
             for text in self._lost_of(source_writes.updated_in(function, clocks)):
                 name, *keys = re.findall(r"\w+", text) or [""]
                 is_lasting = name in inner and not self._is_emptied(name, inner[name])
-                if is_lasting and self._is_unprotected(inner[name], keys, name not in given):
+                is_outer = name not in given and text == name
+                if is_lasting and self._is_unprotected(inner[name], keys, is_outer):
                     is_object = self._is_open(inner[name])
                     shown = self._name_of(name, inner[name]) if is_object else name
                     self._findings.note(
@@ -507,14 +525,8 @@ class CarriedVariables:
     def _is_open(self, value: Any) -> bool:
         """Return whether a value is unprotected, and is data or an object of the script."""
         is_own = issubclass(type(value), _DATA) or is_script_module(type(value).__module__)
-        return is_own and id(value) not in self._ids and not self._is_restored(value)
-
-
-def _ids_of(protected: list[Any]) -> set[int]:
-    """Return the identities of all that a recovery restores, which includes classes of modules."""
-    models = [its for its in protected if issubclass(type(its), nn.Module)]
-    kinds = {type(part) for its in models for part in (its, *module_parts(its))}
-    return ids_in(protected) | {id(base) for kind in kinds for base in kind.__mro__}
+        is_protected = id(value) in self._ids or self._is_restored(value)
+        return is_own and not is_protected and not is_view_of(value, self._protected)
 
 
 def _is_in_train_function(frame: FrameType) -> bool:

@@ -230,6 +230,31 @@ def variables_without_a_first_value(job, model):
         last_loss = loss  # noqa: F841
 
 
+@expect("best", "features")
+def variables_that_functions_assign(job, model):
+    loader, best, loss, features = job.loader(), None, None, None
+
+    def compute():
+        nonlocal loss
+        loss = model(x).sum()
+
+    def remember():
+        nonlocal best
+        if job.step % 4 == 3:
+            best = loss
+
+    def keep(module, inputs, output):
+        nonlocal features
+        features = output
+
+    model.register_forward_hook(keep)
+    for _ in job.epochs(2):
+        for x in loader:  # noqa: B007
+            compute()
+            remember()
+            log.info("%s", (loss, best, features))
+
+
 @expect("DATA labels")
 def other_data_beside_the_loader(job, model):
     loader, labels = job.loader(), [0, 1] * 3
