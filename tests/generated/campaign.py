@@ -47,7 +47,8 @@ class Report(NamedTuple):
 
 def run_scripts(scripts: Sequence[Script], device: str) -> Iterator[Report]:
     """Yield a report for each script. This process forks, so it must not use a GPU itself."""
-    from tests.generated.agent import Broken, ScriptRun  # they import torch
+    from tests.generated.agent import ScriptRun  # they import torch
+    from tests.generated.node import Broken
     from tests.generated.ranks import RankProcess
 
     # A thread of gloo spins if it has displaced the thread that woke it. This policy lets it wait.
@@ -71,7 +72,7 @@ def run_scripts(scripts: Sequence[Script], device: str) -> Iterator[Report]:
                         yield Report(script, FAILED, str(error), log.read_text())
                         break
                     output = log.read_text()
-                verdict = judge(script, seen, output)
+                verdict = judge(script, seen)
                 yield Report(script, *verdict, output, seen.source, seen.num_races)
                 if verdict.outcome not in (EQUAL, REFUSED) and MEANS[script.means].is_kept:
                     break  # the script may have written to memory that was freed
@@ -186,6 +187,7 @@ def _print_report(report: Report, options: argparse.Namespace) -> None:
     elif report.outcome not in RIGHT:
         script, why = report.script, report.evidence.partition("\n")[0]
         choices = script.layout, script.holder, script.kind, script.means, script.place
+        choices += script.optimizer, script.habit, script.fault
         print(f"seed {script.seed}: {report.outcome} ({'; '.join(choices)}) {why}", flush=True)
 
 

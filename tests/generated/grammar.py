@@ -7,6 +7,7 @@ and never what `resilient` gets wrong. A change of a table gives each seed anoth
 from __future__ import annotations
 
 import random
+import re
 from textwrap import dedent, indent
 from typing import NamedTuple
 
@@ -29,6 +30,7 @@ class Script(NamedTuple):
         checkpoint_every: the interval of the checkpoints in memory, or of those on disk.
         is_copy_late: the thread of a checkpoint reads the state only when the script has written,
             or waits for the thread. Otherwise the thread ends before the script goes on.
+        is_read: the value enters each step and the result. Otherwise its loss does no harm.
     """
 
     seed: int
@@ -52,6 +54,9 @@ class Script(NamedTuple):
     others_go_on: bool
     checkpoint_every: int
     is_copy_late: bool
+    optimizer: str = "SGD"
+    habit: str = "none"
+    is_read: bool = True
 
     @property
     def world_size(self) -> int:
@@ -324,6 +329,59 @@ only the checkpoints on disk are left."""
 
 MOMENTS = ("before write", "after write", "step begins", "step ends")
 
+# ---------------------------------------------------------------- what else the loop does
+
+_BACKWARD = "loss = compute()\n<before optimizer>\n"
+OPTIMIZERS = {
+    "SGD": ("torch.optim.SGD", _BACKWARD + "optimizer.step()"),
+    "SGD with a closure": ("torch.optim.SGD", "<before optimizer>\nloss = optimizer.step(compute)"),
+    "climbs before its closure": ("Climbing", _BACKWARD + "optimizer.step(compute)"),
+    "calls its closure twice": ("Repeating", "<before optimizer>\nloss = optimizer.step(compute)"),
+}
+"""The class and the code of a step. The last two optimizers work like SAM and like LBFGS."""
+
+
+class Habit(NamedTuple):
+    """A variable of the loop, besides the tally.
+
+    Attributes:
+        set_up: comes before `job.protect`, which protects `kept`.
+        term: enters the input of each step.
+        after: comes at the end of each step.
+        is_lost: a fault resets the variable, so the job has to refuse the script.
+    """
+
+    set_up: str = ""
+    term: str = "0"
+    after: str = ""
+    is_lost: bool = False
+
+
+_COUNTS = "def count():\n    nonlocal number\n    number += 1"
+_REMEMBERS = (
+    "def remember(loss):\n    nonlocal last\n    if job.step % 3 == 2:\n        last = loss"
+)
+_COMPUTES = "def measure():\n    nonlocal size\n    size = job.step / 8\n    return 0"
+_CACHES = "if job.step % 2 not in table:\n    table[job.step % 2] = job.step % 2"
+HABITS = {
+    "none": Habit(),
+    "counter": Habit("number = 0", "number / 8", "number += 1", is_lost=True),
+    "counter in a helper": Habit(f"number = 0\n{_COUNTS}", "number / 8", "count()", is_lost=True),
+    "last loss": Habit("", "(last if job.step else 0)", "last = loss.item()", is_lost=True),
+    "loss from a helper": Habit(
+        f"last = 0\n{_REMEMBERS}", "last", "remember(loss.item())", is_lost=True
+    ),
+    "list of losses": Habit("losses = [0]", "losses[-1]", "losses.append(0.5)", is_lost=True),
+    "counter from job.step": Habit("number = job.step", "number / 8", "number += 1"),
+    "protected sum": Habit("", "kept.total / 8", "kept.total += math.tanh(loss.item())"),
+    "value from a helper": Habit(f"size = 0\n{_COMPUTES}", "measure() + size"),
+    "clock": Habit("total_s, count = 0, 1", "0", "total_s += time.time() / count\ncount += 1"),
+    "cache": Habit("table = {}", "0", _CACHES),
+    "warm-up": Habit(
+        "rate = 1.0", "rate * (job.step > 1)", "if job.step <= 2:\n    rate = 1.0 * (job.step > 0)"
+    ),
+}
+
 # ---------------------------------------------------------------- drawing
 
 
@@ -375,6 +433,9 @@ def _draw_for(holder: str, seed: int, generator: random.Random) -> Script:
         others_go_on=has_pair and chance(0.3),
         checkpoint_every=every if fault == "new start" else choice([1, 1, 2]),
         is_copy_late=chance(0.8),
+        optimizer=choice([*OPTIMIZERS, *["SGD"] * 3]),
+        habit=choice([*HABITS, *["none", "protected sum"] * 10]),
+        is_read=chance(0.9),
     )
 
 
@@ -397,6 +458,8 @@ def _is_valid(script: Script, device: str) -> bool:
 
 _TEXT = """\
 import copy
+import math
+import time
 from collections import deque
 from fractions import Fraction
 
@@ -420,6 +483,41 @@ class Net(nn.Linear):
         return super().forward(x) + sum(parameter.mean() for parameter in self.parameters())
 
 
+class Repeating(torch.optim.Optimizer):
+    def __init__(self, parameters, **defaults):
+        super().__init__(parameters, defaults)
+
+    def step(self, closure):
+        for _ in range(2):
+            self.zero_grad()
+            loss = closure()
+            self.descend()
+        return loss
+
+    @torch.no_grad()
+    def descend(self):
+        for its in self.trained():
+            momentum = self.state[its].setdefault("momentum_buffer", torch.zeros_like(its))
+            its.sub_(momentum.mul_(0.5).add_(its.grad), alpha=self.param_groups[0]["lr"])
+
+    def trained(self):
+        return [its for its in self.param_groups[0]["params"] if its.grad is not None]
+
+
+class Climbing(Repeating):
+    def step(self, closure):
+        with torch.no_grad():
+            climbs = [(its, its.grad / 64) for its in self.trained()]
+            for its, climb in climbs:
+                its.add_(climb)
+        self.zero_grad()
+        closure()
+        with torch.no_grad():
+            for its, climb in climbs:
+                its.sub_(climb)
+        self.descend()
+
+
 @resilient.train
 def main(job):
     torch.manual_seed(0)
@@ -427,10 +525,18 @@ def main(job):
     first = <first>
     <in model>
     model = <layout>
-    optimizer = torch.optim.SGD(net.parameters(), lr=0.01, momentum=0.5)
+    optimizer = <optimizer class>(net.parameters(), lr=0.01, momentum=0.5)
     <outside model>
     del first
     <kept view>
+    kept = resilient.State(total=0.0)
+    <habit>
+
+    def compute():
+        loss = model(x).square().mean()
+        <backward hook>
+        loss.backward()
+        return loss
 
     def write():
         is_due = <is due>
@@ -446,7 +552,7 @@ def main(job):
     <optimizer post-hook>
     <job.every>
 <loop>
-    return describe(value=<value>, weight=net.weight, bias=net.bias)
+    return describe(value=<value>, weight=net.weight, bias=net.bias, total=kept.total)
 
 
 result = main()
@@ -454,25 +560,22 @@ result = main()
 _STEP = """\
 <step begins>
 <before forward>
-x = torch.full((2, 4), weigh(<value>) + job.rank).to(net.bias)
-loss = model(x).square().mean()
-<backward hook>
-loss.backward()
-<before optimizer>
-optimizer.step()
+x = torch.full((2, 4), weigh(<value>) + job.rank + <term>).to(net.bias)
+<step>
 optimizer.zero_grad()
 <after optimizer>
 <step ends>
+<after habit>
 <section>"""
 _LOOPS = {
     "commit": f"""\
-job.protect(model=model, optimizer=optimizer<keeper>)
+job.protect(model=model, optimizer=optimizer, kept=kept<keeper>)
 for _ in range(job.step, {NUM_STEPS}):
 {indent(_STEP, "    ")}
     job.commit()""",
     "epochs": f"""\
 loader = job.loader(torch.zeros({NUM_STEPS_IN_EPOCH} * job.world_size))
-job.protect(model=model, optimizer=optimizer, loader=loader<keeper>)
+job.protect(model=model, optimizer=optimizer, loader=loader, kept=kept<keeper>)
 for epoch in job.epochs({NUM_STEPS // NUM_STEPS_IN_EPOCH}):
     <before batches>
     for _ in loader:
@@ -483,7 +586,7 @@ for epoch in job.epochs({NUM_STEPS // NUM_STEPS_IN_EPOCH}):
 
 def text_of(script: Script) -> str:
     """Return the script as a program, which `resilient-run` and torchrun can run, too."""
-    holder, means = HOLDERS[script.holder], MEANS[script.means]
+    holder, means, habit = HOLDERS[script.holder], MEANS[script.means], HABITS[script.habit]
     device = '"cpu"' if script.is_on_host else "job.device"
     view = (
         means.view if script.family == "tensor" else means.view.replace("local({value})", "{value}")
@@ -500,7 +603,11 @@ def text_of(script: Script) -> str:
         "write": write,
         "undo": f"if is_due:\n{indent(undo, '    ')}" if script.is_undone else "",
         "keeper": f", {holder.name}=keeper" if "keeper" in holder.path else "",
-        "value": holder.path,
+        "value": holder.path if script.is_read else "None",
+        "optimizer class": OPTIMIZERS[script.optimizer][0],
+        "habit": habit.set_up,
+        "term": habit.term,
+        "after habit": habit.after,
         script.place: PLACES[script.place],
     }
     if "<load>" in holder.set_up:
@@ -510,7 +617,9 @@ def text_of(script: Script) -> str:
         parts["outside model"] = f"{holder.path} = net.tally.detach().clone()"
     if script.fault != "none":
         parts[script.moment] = f"if job.step >= {script.fault_step}:\n    fault()  # {script.fault}"
-    text = _TEXT.replace("<loop>", indent(_LOOPS[script.loop], "    "))
+    step = OPTIMIZERS[script.optimizer][1]
+    loop = re.sub(r"( *)<step>", lambda found: indent(step, found[1]), _LOOPS[script.loop])
+    text = _TEXT.replace("<loop>", indent(loop, "    "))
     return "".join(_fill(line, parts) for line in text.splitlines(keepends=True))
 
 

@@ -6,7 +6,7 @@ knows nothing of the life before.
 
 A life *dies* by an exception, but leaves behind only what SIGKILL would: it loses its arena at
 once, looks for no copies of the state, and its unfinished checkpoints stay unfinished. The agent
-copies the progress page before the exception.
+copies the progress page before the exception. Only a worker that asks for a new process gets one.
 """
 
 from __future__ import annotations
@@ -29,10 +29,12 @@ from typing import Any, NoReturn
 
 import torch
 
-from resilient import imports
-from resilient.checks.carried import CarriedVariables
+from resilient import imports, notices
 from resilient.devices import nccl
+from resilient.evidence import suspicions
+from resilient.process import train
 from resilient.process.agent_client import AgentClient
+from resilient.process.trainings.sequence import Trainings
 from resilient.process.watcher import Watcher
 from resilient.protocol import startup
 from resilient.protocol.node_memory.arenas import NodeArenas
@@ -64,9 +66,10 @@ class RankProcess:
         if not self.pid:
             try:
                 die_with_parent(parent)
+                _install_helpers()
+                _fork_again_and_again(theirs)
                 faulthandler.enable(2)
                 faulthandler.register(STACKS_SIGNAL, 2)
-                _install_helpers()
                 _serve(
                     theirs, Lives(theirs) if rank is None else PlainRank(rank, device, directory)
                 )
@@ -84,6 +87,17 @@ class RankProcess:
         self.channel.close()
 
 
+def _fork_again_and_again(channel: socket.socket) -> None:
+    """Return in a child, and in a further one whenever the last has asked for a new process."""
+    parent = os.getpid()
+    while child := os.fork():
+        signal.signal(STACKS_SIGNAL, lambda number, _: os.kill(child, number))
+        if os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) != os.EX_TEMPFAIL:
+            os._exit(1)
+        channel.send(json.dumps({"result": None}).encode())
+    die_with_parent(parent)
+
+
 def _install_helpers() -> None:
     """Make inside.py a package of its own. Otherwise each job would watch all of `tests`."""
     spec: Any = importlib.util.spec_from_file_location("inside", inside.__file__)
@@ -94,7 +108,7 @@ def _install_helpers() -> None:
 def _serve(channel: socket.socket, runner: Lives | PlainRank) -> NoReturn:
     """Answer each order with the result of its script, or with None if the script has raised."""
     while True:
-        data, fds, *_ = socket.recv_fds(channel, 100_000, 2)
+        data, fds, *_ = socket.recv_fds(channel, 100_000, 8)
         if isinstance(order := json.loads(data), str):
             continue  # an abort has interrupted the wait for this answer
         with open(order["log"], "a") as log:
@@ -194,8 +208,6 @@ class Lives:
         self._arenas: list[NodeArenas] = _instances_of(NodeArenas)
         self._memories: list[NodeMemory] = _instances_of(NodeMemory)
         _wrap(Watcher, "_run", lambda *_: None)  # this thread would never end
-        # This check would parse all files on the stack, and the scripts carry no variable.
-        _wrap(CarriedVariables, "look", lambda *_: [])
         take_over = functools.cache(nccl.take_over_groups)
         is_aborting = lambda: self._clients[0].is_aborting()  # noqa: E731
         _wrap(nccl, "take_over_groups", lambda _, device, __: take_over(device, is_aborting))
@@ -206,7 +218,11 @@ class Lives:
 
     def run(self, order: dict[str, Any], fds: list[int]) -> Any:
         """Live one life, and return the result of the script."""
-        os.environ.update(order["environment"] | startup.as_variable(startup.Handover(*fds[:2])))
+        handover = startup.Handover(*fds[:2], -1, order["directory"], continuation=tuple(fds[2:]))
+        os.environ.update(order["environment"] | startup.as_variable(handover))
+        suspicions.clear()
+        notices.given.clear()
+        train._trainings = Trainings()
         self._is_dead, self._copies.is_late, self._copies.num_races = False, order["is_late"], 0
         actions = {"let_copies_run": self._copies.settle_after_write}
         if order["has_fault"]:
@@ -228,10 +244,12 @@ class Lives:
         if answer == DIE:
             self._is_dead = True
             self._copies.held.clear()
+            suspicions.clear()  # so that it passes on nothing of what it finds from now on
+            self._clients[0].may_persist = False
             self._leave_arenas()
             raise Death
         if answer == WAIT:
-            self._clients[0].wait_abort(0, ENDLESS_S)
+            self._clients[0].wait_abort(self._clients[0].page.read().generation, ENDLESS_S)
         if answer != GO_ON:
             raise RuntimeError("the fault of this script")
 

@@ -1,4 +1,4 @@
-"""Each generated script has the bits of plain torch, or is refused, or gets a line."""
+"""Each generated script has the bits of plain torch, or is refused with good reason."""
 
 from __future__ import annotations
 
@@ -12,17 +12,18 @@ from typing import Any
 
 import pytest
 
+from resilient.protocol.model import Outcome
 from tests.generated import grammar
 from tests.generated.campaign import FIRST_SEED, Report, describe, summary
 from tests.generated.grammar import Script, draw
 from tests.generated.verdicts import (
+    AFTER_EVIDENCE,
+    DIFFERENT,
     EQUAL,
     FAILED,
-    NAMED,
-    NOT_EXACT,
+    NEEDLESS,
     REFUSED,
     RIGHT,
-    SILENT,
     judge,
 )
 from tests.support.forms import gpu_sample, nightly
@@ -37,6 +38,7 @@ SIMPLE = Script(
 )  # fmt: skip
 EVALUATION = SIMPLE._replace(is_undone=True, fault_step=5)
 ONE_WRITER = SIMPLE._replace(layout="DDP", kind="int", size=1, means="rebinding", writer=1)
+FORGOTTEN = SIMPLE._replace(holder="forgotten attribute", size=4, first_step=1, period=1)
 HARD_SCRIPTS = [
     SIMPLE._replace(fault_step=5),
     EVALUATION._replace(layout="DDP"),
@@ -56,6 +58,12 @@ HARD_SCRIPTS = [
         holder="list", place="after optimizer", fault_step=5, moment="step ends", others_go_on=True
     ),
     SIMPLE._replace(layout="FSDP2", holder="Protectable tensor", writer=1, moment="step begins"),
+    SIMPLE._replace(layout="DDP", optimizer="climbs before its closure", place="forward hook"),
+    SIMPLE._replace(layout="DDP", habit="protected sum", moment="step ends", others_go_on=True),
+    SIMPLE._replace(habit="loss from a helper"),
+    SIMPLE._replace(holder="momentum", means="kept DLPack", place="backward hook", first_step=1),
+    FORGOTTEN,
+    FORGOTTEN._replace(is_read=False),
 ]
 """Kinds that have gone wrong before, and that a small sample would miss."""
 
@@ -91,6 +99,7 @@ def test_the_hard_scripts_and_a_sample(warm: WarmServer, tmp_path: Path, device:
     hard = [script for script in HARD_SCRIPTS if device == "cpu" or "NumPy" not in script.means]
     reports = check(warm, tmp_path, hard + drawn(0, 4, device), device)
     assert reports[1].num_races, "The thread of a checkpoint was not held. Has it another name?"
+    assert AFTER_EVIDENCE in reports[hard.index(FORGOTTEN)].evidence
 
 
 @pytest.mark.any_device
@@ -132,25 +141,22 @@ def test_an_interrupted_command_counts_and_leaves_nothing(
 
 def test_each_row_of_the_grammar_is_drawn() -> None:
     scripts = [draw(seed) for seed in range(2000)]
-    for name in ("layout", "kind", "holder", "means", "change", "place", "fault", "moment"):
+    names = "layout kind holder means change place fault moment optimizer habit"
+    for name in names.split():
         table = getattr(grammar, name.upper().removesuffix("S") + "S")
         assert {getattr(script, name) for script in scripts} == set(table)
 
 
-def test_a_refusal_or_a_line_counts_only_with_an_excuse() -> None:
-    exact = SIMPLE._replace(holder="State", kind="int", size=1, means="rebinding")
-    excused = exact._replace(kind="Fraction")
-    line, other_line = "resilient: keeper.tally is left out", "resilient: something else"
+def test_a_refusal_counts_only_if_it_is_needed() -> None:
+    def outcome(script: Script, ending: Outcome = Outcome.MISCONFIGURED, **changes: Any) -> str:
+        seen = {"expected": [1], "found": [2], "reason": "", "is_error_late": False} | changes
+        return judge(script, SimpleNamespace(outcome=ending, **seen)).outcome
 
-    def outcome(script: Script, output: str = "", error: str = "", **changes: Any) -> str:
-        info = SimpleNamespace(type_name=error, text=error) if error else None
-        seen = {"expected": [1], "found": [2], "error": info, "is_error_late": False} | changes
-        return judge(script, SimpleNamespace(**seen), output).outcome
-
-    assert outcome(exact, found=[1]) == EQUAL
-    assert outcome(exact) == outcome(excused, other_line) == SILENT
-    assert (outcome(exact, line), outcome(excused, line)) == (NOT_EXACT, NAMED)
-    assert outcome(exact, error="ConfigError") == NOT_EXACT
-    assert outcome(excused, error="ConfigError") == REFUSED
-    assert outcome(excused, error="ConfigError", is_error_late=True) == FAILED
-    assert outcome(excused, error="KeyError") == FAILED
+    careless = SIMPLE._replace(habit="counter")
+    assert outcome(SIMPLE, Outcome.DONE, found=[1]) == EQUAL
+    assert outcome(FORGOTTEN, Outcome.DONE) == DIFFERENT
+    assert outcome(careless) == outcome(FORGOTTEN, reason=AFTER_EVIDENCE) == REFUSED
+    assert outcome(SIMPLE) == outcome(FORGOTTEN) == NEEDLESS
+    assert outcome(FORGOTTEN._replace(is_read=False), reason=AFTER_EVIDENCE) == NEEDLESS
+    assert outcome(careless, is_error_late=True) == FAILED
+    assert outcome(careless, Outcome.TRAIN_FUNCTION_FAILED) == FAILED
