@@ -165,7 +165,7 @@ def fit_with_join(job, make_optimizer, wrap):
     return {"model": model, "optimizer": optimizer}
 
 
-JOINED = "rank=1,step=5 rank=0,step=13 rank=0,at=joined rank=1,step=22"
+JOINED = "rank=1,step=5 rank=0,step=9,at=after-step rank=0,step=13 rank=0,at=joined rank=1,step=22"
 
 
 @kept(JOINED, is_stopped=True)
