@@ -40,7 +40,6 @@ from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.notices import warn
 from resilient.state.objects.protectable import Replicated
 from resilient.state.settings import differences
-from resilient.stderr import say
 from resilient.torch_private.data_loader import pin_memory
 
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
@@ -257,8 +256,6 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._num_taken = 0  # number of global batches of this epoch that the loop has received
         self._num_earlier = 0  # those that it had received when the newest iterator began
         self._batch_weight, self._knows_padding, self.is_at_end = 0.0, False, False
-        self._is_first_of_replica = context.is_first_of_replica
-        self._said: set[str] = set()
         # See `Source.batch`. These are for the first global batch of the epoch, and the newest one.
         self._first_substitute: int | None = None
         self._substitute: int | None = None
@@ -580,11 +577,6 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             self._hooks.refuse(why)
         if division.needs_step_due:
             self._hooks.keep_size(why)
-
-    def _say_once(self, line: str) -> None:
-        if self._hooks.protected and self._is_first_of_replica and line not in self._said:
-            self._said.add(line)
-            say(line)
 
     def _check_asked(self) -> None:
         """Keep the size of the job if its optimizer would step too often on fewer ranks.

@@ -41,6 +41,7 @@ OPTIMIZERS = "tests/components/state/objects/test_optimizers.py::"
 PROTECT = "tests/components/state/test_protect.py::"
 PROVISIONAL = "tests/components/loop/test_steps_provisional.py::"
 SHARDED = "tests/components/state/test_protect_sharded.py::"
+BESIDE = "tests/components/data/test_beside.py::"
 DATA = "tests/components/data/test_loader.py::"
 EXCHANGE = "tests/components/gradients/test_allreduce.py::"
 SAMPLERS = "tests/components/data/test_sampling.py::"
@@ -231,6 +232,12 @@ MUTANTS = {
         old="batch_seed(self.division.seed, self.epoch, step)",
         new="batch_seed(self.division.seed, 0, step)",
         killer=DATA + "test_each_epoch_draws_other_numbers_for_the_same_samples",
+    ),
+    "a restored cycle begins with its first batch": Mutant(
+        "resilient/data/beside/passes.py",
+        old="self._due.rotate(-(self._first or 0))",
+        new="pass",
+        killer=BESIDE + "test_each_step_has_the_batches_of_plain_torch[cycled-True]",
     ),
     # ------------------------------------------------------------ the gradients
     "the gradients of a mesh are summed": Mutant(

@@ -21,6 +21,7 @@ STORED_TYPES = {
     "state.copies.checkpoint_files": ["FileIndex"],
     "state.manifest": ["Manifest", "Metadata"],
     "state.small_state.record": ["RankRecord"],
+    "data.beside.passes": ["_SavedPass"],
     "data.indexed": ["_Own"],
     "data.sampling": ["DrawStart"],
     "data.stream": ["_Record"],
