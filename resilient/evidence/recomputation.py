@@ -24,9 +24,10 @@ A job that starts from step 0 again has lost nothing. So a difference never ends
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Collection
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -42,10 +43,12 @@ from resilient.evidence.history import TrainingHistory
 from resilient.loop.context import ProcessContext
 from resilient.loop.steps import Steps
 from resilient.notices import warn
+from resilient.patches import around, patch
 from resilient.protocol import startup
 from resilient.protocol.anomalies import Checksums, Recomputation, RecomputationStage, Suspicion
 from resilient.protocol.check_records import SUSPICIONS, read_suspicions
 from resilient.protocol.model import ResumeKind
+from resilient.setup import repeated_saves
 from resilient.state.copies.checkpoint_catalog import steps_in
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather_merged
@@ -96,14 +99,21 @@ class Evidence:
         self._protected, self._point = context.protected, place.resume_point
         self._order = self._point.precautions.recomputation
         self._running = self._point.precautions.running_recomputation  # until its conclusion
-        self._is_on = context.client.has_agent and context.trial is None
+        self._is_on = (
+            context.client.has_agent and context.trial is None and not self._point.only_keeps
+        )
         self.history = TrainingHistory(place)
-        self._earlier: list[Suspicion] = []  # from the leader, other ranks and other code versions
+        # The suspicions from the leader, from other ranks and from other code versions.
+        self._earlier = list(self._order.suspicions if self._order else ())
+        self._stored: list[StoredSuspicions] = []
         self._has_changes, self._num_stored = False, 0
         self._finding: Recomputation | ConfigError | None = None  # of the restore
         self._problem = ""  # why the recovery stays unverified; see `_warn`
         self._is_open = False  # a new suspicion would still count for this recovery
         self._values: dict[str, bytes] | None = None  # of the repeated step
+        self._skipped_saves = ExitStack()
+        self._has_read_newer = False  # see `_keep_files`
+        self._protected.rank_state.flag = self._has_suspicion
         if path := _path_of(context, CODE.digest):
             suspicions.listen("file", partial(files.append, path))
 
@@ -114,22 +124,25 @@ class Evidence:
 
     # ------------------------------------------------------------ in the restore
 
-    def decide(self) -> bool:
-        """Return whether this generation ends after its restore, so that older copies must stay.
-        Collective. Call this when all ranks have the state."""
-        point, order, ranks = self._point, self._order, self._protected.context
-        if not self._is_on or point.only_keeps or not (point.step or self._running):
+    def _has_suspicion(self) -> bool:
+        """Return whether this rank has one. The ranks exchange this with their small state."""
+        if not self._is_on:
             return False
         if self._protected.changes.are_found:
             self._note_changes()
-        stored = self._read_files()
-        if self._running is not None:
+        self._stored = self._read_files()
+        return bool(self._own().suspicions)
+
+    def decide(self) -> bool:
+        """Return whether this generation ends after its restore, so that older copies must stay.
+        Call this when all ranks have the state. Collective if any of them has a suspicion."""
+        point, order, ranks = self._point, self._order, self._protected.context
+        if not self._is_on or not point.step or self._running is not None:
             return False
-        (is_suspected,) = ranks.reduce([bool(self._own().suspicions)])
-        if not is_suspected or not (known := self._of_all()).suspicions:
+        if not self._protected.rank_state.was_flagged or not (known := self._of_all()).suspicions:
             self._is_open = order is None
             return False
-        refusal = _refusal_in(stored, point.step, known)
+        refusal = _refusal_in(self._stored, point.step, known)
         if any(ranks.reduce([bool(refusal)])):
             self._finding = ConfigError(refusal)
         elif order is not None and order.stage is RecomputationStage.ENDED:
@@ -151,7 +164,6 @@ class Evidence:
     def _read_files(self) -> list[StoredSuspicions]:
         """Take in the suspicions of other processes. Return the files that this code has stored."""
         context, point, earlier_code = self._context, self._point, self.history.earlier_code
-        self._earlier = list(self._order.suspicions if self._order else ())
         for suspicion in read_suspicions(_path_of(context, CODE.digest)):
             suspicions.found.setdefault(suspicion.name, suspicion)
         if earlier_code and (path := _path_of(context, earlier_code)):
@@ -222,6 +234,8 @@ class Evidence:
             self._end(replace(running, problem="the number of ranks or the mesh has changed"))
         elif self._point.step < running.first_step:
             self._end(replace(running, problem=_NO_CHECKPOINT))
+        else:
+            self._keep_files()
 
     def _leave(self, finding: Recomputation | ConfigError) -> None:
         """Raise Interrupted or the error. All ranks have the same finding, so only one reports."""
@@ -249,6 +263,21 @@ class Evidence:
         suspicions.listen("recovery", None)
 
     # ------------------------------------------------------------ in the repeated steps
+
+    def _keep_files(self) -> None:
+        """Let the repeated steps replace no file of the script, because their model may be wrong.
+
+        A script that reads such a file again may then find a newer model than the first time.
+        """
+        skipped = repeated_saves.skip(until=self._skipped_saves)
+
+        def load(below: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
+            self._has_read_newer |= (
+                isinstance(f, str | os.PathLike) and os.path.abspath(f) in skipped
+            )
+            return below(f, *args, **kwargs)
+
+        patch(torch, "load", around(load), until=self._skipped_saves)
 
     def _after_commit(self) -> None:
         if self._problem:
@@ -307,6 +336,7 @@ class Evidence:
     def _compare(self, running: Recomputation) -> None:
         """Compare the repeated step with the first one, and draw the conclusion. Collective."""
         self._running, expected = None, dict(running.checksums)
+        self._skipped_saves.close()
         differing: Checksums = ((_LAST_STEP, self._context.step),)
         if self._values is not None:
             group, rank = self._protected.context.peers(), self._place.rank
@@ -330,7 +360,10 @@ class Evidence:
             self._end(replace(running, problem=_NOT_DETERMINISTIC, is_lasting=True))
 
     def _why_inexact(self, running: Recomputation, known: _Knowledge) -> str:
-        """Return why the repeated steps may differ although no value is lost, or ""."""
+        """Return why the repeated steps may differ although no value is lost, or "".
+        Collective."""
+        if any(self._protected.context.reduce([self._has_read_newer])):
+            return "the repeated steps read a file that they also write"
         if not self._point.step:
             return "the training has given another result when it began again at step 0"
         if running.is_start and known.has_changes:
@@ -342,6 +375,7 @@ class Evidence:
     def _end(self, running: Recomputation) -> None:
         """Go on without evidence: from the newest good state, if the disk has it. Collective."""
         self._running, ended = None, replace(running, stage=RecomputationStage.ENDED)
+        self._skipped_saves.close()
         if ended.is_saved:
             self._leave(ended)
         self._of_all()
@@ -370,6 +404,8 @@ class Evidence:
     def close(self) -> None:
         """Remove the hooks that would outlive the call."""
         suspicions.listen("recovery", None)
+        self._skipped_saves.close()
+        self._protected.rank_state.flag = bool
         self._protected.sections.after_end.clear()
         self._protected.disk.after_persist.clear()
 

@@ -23,10 +23,15 @@ _SAVERS = (
 """The module and the name of each function, and the name of its argument for the path."""
 
 
-def skip(*, until: ExitStack) -> None:
+def skip(*, until: ExitStack) -> set[str]:
     """Leave out each save that would replace a file, until the stack is closed. This includes a
-    save to a temporary file that is renamed afterwards."""
+    save to a temporary file that is renamed afterwards.
+
+    Returns:
+        A set that gets the absolute path of each file that is not replaced.
+    """
     written: set[str] = set()
+    skipped: set[str] = set()
 
     def skipping(argument: str) -> Any:
         def save(below: Any, *args: Any, **kwargs: Any) -> Any:
@@ -34,6 +39,7 @@ def skip(*, until: ExitStack) -> None:
             if isinstance(path, str | os.PathLike):
                 # All ranks must find the same, and a distributed checkpoint gets this file last.
                 if os.path.isfile(path) or os.path.isfile(os.path.join(path, ".metadata")):
+                    skipped.add(os.path.abspath(path))
                     return None
                 written.add(os.path.abspath(path))
             return below(*args, **kwargs)
@@ -42,6 +48,7 @@ def skip(*, until: ExitStack) -> None:
 
     def rename(below: Any, src: Any, dst: Any, **kwargs: Any) -> None:
         if os.path.abspath(src) in written and os.path.isfile(dst):
+            skipped.add(os.path.abspath(dst))
             os.remove(src)
         else:
             below(src, dst, **kwargs)
@@ -51,3 +58,4 @@ def skip(*, until: ExitStack) -> None:
             patch(sys.modules[module], name, skipping(argument), until=until)
     patch(os, "replace", around(rename), until=until)
     patch(os, "rename", around(rename), until=until)
+    return skipped

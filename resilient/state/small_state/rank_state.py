@@ -126,6 +126,7 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
         large: the values and buffers that are too large for a record.
         gone: the ranks whose records are gone.
         finished: the old ranks of whose records these ranks have seen one.
+        is_flagged: see `RankState.flag`.
     """
 
     checksums: dict[str, int] | None
@@ -134,6 +135,7 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
     large: frozenset[str] = frozenset()
     gone: Spans = ()
     finished: Spans = ()
+    is_flagged: bool = False
 
 
 _EMPTY = _Summary({}, frozenset())
@@ -159,6 +161,7 @@ class RankState:
         before_record: functions that bring `of_loaders` up to date.
         borrowed: records of any ranks that the agent or a donor has given to this process, each
             after its step. They are kept until a restore is complete.
+        flag, was_flagged: a function that `settle` calls, and whether it was true on any rank.
         of_some: the names of the objects that only some ranks have or had; see owners.py.
         local_rank: says which records in the store are this rank's own. None: the process has not
             protected anything yet, so none of them are.
@@ -184,6 +187,8 @@ class RankState:
         self.before_record: list[Callable[[], None]] = []
         self.writer = RecordWriter(page)
         self.borrowed: list[tuple[int, bytes]] = []
+        self.flag: Callable[[], bool] = bool
+        self.was_flagged = False
         self.of_some: Collection[str] = ()
         self.local_rank: int | None = None
         self._page, self._note, self._node_store = page, note, store
@@ -764,8 +769,9 @@ class RankState:
             values = _without_buffers(own.values)
             summary = _Summary({key: zlib.crc32(its) for key, its in values.items()}, known)
         summary = replace(summary, finished=spans(self._finished & from_spans(unreported)))
-        has_news = self._committed.values or known or own is None or summary.finished
-        of_all = self._exchange(summary if has_news else None, group)
+        summary = replace(summary, is_flagged=self.flag())
+        of_all = self._exchange(None if summary == _EMPTY else summary, group)
+        self.was_flagged = of_all.is_flagged
         is_resized = reference.layout != self._layout
         if unfinished := from_spans(unreported) & ~from_spans(of_all.finished):
             raise RecordsLost(LostRecords(step, spans(unfinished)), ())
@@ -931,6 +937,7 @@ def _merged(encoded: Collection[bytes]) -> _Summary:
         frozenset[str]().union(*(summary.large for summary in summaries)),
         joined(summary.gone for summary in summaries),
         joined(summary.finished for summary in summaries),
+        any(summary.is_flagged for summary in summaries),
     )
 
 

@@ -70,6 +70,8 @@ def hide_newer_disk(draft: DecisionDraft) -> None:
     state, step = draft.state, draft.state.generation.complete_step
     if step is None or state.roll_back is not None or not step < (state.persisted_step or 0):
         return
+    if state.plan and (state.persisted_step or 0) < state.plan.resume_point.probation_end:
+        return  # the generation has only repeated this step, and has not written it
     if state.generation.step > step:  # otherwise the checkpoint is not of this generation
         spike = Spike(step + 1, step, (), state.precautions.skipped, is_new=False)
         draft.set(roll_back=RollBack(spike, state.resumed_from, has_disk=True))

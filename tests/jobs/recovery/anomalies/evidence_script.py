@@ -82,6 +82,9 @@ def main(job, args: argparse.Namespace) -> None:
         for step in range(job.step, NUM_STEPS):
             make_step(model, optimizer, stats, step, next(counter), args.effect)
             stats.clock = time.time() if args.clock else 0.0
+            if step == 12 and job.rank == 0:
+                torch.save(stats.total, args.out / "total.pt")
+                stats.total = torch.load(args.out / "total.pt") if args.reloads else stats.total
             if step == 1:
                 report("step")
             if step + 1 == args.stop:
@@ -104,4 +107,5 @@ if __name__ == "__main__":
     parser.add_argument("--fsdp", action="store_true")
     parser.add_argument("--clock", action="store_true")
     parser.add_argument("--outside", action="store_true")
+    parser.add_argument("--reloads", action="store_true")
     main(parser.parse_args())

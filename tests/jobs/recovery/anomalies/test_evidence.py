@@ -76,6 +76,13 @@ def test_a_clock_is_no_difference_and_does_not_hide_that_of_a_metric(launcher, a
     assert [its.step for its in runs if its] == [14, 14, 14, 22], "the job remembers the clock"
     run = run_job(launcher, KILL, f"--clock --effect=metric {arguments}")
     assert_refused(run, "another result for stats.total.")
+    assert torch.load(run.out / "total.pt") == sum(range(13)), "a repeated step has replaced it"
+
+
+@pytest.mark.slow
+def test_steps_that_read_their_own_file_are_never_refused(launcher):
+    run = run_job(launcher, KILL, "--effect=weights --reloads")
+    assert run.code == 0 and "read a file that they also write" in run.warnings[0], run.text()
 
 
 @pytest.mark.slow
