@@ -26,7 +26,7 @@ CUT = "cut"
 PATHS = "paths.json"
 """The file in which rank 0 lists each path of the protected objects, its fate and the reason."""
 
-SUSPICIONS = "suspicions.jsonl"
+SUSPICIONS = "suspicions"
 """The file to which the ranks append each `Suspicion`."""
 
 TRIAL_SEED = 1

@@ -85,6 +85,11 @@ def main(job, args: argparse.Namespace) -> None:
             if step == 12 and job.rank == 0:
                 torch.save(stats.total, args.out / "total.pt")
                 stats.total = torch.load(args.out / "total.pt") if args.reloads else stats.total
+            if (job.generation, step) == (args.wait_in, 13):
+                (args.out / "waits").touch()
+                while True:  # until the abort
+                    job.stop_requested()
+                    time.sleep(0.01)
             if step == 1:
                 report("step")
             if step + 1 == args.stop:
@@ -108,4 +113,5 @@ if __name__ == "__main__":
     parser.add_argument("--clock", action="store_true")
     parser.add_argument("--outside", action="store_true")
     parser.add_argument("--reloads", action="store_true")
+    parser.add_argument("--wait-in", type=int, help="this generation stands still in step 13")
     main(parser.parse_args())

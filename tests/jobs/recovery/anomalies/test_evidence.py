@@ -11,7 +11,9 @@ import torch
 from resilient.state.copies.checkpoint_catalog import steps_in
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.anomalies.evidence_script import ADVICE, plain_result
-from tests.jobs.recovery.harness import Launch, Run, final_state
+from tests.jobs.recovery.harness import Launch, Run, final_state, read_journal
+from tests.jobs.recovery.nodes import Nodes
+from tests.support.waiting import wait_until
 
 SCRIPT = Path(__file__).with_name("evidence_script.py")
 KILL = "--memory-checkpoint-every=4 --inject=kill:rank=1,step=14"
@@ -184,3 +186,20 @@ def test_each_check_of_verify_every_is_a_recovery_that_may_lose_values(launcher)
     run = run_job(launcher, "--verify-every=8")
     assert_right(run)
     assert any(plan.resume_point.precautions.running_recomputation for plan in run.plans())
+
+
+@pytest.mark.slow
+def test_the_repeated_steps_outlast_the_node_of_the_leader(launcher, etcd, tmp_path):
+    """The next leader must know that the newest step is hidden, and what it is compared with."""
+    out, saved = launcher.base / "out", tmp_path / "saved"
+    options = "--nnodes=2", f"--checkpoint-dir={saved}", *KILL.split()
+    arguments = "--effect=weights", "--moment=restore", "--wait-in=2"
+    nodes = Nodes(launcher, etcd.endpoint, out, *arguments, script=SCRIPT, options=options)
+    leader = nodes.start()
+    wait_until(lambda: read_journal(leader.directory), "the first node leads", nodes.seen)
+    nodes.start()
+    wait_until((out / "waits").exists, "the ranks repeat steps", nodes.seen)
+    nodes.kill(leader)
+    others = nodes.agents[1], nodes.start()
+    assert_refused(Run.of_agents(others, out), "checkpoint of step 14")
+    assert steps_in(saved) == [14]
