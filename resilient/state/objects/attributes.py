@@ -293,11 +293,6 @@ class AttributeWatch:
     def _glanced_at(self) -> list[_Mutable]:
         return [w for w in self._apart if w.glance is not None and self._holders_of(w)]
 
-    def changed(self) -> set[str]:
-        """Return the paths of the attributes that have changed, unless a constant has returned."""
-        self._find_changes()
-        return {self.path_of(key) for key in self._changed if not self._has_returned(key)}
-
     def _has_returned(self, key: _Key) -> bool:
         value = self._value_of(key)
         return is_constant(value) and is_same(self._first.get(key, _DELETED), value)

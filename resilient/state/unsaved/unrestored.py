@@ -27,7 +27,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice, takewhile
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import Any
 
 from torch import Tensor, nn
@@ -259,9 +259,15 @@ class _WatchedCall:
         self.first, self.first_globals = self.survey(), None
         if variables is not None:
             met: list[Any] = []
-            noting = self._closed.with_code(lambda code: met.append(code) or _is_entered(code))
-            groups = variables.find(met)
-            self.first_globals = Survey(groups, noting, MAX_COST_GLOBAL, self.first.ids)
+
+            def note(code: Any) -> bool:
+                met.append(code)
+                return _is_entered(code)
+
+            noting = self._closed.with_code(note)
+            self.first_globals = Survey(
+                variables.find(met), noting, MAX_COST_GLOBAL, self.first.ids
+            )
 
     def follow_modules(self) -> None:
         self._params = _parameters_in(self._objects)
@@ -334,8 +340,8 @@ class _WatchedCall:
         """Return further paths whose changes only the rank that has made the step could see."""
         paths = {path for watcher in self.kept for path in watcher.uncompared(has_looked=False)}
         for entry in self._optimizers:
-            # The job never calls this method, which may take values from anywhere.
-            if is_of_script(inspect.unwrap(type(entry.optimizer).state_dict)):
+            # The job never calls this method, so it does not restore what that takes from outside.
+            if _reads_global_data(inspect.unwrap(type(entry.optimizer).state_dict)):
                 paths.add(f"{entry.name}.state_dict()")
         return paths
 
@@ -343,6 +349,14 @@ class _WatchedCall:
 def _is_entered(code: Any) -> bool:
     """Return whether a survey enters code. `GlobalVariables` lists the variables of a module."""
     return not issubclass(type(code), ModuleType) and is_of_script(code)
+
+
+def _reads_global_data(function: Any) -> bool:
+    if type(function) is not FunctionType or not is_of_script(function):
+        return False
+    names = function.__globals__.keys() & function.__code__.co_names
+    values = map(function.__globals__.get, names)
+    return not all(callable(value) or isinstance(value, ModuleType) for value in values)
 
 
 def _declares_state(value: Any) -> bool:

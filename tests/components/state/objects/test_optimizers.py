@@ -202,7 +202,7 @@ def test_state_that_only_state_dict_knows_is_suspected(is_survivor, suspects):
 
         @torch.no_grad()
         def state_dict(self):
-            raise AssertionError("a call may do harm")
+            raise AssertionError(f"a call may do harm, and would read {KINDS}")
 
     train(protected := Protected(), *enter(protected, Outside), range(2))
     protected.state_copies()
