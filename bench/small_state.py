@@ -10,8 +10,8 @@ The script knows what each rank must have at each step, and checks this after ea
     early value  Each step changes a value of the rank before the backward pass.
     late value   Each step changes another one after `optimizer.step()`.
 
-A late value also lacks one step if only a process dies, between its last gradients and its commit.
-A loss of power, in which the kernel cannot send what it has, is not measured.
+If the record of a step has not reached the other node, the job returns to an earlier step. A loss
+of power, in which the kernel cannot send what it has, is not measured.
 """
 
 from __future__ import annotations
@@ -60,6 +60,9 @@ def train(args: argparse.Namespace) -> None:
         random.setstate(expected.getstate())
         stats.early = stats.late = factor * first_step
         while True:
+            if job.rank == 1 and job.step == first_step + 3:
+                with (args.out / "restored.txt").open("a") as file:
+                    print(os.getpid(), *map(int, is_right), file=file)
             random.random()
             stats.early += factor
             time.sleep(args.pause_ms / 1000)
@@ -68,9 +71,6 @@ def train(args: argparse.Namespace) -> None:
             optimizer.zero_grad()
             stats.late += factor
             job.commit()
-            if job.rank == 1 and job.step == first_step + 3:
-                with (args.out / "restored.txt").open("a") as file:
-                    print(os.getpid(), *map(int, is_right), file=file)
 
     main()
 
@@ -127,8 +127,7 @@ def measure(args: argparse.Namespace, out: Path) -> None:
     for index, name in enumerate(CHECKS, 1):
         print(f"wrong after the recovery, {name}: {sum(not row[index] for row in rows())}")
     text = (out / "output.txt").read_text()
-    print(f"lines that say that the state is gone: {text.count('is gone: no node has it')}")
-    print(f"lines that say that a value may lack a step: {text.count('may lack the end')}")
+    print(f"returns to an earlier step for a lost record: {text.count('no node has the state')}")
 
 
 def main() -> None:

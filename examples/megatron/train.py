@@ -104,9 +104,9 @@ def main(job, args):
     job.protect(model=model, optimizer=optimizer)
     for step in range(job.step, args.steps):
         losses = make_step(model, optimizer, step)
-        job.commit()
         if job.rank == job.world_size - 1:
             print(f"step {step}  loss {sum(losses) / len(losses):.4f}")
+        job.commit()
 
 
 if __name__ == "__main__":

@@ -426,7 +426,7 @@ class HuggingFaceAdapter(TrainerCallback):
         self._backward(loss, **kwargs)
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
-        """Read the complete sums, because other ranks may commit the step after the vote."""
+        """Read the sums of the step, which are complete now."""
         self._sums.update()
 
     def log_save_evaluate(

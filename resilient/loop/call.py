@@ -801,11 +801,12 @@ class TrainCall:
 
     # ------------------------------------------------------------ in the loop
 
-    def commit(self) -> None:
-        self.steps.end_step(always=self.steps.is_protected and not self.steps.optimizers)
+    def commit(self, *, has_tail: bool = False) -> None:
+        always = self.steps.is_protected and not self.steps.optimizers
+        self.steps.end_step(always=always, has_tail=has_tail)
         self.steps.go_on()
 
-    def skip(self) -> None:
+    def skip(self, *, has_tail: bool = False) -> None:
         self.steps.begin_call()
         if not self.steps.is_protected:
             raise ConfigError("job.skip() comes after job.protect()")
@@ -814,7 +815,7 @@ class TrainCall:
         if self.context.protected.live.stepped:
             raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
         self.epochs.new_loaders.adopt()
-        self.steps.end_step(always=True)
+        self.steps.end_step(always=True, has_tail=has_tail)
         if not any(hooks.protected for hooks in self._batch_hooks):  # `commit` may not follow
             self.steps.go_on()
 

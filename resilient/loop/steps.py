@@ -83,7 +83,7 @@ from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.evidence.suspicions import suspect
 from resilient.gradients.averaging import Gradients
 from resilient.loop.between_steps.body import LoopBody
-from resilient.loop.between_steps.call_sites import CallSite
+from resilient.loop.between_steps.call_sites import CallSite, is_in_loop
 from resilient.loop.context import ProcessContext
 from resilient.loop.diloco import Rounds
 from resilient.loop.metrics import LineQueue
@@ -235,7 +235,7 @@ class Steps:
         place = generation_context.generation, generation_context.rank
         self.lines = LineQueue(context.metrics, context.page, *place)
         self.sections = Sections(context, self.votes)
-        self.body = LoopBody(context.page)
+        self.body = LoopBody(context.page, context.protected.rank_state)
         self._context, self._generation_context = context, generation_context
         self._device, self._protected = device, context.protected
         self._is_provisional = False  # `_confirm` has not followed the newest commit
@@ -678,17 +678,20 @@ class Steps:
             with self.clock.waiting():
                 self.rounds.end()
 
-    def end_step(self, *, always: bool = False) -> None:
+    def end_step(self, *, always: bool = False, has_tail: bool = False) -> None:
         """Commit the step in progress if it is made, or hold it if it is the last one of an epoch.
 
         Args:
             always: the step counts as made, even if no optimizer has stepped.
+            has_tail: the body of the loop goes on after this call; see call_sites.py.
 
         Raises:
             Interrupted: the generation was aborted.
         """
         if not self.is_after_batches:  # after a `break`, the body has decided what follows
             self.body.end()
+            if has_tail:  # a fault may come before this call returns
+                self.body.go_on(self.step + (always or self.is_made))
         self._end_step(always=always)
 
     def _end_step(self, *, always: bool = False) -> None:
@@ -780,7 +783,8 @@ class Steps:
             with self.sections.within_step(name, timeout_s):
                 yield
             return
-        is_copied = self.body.has_committed(self.step)
+        # A section after all loops runs again if the job continues from a copy of this step.
+        is_copied = self.body.has_committed(self.step) and is_in_loop(site)
         with self.sections.amending(name, timeout_s, is_copied=is_copied):
             yield
         self.body.go_on(self.step, is_idle=True)
@@ -996,12 +1000,12 @@ class Steps:
         self.pending.clear()  # `zip` may have taken a further batch of a longer loader
         advance(has_flag)
         self._after_batches = None
+        self.body.end()
         if is_held:
             section.leave()
             self._commit()
         else:
             section.end(keeps_random=True)
-            self.body.end()
             self._move(StepPhase.STEPPING)
 
 

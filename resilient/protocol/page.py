@@ -19,8 +19,8 @@ The page has five parts:
   of this part; see peer_page.py.
 
 A record has a sequence number, the step, and the length and checksum of the bytes in its own area.
-A write replaces the oldest record, but spares the newest ones of the three steps before. So if the
-worker is killed while it writes, only this write is lost.
+A write replaces the oldest record, but spares the newest one of each of the three steps before. So
+if the worker is killed while it writes, only this write is lost.
 
 The worker may leave the *tail* of a record to its GPU, which then also writes a *ticket*; see
 state/small_state/record_writer.py. Such an area has the ticket, the tail, and then the worker's
@@ -62,9 +62,9 @@ _OPEN_STEP, _NUM_SHARDS, _NEEDED_BYTES, _IS_PROVISIONAL, _NUM_OWN_SHARDS, _SHARD
 MAX_OWN_SHARDS = 4
 """The most shards that one rank holds. Each of them belongs to another component of the state."""
 
-_NUM_SPARED = {1: 2, 2: 2, 3: 1}
-"""The number of records that a write spares, by their distance in steps. The newest record of a
-step may still lack its ticket, and the other ranks may be a step behind the GPU of this one."""
+_NUM_SPARED = 3
+"""A write spares the newest record of this many steps before. The last of them may still lack its
+ticket, and the other ranks may be a step behind the GPU of this one."""
 
 # Index of the first record. Its words are the sequence number, the step, the length and the
 # checksum of the worker's bytes, and the length of the ticket with the tail.
@@ -338,10 +338,10 @@ class Page:
 
     def next_area(self, step: int) -> int:
         """Return the area that `keep` would overwrite."""
-        words, to_spare = self._words, dict(_NUM_SPARED)
+        words, to_spare = self._words, set(range(step - _NUM_SPARED, step))
         for record in sorted(_STARTS, key=words.__getitem__)[::-1]:
-            if words[record] and to_spare.get(distance := step - words[record + 1]):
-                to_spare[distance] -= 1
+            if words[record] and words[record + 1] in to_spare:
+                to_spare.remove(words[record + 1])
             else:
                 oldest = record
         return oldest

@@ -6,16 +6,14 @@ for a memory checkpoint goes to its store instead. So a node sends to one other 
 the job is. The agents open and authenticate the connection. It runs over their network, which still
 works if the link for the training is down.
 
-**A record leaves before the vote.** A rank writes the record of a step before it lets other
-ranks commit this step, and it gives the record to the kernel in the same call. So if any rank has
-committed a step, the records of all ranks are on their way, and even the death of all processes of
-a node cannot take them back. Only in a gated step, the values on a GPU follow later; see
-state/small_state/record_writer.py.
+**A record leaves at the commit.** A rank gives it to the kernel in the same call, so even the death
+of all processes of a node cannot take it back. On a GPU, it follows as soon as the device has
+completed it; see state/small_state/record_writer.py.
 
 **A step never waits for the next node.** Nothing is confirmed, and a thread sends what the kernel
 does not take at once. So a lost node can still take a record with it: if the record was too large
 for the buffer of the connection, or if the power fails before TCP has repeated a lost packet. Only
-a wait for the next node in each step could rule this out.
+a wait for the next node in each step could rule this out. The job then returns to an earlier step.
 """
 
 from __future__ import annotations

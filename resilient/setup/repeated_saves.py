@@ -30,24 +30,24 @@ def skip(*, until: ExitStack) -> set[str]:
     Returns:
         A set that gets the absolute path of each file that is not replaced.
     """
-    written: set[str] = set()
+    saved: set[str] = set()
     skipped: set[str] = set()
 
     def skipping(argument: str) -> Any:
         def save(below: Any, *args: Any, **kwargs: Any) -> Any:
             path = args[1] if len(args) > 1 else kwargs.get(argument)
+            path = path or getattr(kwargs.get("storage_writer"), "path", None)
             if isinstance(path, str | os.PathLike):
-                # All ranks must find the same, and a distributed checkpoint gets this file last.
-                if os.path.isfile(path) or os.path.isfile(os.path.join(path, ".metadata")):
+                saved.add(os.path.abspath(path))  # also a temporary file that a fault has left
+                if _is_written(path):
                     skipped.add(os.path.abspath(path))
                     return None
-                written.add(os.path.abspath(path))
             return below(*args, **kwargs)
 
         return around(save)
 
     def rename(below: Any, src: Any, dst: Any, **kwargs: Any) -> None:
-        if os.path.abspath(src) in written and os.path.isfile(dst):
+        if os.path.abspath(src) in saved and os.path.isfile(dst):
             skipped.add(os.path.abspath(dst))
             os.remove(src)
         else:
@@ -59,3 +59,11 @@ def skip(*, until: ExitStack) -> set[str]:
     patch(os, "replace", around(rename), until=until)
     patch(os, "rename", around(rename), until=until)
     return skipped
+
+
+def _is_written(path: Any) -> bool:
+    """Return whether a path has a saved state. `tempfile` creates an empty file before the save."""
+    if os.path.isfile(path):
+        return os.path.getsize(path) > 0
+    # All ranks must find the same, and a distributed checkpoint gets this file last.
+    return os.path.isfile(os.path.join(path, ".metadata"))

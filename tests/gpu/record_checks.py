@@ -12,9 +12,7 @@ import torch
 from torch import nn
 
 import resilient
-from resilient.devices.words import DeviceWords
 from resilient.loop.metrics import LineQueue
-from resilient.loop.votes import Votes
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordReceiver, RecordSender
@@ -65,7 +63,6 @@ class Rank:
         self.model.running_mean += 1
         self.model.num_batches_tracked += 1
         self.stats.count += 1
-        self.state.rank_state.keep(step, is_gated=True)
         self.state.context.verdict = Verdict(torch.full((), verdict, device=self.device))
         self.stats.total += step
         self.model.last = self.stats.total * 2
@@ -128,7 +125,7 @@ def module_with(value: object) -> nn.Module:
     return module
 
 
-def both_records_have_a_copy_that_is_on_its_way_to_pinned_memory() -> None:
+def a_record_has_a_copy_that_is_on_its_way_to_pinned_memory() -> None:
     libc, side, start = ctypes.CDLL(None), torch.cuda.Stream(), ResumePoint(ResumeKind.INITIAL, 0)
     holders = {
         "tensor": lambda last: resilient.State(last=last),
@@ -140,42 +137,28 @@ def both_records_have_a_copy_that_is_on_its_way_to_pinned_memory() -> None:
     for name, hold in holders.items():
         last, state = torch.zeros(2).pin_memory(), Protected(Page.create())
         state.protect({name: hold(last)}, resume_point=start, rank=0, world_size=1)
-        writes = [state.commit] if name == "attribute" else [state.commit, state.rank_state.keep]
-        for step, write in enumerate(writes, 5):
-            with torch.cuda.stream(side):
-                value = torch.full((2,), float(step), device="cuda")
-                libc.cudaLaunchHostFunc(ctypes.c_void_p(side.cuda_stream), libc.usleep, 100_000)
-                last.copy_(value, non_blocking=True)
-            write(step)
-            side.synchronize()
-            last.zero_()
-            state.rank_state.restore(state.live.snapshot(5), state.rank_state.by_step[step])
-            assert last[1] == step, (name, step)
-
-
-def the_device_finds_out_whether_a_gradient_is_carried() -> None:
-    rank = Rank()
-    gradient = rank.model.weight.grad = torch.zeros(3, device="cuda")
-    for step, paths in (6, ()), (7, ("model.weight.grad",)):
-        with stopped_gpu():
-            rank.step(step)
-            gradient += 1
-        assert rank.state.settle() and record_of(rank.page.kept(step)).unsaved.gradients == paths
+        with torch.cuda.stream(side):
+            value = torch.full((2,), 5.0, device="cuda")
+            libc.cudaLaunchHostFunc(ctypes.c_void_p(side.cuda_stream), libc.usleep, 100_000)
+            last.copy_(value, non_blocking=True)
+        state.commit(5)
+        side.synchronize()
+        last.zero_()
+        state.rank_state.restore(state.live.snapshot(5), state.rank_state.by_step[5])
+        assert last[1] == 5, name
 
 
 def the_records_are_those_of_a_cpu() -> None:
     def essence(record: RankRecord) -> tuple:
         buffers = {key: data for key, data in record.values.items() if "buffers" in key}
-        return buffers, set(record.values), set(record.earlier), [d.step for d in record.digests]
+        return buffers, set(record.values), [d.step for d in record.digests]
 
     found = []
     for rank in Rank("cpu"), Rank():
         rank.step(6)
         torch.cuda.synchronize()
-        newest, *_, oldest = map(record_of, rank.page.all_kept(6))
-        found.append([essence(newest), essence(oldest)])
+        found.append(essence(newest := record_of(rank.page.kept(6))))
     assert found[0] == found[1]
-    assert newest.earlier.keys() == oldest.earlier.keys() == {"stats.total", "model.last"}
     assert not any("mask" in key for key in newest.values)
 
 
@@ -190,18 +173,20 @@ def the_digest_shows_a_parameter_and_a_learning_rate() -> None:
     assert digests[0] == digests[1] and len(set(digests)) == 3
 
 
-def after_a_bad_verdict_the_record_from_before_the_vote_counts() -> None:
+def after_a_bad_verdict_only_the_record_of_the_step_before_counts() -> None:
     rank = Rank()
+    sender = rank.state.rank_state.writer.sender = mock.Mock()
     with stopped_gpu():
         rank.step(6, verdict=0)
     assert not rank.state.settle()
-    (record,) = map(record_of, rank.page.all_kept(6))
-    assert not record.is_complete and record == record_of(rank.state.rank_state.by_step[6])
+    assert rank.page.kept(6) is None and list(rank.state.rank_state.by_step) == [5]
     assert rank.state.rank_state.digests[-1].step == 5
+    rank.state.rank_state.writer.end_sending()
+    sender.send.assert_not_called()
 
 
-def a_lost_node_leaves_the_values_of_the_host_and_names_the_others() -> None:
-    rank, new, peer, (ours, theirs) = Rank(), Rank(num_steps=0), Page.create(), socket.socketpair()
+def the_next_node_gets_a_record_when_the_device_has_completed_it() -> None:
+    rank, peer, (ours, theirs) = Rank(), Page.create(), socket.socketpair()
     rank.state.rank_state.writer.sender = RecordSender(lambda: ours)
     receiver = RecordReceiver(theirs, peer, lambda label, record: None)
 
@@ -211,13 +196,9 @@ def a_lost_node_leaves_the_values_of_the_host_and_names_the_others() -> None:
 
     with stopped_gpu():
         rank.step(6)
-        wait_until(newest, "the outline")
-        outline = newest()
-    wait_until(lambda: record_of(newest()) == record_of(rank.page.kept(6)), "the whole record")
-    new.restore(rank, 6, outline)
-    assert (new.stats.count, new.stats.total.item()) == (6, 21)
-    (line,) = new.notes
-    assert "nobody holds its own" in line and "stats.total" in line and "stats.count" not in line
+        assert newest() is None
+    wait_until(newest, "the record")
+    assert record_of(newest()) == record_of(rank.page.kept(6))
 
 
 def a_seal_does_not_wait_and_an_old_snapshot_outlasts_its_area() -> None:
@@ -247,28 +228,6 @@ def a_logged_value_is_written_on_arrival_unless_its_verdict_is_bad() -> None:
         log.log.assert_called_with(step, 0, 0, {"loss": 1})
 
 
-def without_a_gate_the_whole_record_leaves_before_the_vote() -> None:
-    rank, libc = Rank(), ctypes.CDLL(None)
-    sender = rank.state.rank_state.writer.sender = mock.Mock()
-    libc.cudaLaunchHostFunc(None, libc.usleep, 300_000)
-    rank.state.rank_state.keep(6)
-    record = record_of(sender.send.call_args.args[2])
-    assert not record.lost and record == record_of(rank.page.kept(6))
-
-
-def the_record_before_a_vote_has_each_buffer_once_and_knows_its_late_change() -> None:
-    model, page = nn.BatchNorm1d(1 << 14, device="cuda"), Page.create()
-    state, start = Protected(page), ResumePoint(ResumeKind.INITIAL, 0)
-    state.protect({"model": model}, resume_point=start, rank=0, world_size=1)
-    state.rank_state.keep(5)
-    model.running_var.data[-1] += 1
-    state.commit(5)
-    state.rank_state.keep(6)
-    torch.cuda.synchronize()
-    (key,) = record_of(page.kept(6)).earlier
-    assert "running_var" in key and len(page.kept(6)) < 3 * model.running_var.nbytes
-
-
 def a_record_follows_a_buffer_to_other_memory() -> None:
     rank, new = Rank(), Rank(num_steps=0)
     model = rank.model
@@ -283,16 +242,3 @@ def a_record_follows_a_buffer_to_other_memory() -> None:
         rank.state.settle()
         new.restore(rank, step, rank.state.rank_state.by_step[step])
         assert all(map(torch.equal, model.buffers(), new.model.buffers()))
-
-
-def the_record_before_a_vote_has_the_write_of_another_stream() -> None:
-    libc, side, total, read = ctypes.CDLL(None), torch.cuda.Stream(), torch.zeros(1).cuda(), []
-    place = mock.Mock(world_size=2)
-    votes = Votes(mock.Mock(), place, total.device, lambda _: read.append(total.clone()))
-    vars(votes).update(_on_device=DeviceWords(total.device), _has_voters=lambda: True)
-    with torch.cuda.stream(side):
-        libc.cudaLaunchHostFunc(ctypes.c_void_p(side.cuda_stream), libc.usleep, 300_000)
-        total += 1
-    with mock.patch.object(votes, "_vote"):
-        votes.before_optimizer(is_gated=True)
-    assert read == [1]

@@ -16,18 +16,14 @@ pytestmark = pytest.mark.gpu
     [
         checks.a_step_does_not_wait_and_its_page_restores_a_new_process,
         checks.a_write_that_the_host_does_not_see_is_restored_and_undone,
-        checks.both_records_have_a_copy_that_is_on_its_way_to_pinned_memory,
-        checks.the_device_finds_out_whether_a_gradient_is_carried,
+        checks.a_record_has_a_copy_that_is_on_its_way_to_pinned_memory,
         checks.the_records_are_those_of_a_cpu,
         checks.the_digest_shows_a_parameter_and_a_learning_rate,
-        checks.after_a_bad_verdict_the_record_from_before_the_vote_counts,
-        checks.a_lost_node_leaves_the_values_of_the_host_and_names_the_others,
+        checks.after_a_bad_verdict_only_the_record_of_the_step_before_counts,
+        checks.the_next_node_gets_a_record_when_the_device_has_completed_it,
         checks.a_seal_does_not_wait_and_an_old_snapshot_outlasts_its_area,
         checks.a_logged_value_is_written_on_arrival_unless_its_verdict_is_bad,
-        checks.without_a_gate_the_whole_record_leaves_before_the_vote,
-        checks.the_record_before_a_vote_has_each_buffer_once_and_knows_its_late_change,
         checks.a_record_follows_a_buffer_to_other_memory,
-        checks.the_record_before_a_vote_has_the_write_of_another_stream,
     ],
 )
 def test_records(python, check):

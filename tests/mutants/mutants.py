@@ -36,10 +36,12 @@ class Mutant(NamedTuple):
         return source.replace(self.old, self.new)
 
 
+BODY = "tests/components/loop/test_body.py::"
 DISK = "tests/components/state/copies/test_checkpoint_writer.py::"
 OPTIMIZERS = "tests/components/state/objects/test_optimizers.py::"
 PROTECT = "tests/components/state/test_protect.py::"
 PROVISIONAL = "tests/components/loop/test_steps_provisional.py::"
+RANK_STATE = "tests/components/state/test_rank_state.py::"
 SHARDED = "tests/components/state/test_protect_sharded.py::"
 BESIDE = "tests/components/data/test_beside.py::"
 DATA = "tests/components/data/test_loader.py::"
@@ -171,29 +173,38 @@ MUTANTS = {
         "test_a_checkpoint_has_the_sections_that_all_ranks_have_completed",
     ),
     # ------------------------------------------------------------ steps and epochs
-    "a rank does not record its state at the end of an epoch": Mutant(
+    "a step counts as finished during its section": Mutant(
         "resilient/loop/steps.py",
-        old="has voted\n            self._protected.rank_state.keep(self.step, is_complete=True)",
-        new="has voted\n            pass",
-        killer=STEPS + "test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch",
-    ),
-    "a rank does not record its state before others may commit": Mutant(
-        "resilient/loop/steps.py",
-        old="self._protected.rank_state.keep(self._context.step + 1, is_gated=is_gated)",
+        old="self.body.go_on(self.step + self.is_made)",
         new="pass",
-        killer=STEPS + "test_a_rank_records_its_state_before_it_votes",
+        killer=BODY + "test_the_step_of_a_section_is_finished_with_the_request_for_the_next_batch",
+    ),
+    "an abort within job.commit() skips the code after it": Mutant(
+        "resilient/loop/steps.py",
+        old="self.body.go_on(self.step + (always or self.is_made))",
+        new="pass",
+        killer=BODY
+        + "test_an_abort_within_the_commit_leaves_the_step_open_if_code_follows[commit_early]",
+    ),
+    "the record of an open step shows that a lost rank has finished it": Mutant(
+        "resilient/state/small_state/rank_state.py",
+        old="0 if of_all.was_open else ",
+        new="",
+        killer=BODY
+        + "test_the_record_of_a_lost_rank_shows_no_end_of_a_step_that_was_open[commit_early]",
+    ),
+    "a rank without its record gets new random numbers": Mutant(
+        "resilient/state/small_state/rank_state.py",
+        old="{*names, GENERATORS}",
+        new="names",
+        killer=RANK_STATE
+        + "test_all_ranks_go_back_for_a_loss_that_the_script_has_not_accepted[handled2]",
     ),
     "the ranks do not vote before the optimizer": Mutant(
         "resilient/loop/steps.py",
         old="\n        self.vote_for_step(optimizer, is_gated=is_gated, may_pause=may_pause)",
         new="",
         killer=STEPS + "test_no_shard_is_stepped_unless_all_ranks_come_to_the_optimizer",
-    ),
-    "a step with two updates is committed without the other ranks": Mutant(
-        "resilient/loop/steps.py",
-        old="(needs_all=needs_all,",
-        new="(needs_all=False,",
-        killer=STEPS + "test_a_step_that_trains_on_after_its_vote_needs_all_ranks[2-offered1]",
     ),
     "the code before the batches changes the modules twice": Mutant(
         "resilient/loop/epochs.py",

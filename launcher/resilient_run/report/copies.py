@@ -151,10 +151,8 @@ def _setbacks(
     current = (held for held in arenas if held.label.generation == plan.generation)
     sealed = [held._replace(label=replace(held.label, sharding_id=0)) for held in current]
     for fault, place, victim in _faults(plan):
-        if _step_left(live, victim) >= 0:
-            setbacks[fault] = "no step is lost"
-        elif _step_left([*sealed, *live], victim) >= 0:
-            setbacks[fault] = "no step is lost, except during the optimizer step"
+        if max(_step_left(held, victim) for held in (live, [*sealed, *live])) >= 0:
+            setbacks[fault] = "no step is lost, except from optimizer.step() to the end of a step"
         else:
             setbacks[fault] = _setback(step, {place: _step_left(memory, victim), **stored})
     setbacks["all nodes are lost"] = _setback(step, stored)

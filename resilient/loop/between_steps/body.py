@@ -10,14 +10,15 @@ from __future__ import annotations
 
 from resilient.loop.between_steps.call_sites import CallSite, has_tail, is_before
 from resilient.protocol.page import Page
+from resilient.state.small_state.rank_state import RankState
 from resilient.torch_private.tensors import count_nodes
 
 
 class LoopBody:
     """The place of the script in the body of its loop. Steps are counted as `job.step` does."""
 
-    def __init__(self, page: Page) -> None:
-        self._page = page
+    def __init__(self, page: Page, rank_state: RankState) -> None:
+        self._page, self._rank_state = page, rank_state
         self._open_step = self._doubted_step = 0  # 0: none
         self._num_nodes: int | None = None  # of autograd, when the script last had the control
         self._commit: tuple[int, CallSite] = -1, ()  # of the newest `job.commit`
@@ -30,6 +31,8 @@ class LoopBody:
         """
         self._open_step, self._num_nodes = step, count_nodes() if is_idle else None
         self._page.set_open_step(step)
+        if step:
+            self._rank_state.note_open(step)
 
     def end(self) -> None:
         """Note that the body has ended."""

@@ -9,12 +9,15 @@ from __future__ import annotations
 
 import dis
 import functools
+import os
+from itertools import takewhile
 from types import CodeType, FrameType
 
 CallSite = tuple[tuple[CodeType, int], ...]
 """The code and the offset of the instruction in each frame of a call, innermost first."""
 
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
+_PACKAGE = __file__.rpartition(f"{os.sep}loop{os.sep}")[0] + os.sep
 
 
 def site_of(frame: FrameType | None) -> CallSite:
@@ -31,6 +34,18 @@ def is_before(first: CallSite, second: CallSite) -> bool:
         if code is not other or offset != other_offset:
             return code is other and offset < other_offset
     return False
+
+
+def is_in_loop(site: CallSite) -> bool:
+    """Return whether a loop of the train function, or of one of its callees, surrounds a call."""
+    frames = takewhile(lambda its: not its[0].co_filename.startswith(_PACKAGE), site)
+    return any(_is_in_loop(code, offset) for code, offset in frames)
+
+
+@functools.lru_cache(maxsize=256)
+def _is_in_loop(code: CodeType, offset: int) -> bool:
+    jumps = (its for its in dis.get_instructions(code) if its.opcode in _JUMPS)
+    return any(jump.argval <= offset < jump.offset for jump in jumps)
 
 
 def has_tail(site: CallSite) -> bool:

@@ -342,7 +342,7 @@ class Replicas:
 def _differ(records: Iterable[Sequence[StateDigest]]) -> bool:
     """Return whether the newest digest of a record differs from that of its version in another.
 
-    A rank that is behind has only the digest of the version before.
+    A rank that has not ended a section has only the digest of the version before.
     """
     found = [{digest[:2]: digest.value for digest in record} for record in records if record]
     newest = {max(digests) for digests in found}

@@ -127,6 +127,7 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
         gone: the ranks whose records are gone.
         finished: the old ranks of whose records these ranks have seen one.
         is_flagged: see `RankState.flag`.
+        was_open: see `RankState.note_open`.
     """
 
     checksums: dict[str, int] | None
@@ -136,6 +137,7 @@ class _Summary(msgspec.Struct, frozen=True, array_like=True):
     gone: Spans = ()
     finished: Spans = ()
     is_flagged: bool = False
+    was_open: bool = False
 
 
 _EMPTY = _Summary({}, frozenset())
@@ -199,6 +201,7 @@ class RankState:
         self._newest = self._previous = OpenRecord(Draft())  # of the last two commits
         self._records: dict[int, OpenRecord] = {}  # of the last steps
         self._finished: Ranks = 0  # see `note_finished`
+        self._open_steps: set[int] = set()  # see `note_open`
         self._differing: frozenset[str] = frozenset()
         self._rank, self._generation = 0, -1
         self._layout: tuple[int, ...] = ()
@@ -412,6 +415,11 @@ class RankState:
         """Replace the record of the commit, unless this is the same one."""
         if record is not self._newest:
             self._accept(step, record)
+
+    def note_open(self, step: int) -> None:
+        """Note that the body of the loop goes on after the commit of a step. The record of a lost
+        rank then does not show that this rank has finished the step."""
+        self._open_steps = {step} | (self._open_steps & {step - 1})
 
     def take_back(self) -> None:
         """Undo the newest commit if its verdict is bad."""
@@ -768,15 +776,21 @@ class RankState:
         else:
             values = _without_buffers(own.values)
             summary = _Summary({key: zlib.crc32(its) for key, its in values.items()}, known)
+        was_open = bool(unreported) and step in self._open_steps
         summary = replace(summary, finished=spans(self._finished & from_spans(unreported)))
-        summary = replace(summary, is_flagged=self.flag())
+        summary = replace(summary, is_flagged=self.flag(), was_open=was_open)
         of_all = self._exchange(None if summary == _EMPTY else summary, group)
         self.was_flagged = of_all.is_flagged
         is_resized = reference.layout != self._layout
-        if unfinished := from_spans(unreported) & ~from_spans(of_all.finished):
+        shown = 0 if of_all.was_open else from_spans(of_all.finished)
+        if unfinished := from_spans(unreported) & ~shown:
             raise RecordsLost(LostRecords(step, spans(unfinished)), ())
         if of_all.gone and not is_resized and (names := self._of_each_rank().difference(handled)):
             raise RecordsLost(LostRecords(step, of_all.gone), names)
+        if own is None and not is_resized and GENERATORS not in handled:
+            # Without generators the job goes on, but a value may have just begun to differ.
+            for name in sorted({*map(object_of, _without_buffers(reference.values))}):
+                suspect(name, "no node has the value of each rank", "Keep it equal on all ranks")
         if self._differing != known and own is None:
             record = self._choose()
             first = {key: self._first.get(key, b"") for key in self._differing - known}
@@ -938,6 +952,7 @@ def _merged(encoded: Collection[bytes]) -> _Summary:
         joined(summary.gone for summary in summaries),
         joined(summary.finished for summary in summaries),
         any(summary.is_flagged for summary in summaries),
+        any(summary.was_open for summary in summaries),
     )
 
 

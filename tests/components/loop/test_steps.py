@@ -25,10 +25,9 @@ from resilient.evidence import suspicions
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.injector import Injector
-from resilient.loop.votes import VotePlace, Votes
+from resilient.loop.votes import VotePlace
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
-from resilient.state.small_state.record import record_of
 from resilient.torch_private import gloo
 from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_until
@@ -61,11 +60,6 @@ class Process:
     def abort(self) -> None:
         self.context.client.is_aborted = lambda generation: generation == self._generation
 
-    def has_recorded_its_generator(self, step: int) -> bool:
-        """Return whether a successor would find the present random state for this step."""
-        data = self.context.page.kept(step)
-        return bool(data) and record_of(data).generators.torch == bytes(torch.get_rng_state())
-
     def steps_offered(self) -> list[int]:
         return [its.step for its in self.context.protected.state_copies()]
 
@@ -91,67 +85,6 @@ def is_lost_here(rank: int, gate: Path) -> bool:
         gate.touch()
     wait_until(gate.exists, "rank 0 comes to the gate")
     return rank == 1
-
-
-def find_record_after_a_failed_vote(rank: int, gate: Path) -> bool | None:
-    process = Process(rank, 2)
-    with process.enter() as job:
-        model = DDP(nn.Linear(4, 4))
-        optimizer = begin_training(job, model)
-        model(DATA).sum().backward()
-        torch.rand(3)
-        if is_lost_here(rank, gate):
-            return None
-        with pytest.raises(RuntimeError):  # this is the error of gloo
-            optimizer.step()
-        return process.has_recorded_its_generator(2)
-
-
-def test_a_rank_records_its_state_before_it_votes(tmp_path):
-    """The others can then commit the step. If the rank dies, its successor needs this record."""
-    assert run_ranks(tmp_path, 2, find_record_after_a_failed_vote, tmp_path / "gate")[0]
-
-
-def lose_a_rank_before_the_commit(rank: int, gate: Path, num_updates: int) -> list[int] | None:
-    process = Process(rank, 2)
-    with process.enter() as job:
-        model = DDP(nn.Linear(4, 4))
-        optimizer = begin_training(job, model)
-        for _ in range(2):
-            train_on(DATA, model, optimizer)
-            job.commit()
-        for _ in range(num_updates):
-            train_on(DATA, model, optimizer)
-        if is_lost_here(rank, gate):
-            return None
-        with suppress(RuntimeError):  # this is the error of gloo
-            job.commit()
-    return process.steps_offered()
-
-
-@pytest.mark.parametrize(("num_updates", "offered"), [(1, [4]), (2, [])])
-def test_a_step_that_trains_on_after_its_vote_needs_all_ranks(tmp_path, num_updates, offered):
-    """The record of the lost rank lacks the random numbers of its second forward pass."""
-    found, _ = run_ranks(tmp_path, 2, lose_a_rank_before_the_commit, tmp_path / "gate", num_updates)
-    assert found == offered
-
-
-def test_a_rank_records_its_state_before_it_votes_at_the_end_of_an_epoch(monkeypatch):
-    process, found = Process(), []
-    with process.enter() as job:
-        model = nn.Linear(4, 4)
-        optimizer, loader = torch.optim.SGD(model.parameters(), lr=0.1), job.loader(DATA, 4)
-        job.protect(model=model, optimizer=optimizer, loader=loader)
-        for _ in job.epochs(2):
-            for x in loader:
-                train_on(x, model, optimizer)
-            torch.rand(3)
-            monkeypatch.setattr(
-                Votes,
-                "wait_for_all",
-                lambda _, flag: found.append(process.has_recorded_its_generator(3)),
-            )
-    assert found[0]
 
 
 def vote_in_each_way(rank: int, world_size: int, gate: Path) -> None:

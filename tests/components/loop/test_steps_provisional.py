@@ -6,8 +6,6 @@ The test takes the place of the vote and of the device. So it decides when a ver
 from __future__ import annotations
 
 import copy
-import io
-import pickle
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -151,26 +149,22 @@ def test_a_bad_verdict_after_the_update_leaves_no_step():
         assert not process.context.protected.live.known_writes.late
 
 
-def get_different_verdicts(rank: int) -> tuple[list[int], list[float], str]:
-    process, lines = GatedProcess(rank, 2), []
-    process.context.protected.context.note = lines.append
+def get_different_verdicts(rank: int) -> tuple[list[int], int]:
+    process = GatedProcess(rank, 2)
     with process.train(training := Training()):
-        process.steps.votes.before_optimizer()  # this writes the record of a rank that is behind
+        process.steps.votes.before_optimizer()
         process.steps.votes._has_voters = lambda: False  # a vote of the host would settle
         process.make_step(is_good=rank == 0)
         training.losses.append(training.model[0].weight.sum().item())
         process.steps.end_step()
         offered = process.steps_offered()
-    with process.train(training := Training(), ResumePoint(ResumeKind.MEMORY, 4, ((0, 0),))):
-        return offered, list(training.losses), " ".join(lines)
+    with process.train(training := Training(), ResumePoint(ResumeKind.MEMORY, 3, ((1, 1),))):
+        return offered, len(training.losses)
 
 
-def test_a_rank_drops_and_names_what_it_has_computed_without_its_update(tmp_path):
-    """The other rank has confirmed the step, so the job does not repeat it."""
-    offered, values, lines = zip(*run_ranks(tmp_path, 2, get_different_verdicts), strict=True)
-    assert offered == ([4], [3])
-    assert values[0] == values[1] and len(values[0]) == 5
-    assert ["has gone on after optimizer.step() of step 3" in text for text in lines] == [0, 1]
+def test_a_rank_with_a_good_verdict_returns_to_the_step_of_one_with_a_bad_verdict(tmp_path):
+    """The other rank has run the rest of its step without the update."""
+    assert run_ranks(tmp_path, 2, get_different_verdicts) == [([4], 3), ([3], 3)]
 
 
 def test_an_overlooked_late_write_loses_the_step_and_is_known_afterwards():
@@ -194,8 +188,6 @@ WAYS_OUT = {
     "the end of the batches": lambda process: process.steps.end_batches(),
     "the end of the function": lambda process: process.job._call.finish(),
     "an injected fault": lambda process: process.steps.reached("batch"),
-    "state_dict": lambda process: process.training.model.state_dict(),
-    "torch.save": lambda process: torch.save(process.training.model, io.BytesIO()),
 }
 
 
@@ -203,8 +195,6 @@ WAYS_OUT = {
 def test_nothing_provisional_leaves_the_process(way):
     process = GatedProcess()
     with process.train(Training()):
-        process.steps._guard_saves()
-        pickle.dumps(torch.save)  # a pool of processes needs this
         process.context.injector.arm(("raise:rank=0,step=4",), rank=0, generation=0)
         process.make_step(is_good=False)
         process.steps.end_step()

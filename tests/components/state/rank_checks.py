@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
+from msgspec.structs import replace
 from torch import nn
 
 from resilient.errors import ConfigError, Interrupted
@@ -21,6 +22,7 @@ from resilient.protocol.page import Page
 from resilient.state.committed_step.replicas import Replicas
 from resilient.state.committed_step.resumption import Resumption
 from resilient.state.copies import checkpoint_reader, checkpoint_retention, checkpoint_writer
+from resilient.state.encoding import encode
 from resilient.state.manifest import Metadata
 from resilient.state.moving import reshard_plan as core_reshard
 from resilient.state.moving import transfer
@@ -29,6 +31,7 @@ from resilient.state.moving.routes import Route
 from resilient.state.moving.transfer import Link, copy_parts
 from resilient.state.parts import as_part
 from resilient.state.protect import Protected
+from resilient.state.small_state.record import record_of
 from resilient.state.snapshot import StateSnapshot
 from resilient.torch_private import gloo
 from tests.components.state.passes import Passes
@@ -229,24 +232,21 @@ def joiners_become_twins(rank: int, world_size: int, directory: Path) -> None:
     page.close()
 
 
-def behind_by_one(rank: int, world_size: int, directory: Path) -> None:
-    """Rank 0 committed step 3, the others did not: they have its generators all the same."""
+def ahead_by_one(rank: int, world_size: int, directory: Path) -> None:
+    """Only rank 0 has committed step 3. It returns to the others, with its own generators."""
     torch.manual_seed(rank)
     protected = Protected()
     objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     for step in range(1, 3):
         _step(objects, protected, step, world_size)
-    _step(objects, protected, 3, world_size, commit=rank == 0)
     state = torch.get_rng_state()
-    notes: list = []
-    protected.context.note = notes.append
-    if rank == 0:
-        assert protected.state_copies()[0] == StateCopy(3, "live")
+    _step(objects, protected, 3, world_size, steps=rank == 0)
+    assert protected.state_copies()[0] == StateCopy(3 if rank == 0 else 2, "live")
     torch.manual_seed(1)
-    objects = _enter(protected, ResumePoint.in_memory(3, (0,)), rank, world_size)
-    assert torch.equal(torch.get_rng_state(), state) and not notes
+    objects = _enter(protected, ResumePoint.in_memory(2, (1, 2)), rank, world_size)
+    assert torch.equal(torch.get_rng_state(), state)
     _assert_equal_on_all_ranks(objects)
-    assert protected.state_copies()[0] == StateCopy(3, "live")
+    assert protected.state_copies()[0] == StateCopy(2, "live")
 
 
 def interrupted_in_the_first_collective(rank: int, world_size: int, directory: Path) -> None:
@@ -296,8 +296,7 @@ def gets_its_newest_record(rank: int, world_size: int) -> bool:
     torch.manual_seed(rank)
     protected = Protected()
     objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
-    torch.rand(1)
-    old = protected.rank_state.by_step[1]
+    old = encode(replace(record_of(protected.rank_state.by_step[0]), generation=-2))
     _step(objects, protected, 1, world_size)
     found: list = [None] * world_size
     dist.all_gather_object(found, (torch.get_rng_state(), old, protected.rank_state.by_step[1]))
@@ -353,7 +352,7 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
     def enter(protected: Protected, model: nn.Module, resume_point: ResumePoint) -> dict:
         objects = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
         place = {"rank": rank, "world_size": world_size, "group": dist.group.WORLD}
-        protected.protect(objects, resume_point=resume_point, **place)
+        protected.protect(objects, resume_point=resume_point, handled=["generators"], **place)
         return objects
 
     core_reshard.PIECE_BYTES = transfer.ALONE_BYTES = 1 << 16

@@ -26,7 +26,7 @@ from torch.optim.lr_scheduler import (
 )
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from resilient.errors import CheckpointMissing, ConfigError
+from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
@@ -40,10 +40,11 @@ from resilient.state.objects.nested import with_nested
 from resilient.state.objects.plain import State
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.protect import Protected
+from resilient.state.small_state.rank_state import RankState, RecordsLost
 from tests.components.data.sources import StatefulItems, make_source
 from tests.components.state.passes import Passes
 from tests.support.forms import slow
-from tests.support.waiting import WAIT_S
+from tests.support.waiting import WAIT_S, wait_until
 
 
 class Net(nn.Module):
@@ -1016,17 +1017,36 @@ def test_a_scheduler_is_restored_into_the_objects_that_it_still_had():
 
 def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     """The rank gets the state from elsewhere, but the disk may have its generators."""
-    notes = []
-    protected = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
+    protected = Protected(checkpoint_directory=str(tmp_path))
     Run(protected, BUILDS["SGD"]).train(7)
     protected.disk.persist(7, str(tmp_path))
     first = torch.rand(3)
-    for is_on_disk in (True, False):
-        protected.rank_state._records.clear()
+    protected.rank_state._records.clear()
+    Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
+    assert torch.equal(torch.rand(3), first)
+    protected.rank_state._records.clear()
+    protected.context.checkpoint_directory = None
+    with pytest.raises(RecordsLost, match="rank 0 at step 7"):
         Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
-        assert torch.equal(torch.rand(3), first) == is_on_disk
-        assert any("seeded" in note for note in notes) != is_on_disk
-        protected.context.checkpoint_directory = None
+
+
+def test_a_checkpoint_that_lacks_a_record_is_passed_over_or_refused(tmp_path, monkeypatch):
+    def start(step, handled=()):
+        point, place = ResumePoint(ResumeKind.DISK, step), {"rank": 0, "world_size": 1}
+        protected = Protected(checkpoint_directory=str(tmp_path))
+        return protected.protect(BUILDS["SGD"](), resume_point=point, handled=handled, **place)
+
+    run = Run(protected := Protected(checkpoint_directory=str(tmp_path)), BUILDS["SGD"])
+    for step in 2, 4:
+        run.train(2)
+        protected.disk.persist(step, str(tmp_path))
+        wait_until(lambda step=step: checkpoint_reader.newest_complete(tmp_path) == step, "a write")
+    monkeypatch.setattr(RankState, "_own_record", lambda *_: None)  # as if another rank had written
+    with pytest.raises(CheckpointCorrupt, match="step 4 lacks the state of rank 0"):
+        start(4)
+    with pytest.raises(ConfigError, match=r'no older one.* job.mark_handled\("generators"\)'):
+        start(2)
+    assert start(2, handled=["generators"]) == 2
 
 
 def test_the_records_of_a_predecessor():
@@ -1034,9 +1054,9 @@ def test_the_records_of_a_predecessor():
     protected = Protected(page)
     Run(protected, BUILDS["SGD"]).train(3).half_step()
     successor = Protected().rank_state
-    for step in (3, 4):
+    for step in (2, 3):
         assert successor.find(step, page) == protected.rank_state.by_step[step]
-    assert successor.find(77, page) is None
+    assert successor.find(4, page) is None
     page.close()
 
 

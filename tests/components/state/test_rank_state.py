@@ -12,8 +12,9 @@ import socket
 import threading
 from collections import Counter, defaultdict, deque, namedtuple
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import reduce
+from functools import partial, reduce
 from pathlib import Path
 
 import numpy
@@ -23,6 +24,8 @@ from torch import nn
 
 import resilient
 from resilient.errors import ConfigError
+from resilient.evidence import suspicions
+from resilient.protocol.anomalies import LostRecords
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import AREA_BYTES, Page
 from resilient.protocol.peer_page import RecordSender
@@ -31,7 +34,7 @@ from resilient.state.objects.attributes import Attributes
 from resilient.state.objects.values import _KIND, Converter
 from resilient.state.protect import Protected
 from resilient.state.small_state import rank_state
-from resilient.state.small_state.rank_state import RankState
+from resilient.state.small_state.rank_state import RankState, RecordsLost
 from resilient.state.small_state.record import record_of
 from resilient.state.snapshot import StateSnapshot
 from tests.components.ranks import run_ranks
@@ -422,6 +425,7 @@ class Ranks:
 
     def __init__(self, monkeypatch, world_size: int) -> None:
         self.notes: list[str] = []
+        self.errors: list[tuple[LostRecords, list[str]]] = []
         self.stats = [resilient.State(count=0, total=0.0) for _ in range(world_size)]
         self.states = [
             attached({"stats": stats}, rank, world_size, self.notes)
@@ -446,41 +450,40 @@ class Ranks:
             with pytest.raises(InterruptedError):
                 collective(state, "group")
         self._monkeypatch.setattr(rank_state, "gather_merged", merged)
+        self.errors = []
         for state in self.states:
-            collective(state, "group")
+            try:
+                collective(state, "group")
+            except RecordsLost as error:
+                self.errors.append((error.request, error.names))
 
-    def step(self, step: int, ranks=None) -> list[StateSnapshot]:
-        """Make a step. Only these ranks complete it."""
-        snapshots = []
-        for rank, (stats, state) in enumerate(zip(self.stats, self.states, strict=True)):
-            state.keep(step)
-            if ranks is None or rank in ranks:
-                stats.count += 1
-                stats.total += 10.0**rank
-                snapshots.append(committed(state, step))
-        return snapshots
+    def step(self, step: int) -> list[StateSnapshot]:
+        for rank, stats in enumerate(self.stats):
+            stats.count += 1
+            stats.total += 10.0**rank
+        return [committed(state, step) for state in self.states]
 
-    def restore(self, snapshot: StateSnapshot, records: list) -> list[dict]:
+    def restore(self, snapshot: StateSnapshot, records: list, **options) -> list[dict]:
         for state, record in zip(self.states, records, strict=True):
             state.restore(snapshot, record)
-        self.together(RankState.settle)
+            state.note_finished([record] if record else [])
+        self.together(partial(RankState.settle, **options))
         return list(map(vars, self.stats))
 
-    @property
-    def named(self) -> list[str]:
-        return [note for note in self.notes if "random number generators at step" not in note]
+
+ALL = ("generators", "stats")
 
 
-def trained(monkeypatch, world_size: int, *, compares: bool = True, ranks=None):
+def trained(monkeypatch, world_size: int, *, compares: bool = True):
     old = Ranks(monkeypatch, world_size)
     old.step(1)
     if compares:
         old.together(RankState.compare)
-    return old.step(2, ranks)[0], [state.by_step[2] for state in old.states]
+    return old.step(2)[0], [state.by_step[2] for state in old.states]
 
 
 def test_what_a_rank_sends_does_not_grow_with_the_job():
-    """Each step sends two records. Ten of them are counted, as the next node receives them."""
+    """Each step sends one record. Five of them are counted, as the next node receives them."""
     sent = {}
     for world_size in (256, 65535):  # MessagePack needs three bytes for both
         page, (ours, theirs) = Page.create(), socket.socketpair()
@@ -492,9 +495,8 @@ def test_what_a_rank_sends_does_not_grow_with_the_job():
         theirs.recv(1 << 20)
         sizes = []
         for step in range(1, 6):
-            for write in (state.keep, state.commit):
-                write(step)
-                sizes.append(len(theirs.recv(1 << 20, socket.MSG_DONTWAIT)))
+            state.commit(step)
+            sizes.append(len(theirs.recv(1 << 20, socket.MSG_DONTWAIT)))
         sent[world_size] = sizes
         state.writer.end_sending()
         theirs.close()
@@ -514,13 +516,48 @@ def test_a_rank_whose_state_is_gone_gets_only_equal_values(monkeypatch, world_si
     """With a third rank, the restore itself shows that the sums differ."""
     snapshot, records = trained(monkeypatch, world_size, compares=compares)
     new = Ranks(monkeypatch, world_size)
-    assert new.restore(snapshot, [records[0], None, *records[2:]])[1] == {"count": 2, "total": 0.0}
-    (line,) = new.notes
-    assert (
-        "rank 1 is gone" in line
-        and "may end with other bits" in line
-        and line.endswith(": stats.total")
-    )
+    found = new.restore(snapshot, [records[0], None, *records[2:]], handled=ALL)
+    assert found[1] == {"count": 2, "total": 0.0} and not new.errors and not new.notes
+
+
+@pytest.mark.parametrize("handled", [(), ("generators",), ("stats",)])
+def test_all_ranks_go_back_for_a_loss_that_the_script_has_not_accepted(monkeypatch, handled):
+    snapshot, records = trained(monkeypatch, 2)
+    new = Ranks(monkeypatch, 2)
+    new.restore(snapshot, [records[0], None], handled=handled)
+    assert new.errors == [(LostRecords(2, ((1, 1),)), sorted({*ALL} - {*handled}))] * 2
+
+
+@pytest.mark.parametrize("has_record", [False, True])
+def test_a_rank_without_a_report_must_have_left_a_record(monkeypatch, has_record):
+    """This also holds if the job continues without this rank."""
+    snapshot, records = trained(monkeypatch, 3)
+    new = Ranks(monkeypatch, 2)
+    for state, record in zip(new.states, records, strict=False):
+        state.restore(snapshot, record)
+    new.states[0].note_finished(records if has_record else records[:2])
+    new.together(partial(RankState.settle, unreported=((2, 2),), handled=ALL))
+    assert new.errors == ([] if has_record else [(LostRecords(2, ((2, 2),)), [])] * 2)
+
+
+@pytest.mark.parametrize("has_derived_random", [False, True])
+def test_a_record_that_is_too_large_for_the_page_is_not_lost_silently(has_derived_random):
+    def begin(page: Page | None) -> RankState:
+        state = RankState(page, print, has_derived_random=has_derived_random)
+        state.attach({"stats": stats}, (), 0, (1,))
+        state.begin()
+        return state
+
+    suspicions.clear()
+    stats, page = resilient.State(first=b"", second=b""), Page.create()
+    old, new = begin(page), begin(None)
+    stats.first = stats.second = bytes(AREA_BYTES * 2 // 3)
+    snapshot = committed(old)
+    new.restore(snapshot, new.find(5, page))
+    page.close()
+    with nullcontext() if has_derived_random else pytest.raises(RecordsLost):
+        new.settle(None)
+    assert list(suspicions.found) == ["stats"] * has_derived_random
 
 
 @pytest.mark.parametrize("world_size", [1, 3])
@@ -529,41 +566,26 @@ def test_another_number_of_ranks(monkeypatch, world_size):
     new = Ranks(monkeypatch, world_size)
     found = new.restore(snapshot, [*records, None][:world_size])
     assert found == [{"count": 2, "total": total} for total in (2.0, 20.0, 0.0)[:world_size]]
-    (line,) = new.named
+    (line,) = new.notes
     assert "the number of ranks has changed" in line and ": stats.total." in line
+    assert not new.errors
 
 
-def test_a_rank_that_is_behind_catches_up_with_equal_values(monkeypatch):
-    new = Ranks(monkeypatch, 2)
-    assert new.restore(*trained(monkeypatch, 2, ranks=[0]))[1] == {"count": 2, "total": 10.0}
-    (line,) = new.named
-    assert "rank 1 was interrupted in step 1" in line and line.endswith(": stats.total")
-
-
-def test_a_large_value_that_is_lost_before_the_next_comparison_is_named(monkeypatch):
+def test_a_large_value_that_is_lost_before_the_next_comparison_is_suspected(monkeypatch):
     old, new = Ranks(monkeypatch, 2), Ranks(monkeypatch, 2)
     old.step(1)
     old.together(RankState.compare)
     old.stats[1].total = torch.zeros(1 << 19)
     snapshot = old.step(2)[0]
+    suspicions.clear()
     new.restore(snapshot, [state.by_step[2] for state in old.states])
-    (line,) = new.notes
-    assert line.startswith("rank 1: nobody holds its own stats.total at step 2")
-
-
-def test_a_rank_that_is_behind_gets_no_value_that_has_just_begun_to_differ(monkeypatch):
-    old, new = Ranks(monkeypatch, 3), Ranks(monkeypatch, 3)
-    snapshot = old.step(1, ranks=[1, 2])[0]
-    found = new.restore(snapshot, [state.by_step[1] for state in old.states])
-    assert found[0] == {"count": 1, "total": 0.0}
-    (line,) = new.named
-    assert line.startswith("rank 0 was interrupted") and line.endswith(": stats.total")
+    assert list(suspicions.found) == ["stats.total"] and not new.notes
 
 
 def test_a_value_that_begins_again_is_what_the_repeated_code_sets(monkeypatch):
     snapshot, records = trained(monkeypatch, 2)
     new = Ranks(monkeypatch, 2)
-    new.restore(snapshot, [records[0], None])
+    new.restore(snapshot, [records[0], None], handled=ALL)
     new.stats[1].total, new.stats[1].count = 0.5, 0
     new.states[1].rewind_values(snapshot)
     assert vars(new.stats[1]) == {"count": 2, "total": 0.5}

@@ -21,7 +21,7 @@ from tests.support.forms import slow
         ("every_kind_of_tensor", 7),
         slow("memory_is_bounded", 3),
         ("joiners_become_twins", 4),
-        ("behind_by_one", 3),
+        ("ahead_by_one", 3),
         ("interrupted_in_the_first_collective", 2),
         ("records_follow_their_ranks", 2),
         ("other_model_at_a_joiner", 2),

@@ -185,7 +185,7 @@ class Training:
 
     @torch.no_grad()
     def end_step(self, step: int) -> None:
-        """Change what all replicas change alike, because a rank that is behind skips this."""
+        """Run the code after the optimizer step."""
         self.optimizer.zero_grad()
         self.scheduler.step()
         bias = self.net[1].bias  # it shows an update that the gate has withheld
@@ -204,7 +204,6 @@ class Training:
         elif ORDER.has("log"):
             self.note("log", step, bias=self.sums.bias.item())
         if ORDER.has("sections") and step % SECTION_EVERY == 5:
-            # A fault may leave this section out, so it changes the state only with garbage.
             with self.job.section("evaluation") if self.job else nullcontext():
                 self.note_state("section", step)
                 dist.all_reduce(steps := torch.full((), float(step), device=self.device))

@@ -35,7 +35,7 @@ def small_state(step: int, kind: int, size: int, every: int = 1) -> bytes:
 
 
 def write_for_ever(page: Page, size: int, every: int) -> None:
-    """As a worker does: before the vote, and at the commit."""
+    """As a worker does: at the commit, and after a section."""
     step, data = 0, b""
     while True:
         step += 1
@@ -178,7 +178,7 @@ def test_damage_in_a_record_is_noticed(page: Page, word: int, bit: int) -> None:
 
 
 def test_many_writes_within_a_step_spare_the_step_before(page: Page) -> None:
-    for data in (b"before the gradients left", b"at the commit"):
+    for data in (b"earlier", b"at the commit"):
         page.keep(3, data)
     for number in range(10):
         page.keep(4, bytes([number]))
@@ -186,29 +186,28 @@ def test_many_writes_within_a_step_spare_the_step_before(page: Page) -> None:
 
 
 def test_a_tail_counts_only_with_its_ticket(page: Page) -> None:
-    page.keep(3, b"before the vote")
+    page.keep(3, b"earlier")
     area = page.keep(3, b"head", device_bytes=16)
     words = memoryview(page.map_areas(16)[area]).cast("Q")
     right = page.ticket_base(area) + 7
     for ticket, tail in (words[0], 7), (0, 7), (right, 6):  # late, refused, damaged
         words[0], words[1] = ticket, tail
-        assert page.kept(3) == b"before the vote"
+        assert page.kept(3) == b"earlier"
     words[1] = 7
     assert page.kept(3) == b"head" + words[1:].tobytes()
 
 
 def test_records_without_a_ticket_do_not_displace_those_that_count(page: Page) -> None:
-    page.keep(1, b"at the commit")
+    page.keep(1, b"counts")
     for step in 2, 3:
-        page.keep(step, b"before the vote")
-        page.keep(step, b"at the commit", device_bytes=8)
+        page.keep(step, b"head", device_bytes=8)
     for _ in range(10):
         page.keep(4, b"")
-    assert list(map(page.kept, (1, 2, 3))) == [b"at the commit", *[b"before the vote"] * 2]
+    assert list(map(page.kept, (1, 2, 3))) == [b"counts", None, None]
 
 
 def test_the_newest_of_two_states_of_one_step_counts(page: Page) -> None:
-    page.keep(3, b"before the gradients left")
+    page.keep(3, b"earlier")
     page.keep(3, b"at the commit")
     assert page.kept(3) == b"at the commit"
     assert page.kept(2) is None and page.kept(4) is None

@@ -12,6 +12,7 @@ from resilient.protocol.startup import CheckpointOptions
 from resilient_run.report.copies import JobCopies, NodeCopies, job_copies
 
 RUNS = tuple(RankRun(node, 0, 0, 1) for node in "abcd")
+NO_LOSS = "no step is lost, except from optimizer.step() to the end of a step"
 PLAN = Plan(0, RUNS, ("a", 1), ResumePoint(ResumeKind.INITIAL, 0), racks=(0, 0, 1, 1))
 
 
@@ -30,9 +31,9 @@ def test_a_replica_helps_only_if_the_fault_spares_it() -> None:
     nodes = nodes_with([0, 0, 1, 1])
     nodes["c"] = replace(nodes["c"], disk_step=5)
     assert job_copies(PLAN, nodes).setbacks == {
-        "a rank dies": "no step is lost",
+        "a rank dies": NO_LOSS,
         "all ranks die": "10 steps back (memory)",
-        "a node is lost": "no step is lost",
+        "a node is lost": NO_LOSS,
         "a rack is lost": "10 steps back (peer)",
         "all nodes are lost": "15 steps back (disk)",
         "the disk is lost, too": "all steps are lost",
@@ -43,7 +44,7 @@ def test_a_replica_helps_only_if_the_fault_spares_it() -> None:
 
 def test_arenas_count_only_if_all_nodes_have_sealed_them() -> None:
     whole, partial = (job_copies(PLAN, nodes_with(range(4), its)) for its in ("abcd", "abc"))
-    assert whole.setbacks["a rank dies"] == "no step is lost, except during the optimizer step"
+    assert whole.setbacks["a rank dies"] == NO_LOSS
     assert whole.setbacks["a node is lost"] == "10 steps back (peer)"
     assert partial.setbacks["a rank dies"] == "10 steps back (memory)"
 

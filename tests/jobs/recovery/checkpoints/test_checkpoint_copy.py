@@ -333,7 +333,7 @@ def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
     )
     expected = (
         "newest step in each copy: memory 9, disk 7, bucket 7\n"
-        "  if a rank dies: no step is lost\n"
+        "  if a rank dies: no step is lost, except from optimizer.step() to the end of a step\n"
         "  if all ranks die: 1 step back (memory)\n"
         "  if all nodes are lost: 3 steps back (disk)\n"
         "  if the disk is lost, too: 3 steps back (bucket)\n"

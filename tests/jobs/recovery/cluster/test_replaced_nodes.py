@@ -89,7 +89,7 @@ def test_nodes_are_replaced(launcher, etcd, unbroken, tmp_path, layout):
     for _, pid in ranks:
         os.kill(pid, signal.SIGKILL)
     run = Run.of_agents([second, job.agents[-1]], job.out)
-    assert run.code == 0 and "is gone: no node has it" not in run.stderr, job.seen()
+    assert run.code == 0 and "no node has the state" not in run.stderr, job.seen()
     # Shards get a new checkpoint at once after the hand-over.
     assert run.plans()[-1].resume_point.step in ((10,) if layout == "ddp" else (10, 11)), job.seen()
     assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=2 * num_slots))
@@ -132,9 +132,30 @@ def test_each_fault_costs_the_steps_that_the_status_has_named(launcher, etcd, tm
     for agent in lost:
         job.kill(agent)
     run = Run.of_agents(left, job.out)
-    assert run.code == 0 and "is gone: no node has it" not in run.stderr, job.seen()
+    assert run.code == 0 and "no node has the state" not in run.stderr, job.seen()
     steps = [plan.resume_point.step for plan in run.plans()]
     assert steps[:3] == [0, 3, 5] and 6 - steps[-1] == int(last["a rack is lost"][0]) > 0
+
+
+@pytest.mark.slow
+def test_two_neighbouring_nodes_are_lost_at_once(launcher, etcd, unbroken, tmp_path):
+    """The generators of one rank were only on these nodes. The model has dropout."""
+    argument = "--layout=ddp"
+    job = HeldNodes(
+        launcher, etcd.endpoint, tmp_path / "out", argument, "--hold", "6",
+        script=SCRIPT, options=("--nnodes=3:3", "--hang-timeout=off", "--spares=0"),
+    )  # fmt: skip
+    job.start(), job.start(), job.start()
+    job.wait_held(0, 3)
+    lost = [agent for agent in job.agents if not agent.ask_status()["leads"]]
+    for agent in lost:
+        agent.signal(signal.SIGSTOP)  # neither may take part in the recovery from the other's loss
+    for agent in lost:
+        job.kill(agent)
+    job.start(), job.start()
+    run = Run.of_agents([agent for agent in job.agents if agent not in lost], job.out)
+    assert run.code == 0 and "no node has the state of rank" in run.stderr, job.seen()
+    assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=3))
 
 
 @pytest.mark.slow

@@ -121,7 +121,8 @@ def main(job: resilient.Job) -> None:
         total.add(read(place, one, size) / size)
 
     def check() -> None:
-        weights = net.state_dict()["weight"].flatten().tolist()  # this waits for the verdict
+        job._call.steps.settle()  # a step whose verdict is bad does not count
+        weights = net.weight.flatten().tolist()
         if ARGS.fused and late[0].item() != min(0, STRUCK_STEP - job.step):
             note("wrong", f"rank {job.rank}, step {job.step}: {late[0]}")
         if set(weights) != {-GRADIENT * job.step} or total.value != total.num_terms:
@@ -131,9 +132,14 @@ def main(job: resilient.Job) -> None:
     if "task" in ARGS.collectives:
         job.every(2, lambda: add_one("task"), name="task")
     job.protect(model=model, optimizer=optimizer, total=total, late=late)
-    check()
     while job.step < (ARGS.steps or ENDLESS):
         step = job.step
+        if is_struck("slow-commit") and (job.rank, step) == (1, STRUCK_STEP + 1):
+            wait_at_gate(lambda: len(list(ARGS.out.glob("stepped-*"))) == 2)
+            os.kill(os.getpid(), signal.SIGKILL)
+        check()
+        if not ARGS.steps and is_last_step(ARGS.out, step):
+            break
         if ARGS.strike == "in-place" and step == STRUCK_STEP:  # as local SGD does it
             before("in-place")
             dist.all_reduce(net.weight.data, dist.ReduceOp.AVG)
@@ -152,10 +158,7 @@ def main(job: resilient.Job) -> None:
         optimizer.zero_grad()
         if is_struck("gradients"):
             note(f"gated-{job.rank}", "")
-        if is_struck("slow-commit"):
-            if job.rank == 1:
-                wait_at_gate(lambda: len(list(ARGS.out.glob("stepped-*"))) == 2)
-                os.kill(os.getpid(), signal.SIGKILL)
+        if is_struck("slow-commit") and job.rank != 1:
             note(f"stepped-{job.rank}", "")
             wait_at_gate(lambda: job._call.context.client._num_rounds > 20)  # of the abort
         if ARGS.odd_section == "fails" or (
@@ -171,9 +174,7 @@ def main(job: resilient.Job) -> None:
             with job.section("evaluation"):
                 add_one("section")
         job.commit()
-        check()
-        if not ARGS.steps and is_last_step(ARGS.out, step):
-            break
+    check()
     if ARGS.strike == "end":  # the last checkpoint has such changes
         factor = torch.ones(1, device=job.device)
         before("end")

@@ -128,7 +128,7 @@ def test_killed_inside_and_after_the_optimizer_step(launch, unbroken):
 @pytest.mark.slow
 @pytest.mark.gpu_sample
 def test_killed_in_a_logged_loss_after_the_optimizer_step(launch, unbroken):
-    """Every survivor is past the step and before the commit: only the undo copy has the step."""
+    """Every survivor is past the step and before the commit, so the job returns to a copy."""
     injections = [f"--inject=kill:rank=2,step={step},at=after-step" for step in (0, 1, 10)]
     neutral = ("--logged-loss",)
     recovered_briefly(launch, unbroken, *injections, neutral=neutral, num_ranks=3, generations=4)
@@ -439,7 +439,7 @@ def test_asked_to_stop_while_ranks_are_replaced(launch, unbroken, tmp_path, num_
     assert run.code == 75, run.text()
     run = launch(*options).wait()
     assert run.code == 0, run.text()
-    assert "nobody holds its random number generators" not in run.text()
+    assert "lacks the state of" not in run.text()
     assert_same_state(run, unbroken())
 
 

@@ -57,7 +57,6 @@ def test_kills_and_a_stop_change_neither_the_files_nor_the_model(launch, tmp_pat
     faults = dies("1@7", "01@11", "0@19")
     first = finish(launch, "files", *own, *faults, "--stop-at=26", faults=given, code=75)
     assert first.generations >= 4, first.text()
-    assert "does not run again" not in first.stderr, first.text()
     for marker in out.glob("died-*"):
         marker.unlink()
     finish(launch, "files", *own, *dies("0@31", "1@-33"), faults=given)

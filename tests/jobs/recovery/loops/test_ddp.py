@@ -431,7 +431,7 @@ main()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", ["enter-once", "second-fault 0", "second-fault 1"])
-def test_a_rank_catches_up_in_a_later_generation(launch, shared_script, unbroken, arguments):
+def test_a_step_is_repeated_after_a_second_fault(launch, shared_script, unbroken, arguments):
     """The rank misses the code after its optimizer step, and the next generation makes no step.
 
     The counter sets the learning rate, so the replicas differ if the counter lacks this step.
@@ -441,8 +441,6 @@ def test_a_rank_catches_up_in_a_later_generation(launch, shared_script, unbroken
     run = launch(fault, script=script, arguments=tuple(arguments.split()), num_ranks=2).wait()
     assert run.code == 0 and run.generations >= 3, run.text()
     assert set(run.stdout.splitlines()) == set(expected.stdout.splitlines()) != set(), run.text()
-    named = re.findall("lack the end of this step: (.*)", run.stderr)
-    assert set(named) == {"stats.total"}, run.text()
 
 
 SECTION = """
@@ -480,10 +478,10 @@ main()
 
 @pytest.mark.slow
 def test_a_section_that_only_the_dead_rank_has_ended(launch, launcher):
-    """The changes of the section are removed from the small state of the new process, too."""
+    """The other rank has not finished the step, so both repeat it with its section."""
     run = launch(script=launcher.script(SECTION), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    assert run.stdout.splitlines() == ["[1, 2, 4, 5]"] * 2, run.text()
+    assert run.stdout.splitlines() == ["[1, 2, 3, 4, 5]"] * 2, run.text()
 
 
 @pytest.mark.slow

@@ -50,12 +50,11 @@ def test_a_rank_that_evaluates_while_another_one_dies_does_not_lose_the_step(lau
 
 @pytest.mark.slow
 def test_a_mistake_in_an_evaluation_ends_the_job(launch):
-    """Though it comes at another step each time; and what was left out is told."""
+    """The evaluation runs again, and fails again at the same step."""
     run = launch(script=SCRIPT, arguments=("--broken",), num_ranks=2).wait()
     assert run.code == 1, run.text()
     assert "raised AttributeError: no such metric" in run.stderr, run.text()
-    assert "a fault interrupted the code after step 4" in run.stderr, run.text()
-    assert run.generations == 3, run.text()
+    assert max(plan.resume_point.step for plan in run.plans()) < 4, run.text()
 
 
 OUTPUT = """
@@ -167,15 +166,14 @@ print(f"rank {os.environ['RANK']}: {main()} validations\\n", end="", flush=True)
 """
 
 
-def test_a_section_counts_on_all_ranks_or_on_none(launch, tmp_path):
+def test_an_interrupted_section_runs_again_and_counts_once(launch, tmp_path):
     """Rank 0 dies in a validation that rank 1 has completed."""
     script = tmp_path / "validated.py"
     script.write_text(VALIDATED)
     run = launch(script=script, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    assert "a fault interrupted the code after step 6, and this code does not" in run.stderr
     for rank in range(2):
-        assert f"rank {rank}: 4 validations\n" in run.stdout, run.text()  # 5 without a fault
+        assert f"rank {rank}: 5 validations\n" in run.stdout, run.text()
 
 
 ALONE = """
@@ -200,9 +198,9 @@ main()
 
 
 @pytest.mark.cpu_only
-def test_a_section_of_one_rank_is_named_and_costs_no_step(launch, tmp_path):
+def test_a_section_of_one_rank_is_named_and_ends_the_job(launch, tmp_path):
     script = tmp_path / "alone.py"
     script.write_text(ALONE)
     run = launch(script=script, num_ranks=2).wait()
-    assert run.code == 0 and "continue from step 3" in run.stderr, run.text()
+    assert run.code == 1, run.text()
     assert "at different places: rank 0 at alone.py:15," in run.stderr, run.text()

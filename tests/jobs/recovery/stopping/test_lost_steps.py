@@ -46,7 +46,7 @@ def step_on_disk(run: Run) -> int:
 def assert_stops(start, place: str, step: int, expected: int) -> None:
     run = start(f"--stop={place} --step={step}", "--shutdown-timeout=3600", "--spares=0").wait()
     assert (run.code, step_on_disk(run)) == (75, expected), run.text()
-    assert "lost, because" not in run.stderr and "does not run again" not in run.stderr, run.text()
+    assert "lost, because" not in run.stderr and "will be repeated" not in run.stderr, run.text()
 
 
 def test_no_shard_makes_a_step_before_which_another_one_pauses(start):

@@ -323,7 +323,7 @@ def main(job):
                 with job.section(name):
                     optimizer.param_groups[0]["lr"] /= 2
                     seen.sections.append(f"{name}{job.rank}")
-                    if (name, job.rank) == ("b", 1):
+                    if (name, job.rank, job.generation, sys.argv[1]) == ("b", 1, 0, "stop"):
                         os.kill(os.getpid(), signal.SIGKILL)
                     if (name, job.rank) == ("c", 0):
                         raise KeyError
@@ -338,7 +338,7 @@ main()
 
 
 def test_a_checkpoint_has_the_sections_that_all_ranks_have_completed(launcher, tmp_path):
-    """A rank dies in section b, the script handles an error in c, and a stop comes after d."""
+    """A rank dies in section b, the script handles an error in c, and a stop interrupts d."""
     directory, script = tmp_path / "checkpoints", launcher.script(SECTIONS_SCRIPT)
     options = ("--standalone", "--nproc-per-node=2", f"--checkpoint-dir={directory}")
     run = launcher(*options, "--checkpoint-every=5", script, "stop")
@@ -346,11 +346,10 @@ def test_a_checkpoint_has_the_sections_that_all_ranks_have_completed(launcher, t
     run.signal(signal.SIGTERM)
     wait_until(lambda: run.events("DrainRequested"), "the agent is asked to stop")
     (tmp_path / "stopping").touch()
-    assert run.wait() == 75 and steps_in(directory) == [5], run.stderr
-    assert run.stderr.count("does not run again") == 1, run.stderr
+    assert run.wait() == 75, run.stderr
     run = launcher(*options, script, "go on")
     assert run.wait() == 0, run.stderr
-    assert sorted(run.stdout.splitlines()) == ["0.125 a0 c0 d0", "0.125 a1 c1 d1"]
+    assert sorted(run.stdout.splitlines()) == ["0.0625 a0 b0 c0 d0", "0.0625 a1 b1 c1 d1"]
     assert checkpoint_reader.load(directory, 6).tensors["model.bias"] < -1, "not the last weights"
 
 
@@ -405,19 +404,20 @@ def interrupt(**_):
 def main(job):
     model = fully_shard(torch.nn.Linear(2, 2))
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    def evaluate():
+        optimizer.param_groups[0]["lr"] = 0.5
+        if job.rank == 1:
+            job._call.context.protected.sections.end = interrupt
+    job.every(3, evaluate)
     job.protect(model=model, optimizer=optimizer)
     if job.step:
         print(f"step {job.step}: {optimizer.param_groups[0]['lr']}\\n", end="", flush=True)
     while job.step < 4:
+        if job.step == 3:
+            open("ended", "w").close()
         model(torch.ones(2)).sum().backward()
         optimizer.step()
         job.commit()
-        if job.step == 3:
-            with job.section("evaluation"):
-                optimizer.param_groups[0]["lr"] = 0.5
-                if job.rank == 1:
-                    job._call.context.protected.sections.end = interrupt
-            open("ended", "w").close()
 
 main()
 """
@@ -425,8 +425,8 @@ main()
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ends", [False, True])
-def test_a_shard_that_has_only_voted_for_a_section_includes_it(launcher, tmp_path, ends):
-    """The job continues with the section, or writes it to its last checkpoint."""
+def test_a_shard_that_has_only_voted_for_a_task_includes_it(launcher, tmp_path, ends):
+    """The job continues with the task, or writes it to its last checkpoint."""
     options = "--nproc-per-node=2", f"--checkpoint-dir={tmp_path / 'checkpoints'}"
     script = launcher.script(VOTING_SCRIPT)
     if ends:

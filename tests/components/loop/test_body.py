@@ -1,0 +1,141 @@
+"""A step is finished only when the script has run the whole body of its loop."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext, suppress
+from pathlib import Path
+
+import pytest
+import torch
+from msgspec.structs import replace
+from torch import nn
+from torch.distributed.fsdp import fully_shard
+
+import resilient
+from resilient.errors import ConfigError, Interrupted
+from resilient.protocol.model import ResumePoint
+from resilient.state.small_state.rank_state import RecordsLost
+from tests.components.loop.test_steps import DATA, Process, train_on
+from tests.components.ranks import run_ranks
+
+
+def protect(job: resilient.Job, **more: object) -> tuple[nn.Module, torch.optim.Optimizer]:
+    model = nn.Linear(4, 4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    job.protect(model=model, optimizer=optimizer, **more)
+    return model, optimizer
+
+
+def finished(process: Process) -> int | None:
+    """Return what the agent would report if the process died now."""
+    return process.context.page.read().finished_step
+
+
+def test_the_step_of_a_section_is_finished_with_the_request_for_the_next_batch():
+    process, seen = Process(), []
+    with process.enter() as job:
+        training = protect(job, loader=(loader := job.loader(DATA, 4)))
+        for _ in job.epochs(1):
+            for x in loader:
+                seen.append(finished(process))
+                train_on(x, *training)
+                with job.section("evaluation"):
+                    seen.append(finished(process))
+                seen.append(finished(process))
+    assert seen == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+
+
+@pytest.mark.parametrize("ending", ["section", "commit"])
+def test_the_last_step_of_an_epoch_is_finished_with_the_epoch(ending):
+    """The script leaves the loop after a section, or it commits each step itself."""
+    process, seen = Process(), []
+    with process.enter() as job:
+        training = protect(job, loader=(loader := job.loader(DATA, 6)))
+        for _ in job.epochs(2):
+            seen.append(finished(process))
+            for x in loader:
+                train_on(x, *training)
+                if ending == "section":
+                    with job.section("evaluation"):
+                        break
+                job.commit()
+                seen.append("tail")
+            seen.append(finished(process))
+    expected = [0, 0, 1, 1] if ending == "section" else [0, 1, 2, 3]
+    assert [its for its in seen if its != "tail"] == expected
+
+
+def commit_last(job: resilient.Job, seen: list[str]) -> None:
+    for _ in range(1):
+        seen.append("body")
+        job.commit()
+
+
+def commit_early(job: resilient.Job, seen: list[str]) -> None:
+    for _ in range(1):
+        job.commit()
+        seen.append("body")
+
+
+def skip_early(job: resilient.Job, seen: list[str]) -> None:
+    for _ in range(1):
+        job.skip()
+        seen.append("body")
+
+
+@pytest.mark.parametrize("end", [commit_last, commit_early, skip_early])
+def test_an_abort_within_the_commit_leaves_the_step_open_if_code_follows(end):
+    process, seen = Process(), []
+    with process.enter() as job:
+        training = protect(job)
+        if end is not skip_early:
+            train_on(DATA, *training)
+        job._call.steps.after_commit.append(process.abort)
+        with pytest.raises(Interrupted):
+            end(job, seen)
+        is_open = job._call.steps.body.is_open(1, is_interrupted=True)
+        assert (job.step, finished(process), is_open) == (1, len(seen), not seen)
+
+
+def test_a_survivor_that_has_begun_the_next_step_has_finished_the_last_one():
+    with Process().enter() as job:
+        model, optimizer = protect(job)
+        train_on(DATA, model, optimizer)
+        commit_early(job, [])
+        body = job._call.steps.body
+        assert body.is_open(1, is_interrupted=True)
+        model(DATA)
+        assert not body.is_open(1, is_interrupted=True) and body.is_open(1, is_interrupted=False)
+
+
+@pytest.mark.parametrize("end", [commit_last, commit_early])
+def test_the_record_of_a_lost_rank_shows_no_end_of_a_step_that_was_open(end):
+    """The record has left at the commit, and the node may have been lost in the code after it."""
+    process, is_lost = Process(), True
+    with process.enter() as job:
+        train_on(DATA, *protect(job))
+        end(job, [])
+    process.steps_offered()
+    point = replace(ResumePoint.in_memory(1, (0,)), unreported=((0, 0),))
+    with suppress(RecordsLost), process.enter(point) as job:
+        protect(job)
+        is_lost = False
+    assert is_lost == (end is commit_early)
+
+
+def evaluate_shards(rank: int, is_late: bool, changes: bool) -> None:
+    refusal = pytest.raises(ConfigError, match=r"a section after job.commit\(\) has changed")
+    with refusal if is_late and changes else nullcontext(), Process(rank, 2).enter() as job:
+        model = fully_shard(nn.Linear(4, 4), mesh=job.mesh)
+        job.protect(model=model, optimizer=(optimizer := torch.optim.SGD(model.parameters())))
+        for _ in range(1):
+            train_on(DATA, model, optimizer)
+            if is_late:
+                job.commit()
+            with job.section("evaluation"):
+                optimizer.param_groups[0]["lr"] /= 1 + changes
+
+
+@pytest.mark.parametrize(("is_late", "changes"), [(True, True), (True, False), (False, True)])
+def test_a_section_after_the_commit_must_not_change_shards(tmp_path: Path, is_late, changes):
+    assert run_ranks(tmp_path, 2, evaluate_shards, is_late, changes) == [None, None]

@@ -1,0 +1,67 @@
+"""Code that runs again replaces no file with the newer model."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+import safetensors.torch
+import torch
+import torch.distributed.checkpoint as dcp
+
+from resilient.setup import repeated_saves
+
+
+def load_distributed(path: Path) -> dict[str, torch.Tensor]:
+    dcp.load(state := {"x": torch.empty(())}, checkpoint_id=path, no_dist=True)
+    return state
+
+
+FORMATS = {
+    "torch": (lambda state, path: torch.save(state, path), torch.load),
+    "safetensors": (safetensors.torch.save_file, safetensors.torch.load_file),
+    "distributed": (
+        lambda state, path: dcp.save(state, checkpoint_id=path, no_dist=True),
+        load_distributed,
+    ),
+    "writer": (
+        lambda state, path: dcp.save(
+            state, storage_writer=dcp.FileSystemWriter(path), no_dist=True
+        ),
+        load_distributed,
+    ),
+}
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")  # torch warns about a single process
+@pytest.mark.parametrize("name", FORMATS)
+def test_only_a_save_to_a_new_path_is_carried_out(tmp_path, name):
+    (save, load), old, new = FORMATS[name], tmp_path / "old", tmp_path / "new"
+    save({"x": torch.tensor(1.0)}, old)
+    with ExitStack() as repetition:
+        repeated_saves.skip(until=repetition)
+        for path in old, new:
+            save({"x": torch.tensor(2.0)}, path)
+    assert (load(old)["x"], load(new)["x"]) == (1, 2)
+    save({"x": torch.tensor(3.0)}, old)
+    assert load(old)["x"] == 3
+
+
+@pytest.mark.parametrize(
+    ("left", "exists"), [(None, True), (b"", True), (b"torn", True), (None, False), (b"", False)]
+)
+def test_a_temporary_file_replaces_no_file(tmp_path, left, exists):
+    """It may exist already, because `tempfile` has created it, or a fault has left it."""
+    path, temporary = tmp_path / "best.pt", tmp_path / "best.tmp"
+    if exists:
+        torch.save(1, path)
+    if left is not None:
+        temporary.write_bytes(left)
+    with ExitStack() as repetition:
+        repeated_saves.skip(until=repetition)
+        torch.save(2, temporary)
+        os.replace(temporary, path)
+    assert os.listdir(tmp_path) == ["best.pt"] and path.stat().st_size > 4
+    assert torch.load(path) == (1 if exists else 2)
