@@ -238,6 +238,7 @@ def accelerate(job):
 
     accelerator, model = accelerate.Accelerator(cpu=True), Net()
     loader = job.loader(Noisy(), 2)
+    job.mark_handled("loader")  # it shares a generator with the model, as it did in each format
     return fit(job, *accelerator.prepare(model, sgd(model.parameters()), loader))
 
 
