@@ -901,6 +901,7 @@ class WorkerReport(Struct, frozen=True):
         step: number of committed steps that the node has heard of.
         state_copies: the copies of the state that the worker has. Empty while it is in a
             generation.
+        finished_step: see `events.WorkerInterrupted`. None while it is in a generation.
     """
 
     worker: Worker
@@ -909,6 +910,7 @@ class WorkerReport(Struct, frozen=True):
     generation: int = -1
     step: int = 0
     state_copies: tuple[StateCopy, ...] = ()
+    finished_step: int | None = None
 
 
 class Outcome(Enum):

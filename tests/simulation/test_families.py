@@ -15,6 +15,7 @@ EXPECTED = {
     "updates": (12, ("stage=done", "the new code has failed")),
     "endless": (28, ("no new step was completed", "MoveRanks")),
     "nan": (50, ("Poison", "MoveRanks", "SkipSteps", "FirstResult")),
+    "open-steps": (20, ("is_open=True", "so the job goes further back")),
     "outages": (26, ("the outage is over", "an outage has lasted", "JudgeNode")),
 }
 """For each family, the number of seeds by day, and the words that their traces must have."""

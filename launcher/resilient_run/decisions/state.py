@@ -421,6 +421,7 @@ class GenerationState(Struct, frozen=True):
         is_step_known: one of its ranks has left it or has ended, and has told its last step.
         reported: the ranks that have told which step they have finished; see job/completion.py.
         complete_step: the lowest of these steps; None before the first report.
+        has_hidden_disk: the job has begun a roll-back, because the disk has a later step.
         finished_step: the step after which its train function has returned.
         commit_status_unknown: no rank is left that knows whether it has committed a step.
         ranks_possibly_training: ranks that were in it when the lease of their node ended.
@@ -447,6 +448,7 @@ class GenerationState(Struct, frozen=True):
     is_step_known: bool = False
     reported: Ranks = 0
     complete_step: int | None = None
+    has_hidden_disk: bool = False
     finished_step: int = 0
     commit_status_unknown: bool = False
     ranks_possibly_training: Ranks = 0

@@ -76,7 +76,8 @@ def parse() -> argparse.Namespace:
 
 def note_entry(job: resilient.Job) -> None:
     """Write down what this process has compiled, and what it holds on its GPU."""
-    entry = {"pid": os.getpid(), "num_compiled": counters["stats"]["unique_graphs"]}
+    stats = counters.get("stats", {})  # an index would add an entry, which a recovery loses
+    entry = {"pid": os.getpid(), "num_compiled": stats.get("unique_graphs", 0)}
     if job.device.type == "cuda":
         if ARGS.graph:
             gc.collect()  # a graphed module is part of a reference cycle

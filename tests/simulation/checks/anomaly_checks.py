@@ -19,8 +19,8 @@ class AnomalyChecks:
     """The checks of one job.
 
     Attributes:
-        doubted_generation: the newest one whose anomaly a leader has heard of. The job need not
-            keep the states that the processes have from this generation or from an older one.
+        doubted_generation: the newest one of whose anomaly or lost records a leader has heard. The
+            job need not keep the states that the processes have from it or from an older one.
     """
 
     def __init__(self, cluster: Cluster, checks: Checks) -> None:
@@ -45,7 +45,7 @@ class AnomalyChecks:
 
     def on_decision(self, term: int, event: ev.Event, decision: Decision) -> None:
         state, heard = decision.state, self._heard.get(term, -1)
-        if isinstance(event, ev.WorkerFailed) and event.error.anomaly is not None:
+        if isinstance(event, ev.WorkerFailed) and (event.error.anomaly or event.error.lost_records):
             # A report that comes after the next plan says nothing about the state of that plan.
             if event.generation == max(self._checks.plans):
                 heard = max(heard, event.generation)

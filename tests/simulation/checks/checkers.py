@@ -236,7 +236,7 @@ class Checks:
         given = set()
         for rank in resume_point.source_ranks:
             process = self.givers(plan, rank)[0]
-            readable = self.continued(process.copies() + process.agent.held, base)
+            readable = self._whole(process.copies() + process.agent.held, base)
             valid = [c for c in readable if steps[c] == resume_point.step]
             self.ensure(
                 bool(valid),
@@ -280,7 +280,7 @@ class Checks:
         copies = [readable[rank][label] for rank, label in givers]
         is_one_state = len({(its.content, its.sections) for its in copies}) == 1
         text = f"{name}: the copies of {point.version} make no state"
-        self.ensure(is_one_state and bool(self.continued(copies, None)), checker, text)
+        self.ensure(is_one_state and bool(self._whole(copies, None)), checker, text)
         return copies[0]
 
     def _check_sections(self, plan: Plan) -> None:
@@ -315,7 +315,8 @@ class Checks:
             f"reported step {step}",
         )
         self._check_others(plan, base, known)
-        return self.newest([c for p in processes for c in p.copies() + p.agent.held], base)
+        whole = self._whole([c for p in processes for c in p.copies() + p.agent.held], base)
+        return max((self.cluster.lineage.steps[content] for content in whole), default=-1)
 
     def _check_others(self, plan: Plan, base: int | None, known: list[SimulatedCopy]) -> None:
         """Check that the plan does not ignore a worker that has or can read a newer copy. `known`
@@ -422,10 +423,13 @@ class Checks:
         )
 
     def continued(self, copies: Iterable[SimulatedCopy], base: int | None) -> list[int]:
-        """Return the states that are in the history of the job, and are complete in these copies.
+        """Return the states in these copies that the job must not lose: those of `_whole` whose
+        step every rank has finished, unless records are lost."""
+        return list(filter(self.cluster.completion.is_usable, self._whole(copies, base)))
 
-        A state is complete if the copies have all of its shards with the same sharding.
-        """
+    def _whole(self, copies: Iterable[SimulatedCopy], base: int | None) -> list[int]:
+        """Return the states that are in the history of the job, and of which these copies have all
+        shards with the same sharding."""
         copies = [its for its in copies if base is None or not self._has_dropped_section(its)]
         shards = {(c.content, c.sharding_id, c.num_shards, c.shard) for c in copies}
         return sorted(
@@ -515,6 +519,9 @@ class Checks:
             for copy in self.trusted(other)
         ]
         others = [0, self.newest(of_others, base)]  # their shards count together
+        if self.plans[max(self.plans)].rank_of(worker) is None:
+            # A donor goes at the first commit. As in any later step, not all ranks have finished.
+            others += [steps[content] for content in self._whole(of_others, base)]
         agents = [host.agent for host in self.cluster.hosts if host.agent and host.agent.runs]
         others.append(self.newest([its for one in agents for its in one.reported_memory], base))
         self.ensure(
@@ -541,6 +548,7 @@ class Checks:
             state = inner.state
             self._note_decision(decision.state.term, inner)
             self.anomaly_checks.on_decision(decision.state.term, cause, inner)
+            self.cluster.completion.on_decision(decision.state.term, cause, inner)
             self.pause_checks.on_decision(decision.state.term, cause, inner, now_s)
             self.disk_checks.on_decision(decision.state.term, cause, inner, now_s)
             if isinstance(cause, ev.WorkerSlow):
@@ -572,6 +580,7 @@ class Checks:
 
     def on_restored(self, model: GenerationModel, process: Process) -> None:
         assert process.live is not None
+        self.cluster.completion.on_restored(process)
         content, base = process.live[0], self.bases[model.generation]
         steps = self.cluster.lineage.steps
         self.ensure(

@@ -88,6 +88,7 @@ class DiskChecks:
     def on_last_write(self, order: ev.Persist, shards: list[SimulatedCopy]) -> None:
         is_one_state = len({(copy.content, copy.sections) for copy in shards}) == 1
         self.checks.ensure(is_one_state, "shards", f"step {order.step} is written from two states")
+        self.cluster.completion.on_last_write(order, shards[0].content)
 
     def on_change(self, change: ch.Change) -> None:
         if isinstance(change, ch.Published):
@@ -124,8 +125,12 @@ class DiskChecks:
             is_known = record.archive is not None and record.archive.committed_step > 0
             is_known |= any(self.cluster.store.is_alive(*node) for node in self._witnesses)
             text = f"{name} begins again after a memory checkpoint"
-            if 0 <= self.checks.anomaly_checks.doubted_generation == max(self.checks.plans):
-                # After an anomaly, the first state is the newest good one if no other is left.
+            last = max(self.checks.plans, default=-1)
+            is_doubted = 0 <= self.checks.anomaly_checks.doubted_generation == last
+            if is_doubted or (
+                self.has_had_copy and self.cluster.completion.has_unfinished_step(last)
+            ):
+                # The first state is then the newest good one, if no other is left.
                 self.checks.ensure(self.checks.outcome_checks.is_lost_in_memory(), promise, text)
             else:
                 self.checks.ensure(not (is_known and self.has_had_copy), promise, text)
@@ -180,12 +185,21 @@ class DiskChecks:
     def _untold_loss(self, state: JobState, on_disk: int) -> tuple[str, str] | None:
         """Complain if the job hides that the disk lacks a reported step of the last generation."""
         assert state.ending is not None
-        num_lost = state.generation.step - on_disk
+        num_lost = self._newest_complete(state) - on_disk
         is_given_up = state.has_anomaly or state.doubts_disk
         has_code = state.outcome is Outcome.NOT_SAVED or state.probation is not None
+        is_repeated = "because the last one was not finished" in state.ending.reason
+        is_given_up |= is_repeated and self._newest_complete(state) < state.generation.step
         if num_lost <= 0 or is_given_up or (has_code and " lost, because" in state.ending.reason):
             return None
         return "saved", f"the job does not say that it has lost {num_lost} steps"
+
+    def _newest_complete(self, state: JobState) -> int:
+        """Return the newest step of the last generation that was reported, and is complete."""
+        lineage, step = self.cluster.lineage, state.generation.step
+        made = enumerate(zip(lineage.generations, lineage.steps, strict=True))
+        newest = (content for content, (g, s) in made if s == step and state.is_current(g))
+        return step - (not all(map(self.cluster.completion.is_complete, newest)))
 
     def _newest_held(self, state: JobState) -> int:
         """Return the newest step that must be on disk.

@@ -8,7 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tests.simulation.faults.endless import with_endless_fault
-from tests.simulation.faults.kinds import InjectedFault, Settings, with_bad_machine, with_nan
+from tests.simulation.faults.kinds import (
+    InjectedFault,
+    Settings,
+    with_bad_machine,
+    with_nan,
+    with_open_steps,
+)
 from tests.simulation.faults.outages import with_outage
 from tests.simulation.features.jobs import with_arenas, with_drains, with_roll_backs, with_updates
 
@@ -23,6 +29,7 @@ FAMILIES: dict[str, tuple[Draw, str]] = {
     "updates": (with_updates, "calls of `resilient update`, with good and with bad code"),
     "machines": (with_bad_machine, "broken machines, and the bugs that look like them"),
     "nan": (with_nan, "steps whose gradients have a NaN"),
+    "open-steps": (with_open_steps, "sections that keep a step open, and records that are lost"),
     "outages": (with_outage, "a storage, a server or a service that fails"),
 }
 """Each family with what it adds to a job."""

@@ -222,6 +222,8 @@ class Settings:
         group_timeout_s: a collective fails after this time if a rank cannot be reached; 0: never.
         memory_steps: number of steps between two memory checkpoints; 0: there are none.
         num_sections: number of sections after each step.
+        has_open_steps: these are in the body of the loop, and no tasks of `job.every`. Records may
+            be lost; see features/completion.py.
         parallel: the meshes that the train function allows; None: each rank has the whole state.
         restart_s: the times that a worker may need to continue in a new process.
         steps_on_disk: the checkpoints that an earlier start of the job has left.
@@ -262,6 +264,7 @@ class Settings:
     has_nan: bool = False
     verify_steps: int = 0
     num_sections: int = 0
+    has_open_steps: bool = False
     ttl_s: float = 10.0
     renew_s: float = 2.0
     request_timeout_s: float = 1.0
@@ -286,6 +289,16 @@ MESHES = (
 def settings(seed: int, num_nodes: int) -> Settings:
     """Return the cluster and the job of this seed."""
     return with_stops(seed, plain_settings(seed, num_nodes))
+
+
+def with_open_steps(seed: int, num_nodes: int) -> tuple[Settings, list[InjectedFault]]:
+    """Return a job that may lose records, and its faults. Three of four jobs have sections."""
+    rng, chosen = Random(f"{seed}/open steps"), settings(seed, num_nodes)
+    chosen = dataclasses.replace(chosen, has_open_steps=True, num_sections=rng.choice([0, 1, 1, 2]))
+    if not chosen.memory_steps and rng.random() < 0.8:  # such a job soon loses its only copy
+        config = replace(chosen.config, makes_copies=True)
+        chosen = dataclasses.replace(chosen, config=config, memory_steps=rng.choice([1, 4, 10]))
+    return chosen, list(draw_all(seed, chosen))
 
 
 def with_bad_machine(seed: int, num_nodes: int) -> tuple[Settings, list[InjectedFault]]:

@@ -132,7 +132,8 @@ class LargeJob:
     def kill_rank(self) -> None:
         """Kill a rank. If it has no replica, its shard is in its arena."""
         dead = self.plan.members[self.plan.world_size // 3]
-        self._report({dead.slot.node: [ev.WorkerExited(dead.worker, -9, self.step)]})
+        exited = ev.WorkerExited(dead.worker, -9, self.step, finished_step=self.step)
+        self._report({dead.slot.node: [exited]})
         self._leave({dead.rank})
         assert self.plan.resume_point.step == self.step, self.plan.resume_point
         self._train()

@@ -85,7 +85,7 @@ class LargeRestore:
         return StateCopy(step, source, GENERATION, shard % self.size, self.size, _SHARDING_ID)
 
     def _report(self, rank: int) -> bytes:
-        record = (1, self.size, 1), True, (GENERATION, 0, True, False)
+        record = (1, self.size, 1), True, (0, GENERATION)
         own = 1, [2**31], True, None, digest_of(b"code")
         return encode(restore._Report(self._options(rank), *own, *record))
 

@@ -20,6 +20,7 @@ from tests.simulation.checks.checkers import Checks
 from tests.simulation.faults.injector import FaultInjector
 from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings
 from tests.simulation.features.arenas import Arenas
+from tests.simulation.features.completion import Completion
 from tests.simulation.features.drains import Drains
 from tests.simulation.features.roll_backs import SimulatedRollBacks
 from tests.simulation.features.updates import Updates
@@ -151,6 +152,7 @@ class Cluster:
         self._models: dict[int, GenerationModel] = {}
         self.disk = SimulatedDisk(self)
         self.arenas = Arenas(self)
+        self.completion = Completion(self)
         self.drains = Drains(self)
         self.updates = Updates(self)
         self.roll_backs = SimulatedRollBacks(self)

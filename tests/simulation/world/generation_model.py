@@ -190,6 +190,8 @@ class GenerationModel:
         """Let the rank read its part of the checkpoint, or fail. Return whether it has read it."""
         disk, rank = self.cluster.disk, self.rank_of(process)
         content = disk.content(self.plan.resume_point.step)
+        if not self.cluster.completion.is_complete(content):  # it lacks a record
+            disk.damaged.add(self.plan.resume_point.step)
         bad = disk.problem(self.plan, rank, self.shards[rank])
         if bad is None:
             self._given[rank] = SimulatedCopy(content, -1)
@@ -245,6 +247,9 @@ class GenerationModel:
         rank = self.rank_of(process)
         shard = self.shards[rank], self._num_shards, self._sharding_id
         given = self._given[rank]
+        if lost := self.cluster.completion.lost_records(self.plan, given.content):
+            process.leave_with(ErrorInfo("", "", lost_records=lost))
+            return
         process.restored(SimulatedCopy(given.content, self.generation, *shard, given.sections))
         self.cluster.checks.on_restored(self, process)
         steps = self.cluster.lineage.steps
@@ -295,6 +300,8 @@ class GenerationModel:
         if not self._all_can_act() or self.cluster.machines.deadlocks(self.ranks[0]):
             self._stepping = False
             self._stalled()
+            return
+        if self.ranks[0].is_open and self._begin_section():  # a rank pauses only after the body
             return
         if self.cluster.updates.breaks(self) or self._some_pause() or self._begin_section():
             return
@@ -469,7 +476,9 @@ class GenerationModel:
             self._write(process, content)
 
         def complete() -> None:
-            if write in process.writes:
+            if not (self.is_broken or self.cluster.completion.is_complete(content)):
+                process.later(1.0, complete)  # the writer waits for the records of all ranks
+            elif write in process.writes:
                 process.writes.remove(write)
                 write()
 
@@ -479,7 +488,7 @@ class GenerationModel:
 
     def _write(self, process: Process, content: int) -> None:
         step = self.cluster.lineage.steps[content]
-        if not self.cluster.disk.is_full:
+        if not self.cluster.disk.is_full and self.cluster.completion.is_complete(content):
             self.cluster.disk.write(step, content)
             process.persisted = max(process.persisted or 0, step)
             self._persisted = max(self._persisted or 0, step)

@@ -74,6 +74,8 @@ class Process:
         live: the current state; None if there is no complete one.
         prepared: the state after the section for which the process votes.
         dirty: the optimizer has begun, but the step is not committed.
+        is_open: the body of the loop goes on after the commit of the step.
+        open_generation: the last generation that it has left in such a step.
         refused: what has kept a copy of this generation from becoming a checkpoint.
         stuck: the process does nothing by itself any more.
         stopped: the kernel has stopped the process.
@@ -99,6 +101,8 @@ class Process:
         self.live: SimulatedCopy | None = None
         self.prepared: SimulatedCopy | None = None
         self.dirty = False
+        self.is_open = False
+        self.open_generation = -1
         self.refused: Poison | None = None
         self.leaving = False
         self.aborted = self.paused = -1
@@ -199,7 +203,8 @@ class Process:
             self.cluster.checks.outcome_checks.on_exit(self.worker, self.step, status)
         if self.model is not None:
             self.model.lose(self, silent=False)
-        self.say(ev.WorkerExited(self.worker, status, self.step, self.persisted, error=error))
+        event = ev.WorkerExited(self.worker, status, self.step, self.persisted, error=error)
+        self.say(replace(event, finished_step=self.step - self.is_open))
 
     def exit_later(self, status: int, delay_s: float) -> None:
         self.doomed = True
@@ -278,7 +283,7 @@ class Process:
         self._next_plan = self._copying = self.refused = None
         if self.prepared and (self.step, len(self.prepared.sections)) == plan.resume_point.version:
             self.live = self.prepared
-        self.prepared = None
+        self.prepared, self.is_open = None, False
         self.stage, self.generation, self.leaving = "entered", plan.generation, False
         self.progress()
         self.model = self.cluster.model(plan)
@@ -336,6 +341,10 @@ class Process:
         content = self.cluster.lineage.commit(self.live[0], self.generation)
         self.live, self.dirty = self.live._replace(content=content, sections=()), False
         self.step += 1
+        settings = self.cluster.settings
+        self.is_open = settings.has_open_steps and settings.num_sections > 0
+        if not self.is_open:
+            self.cluster.completion.finish(self)
         self.progress()
         self.cluster.updates.note_progress(self.model)
         if not self.cluster.updates.withholds(self):
@@ -371,6 +380,8 @@ class Process:
         if self.prepared.num_shards == 1 and self.agent.memory[:1] == [self.live]:
             self.agent.memory[0] = self.prepared
         self.live, self.prepared = self.prepared, None
+        if self.is_open and len(self.live.sections) == self.cluster.settings.num_sections:
+            self.cluster.completion.finish(self)
         self.progress()
 
     def finish_if_done(self) -> None:
@@ -380,6 +391,8 @@ class Process:
             if self.model.plan.resume_point.only_keeps or self._leaves_with_poison():
                 return
             self.stage = "finished"
+            if self.is_open:  # the last step has no sections
+                self.cluster.completion.finish(self)
             self.model.num_finished += 1
             self.cluster.updates.note_progress(self.model)
             event = ev.WorkerFinished(
@@ -491,10 +504,11 @@ class Process:
         self.stage, self.leaving = "ready", False
         self.progress()
 
-    def _out(self, event: ev.Event) -> None:
+    def _out(self, event: ev.WorkerInterrupted | ev.WorkerFailed) -> None:
         assert self.model is not None
         model = self.model
-        self.say(event)
+        self.open_generation = self.generation if self.is_open else self.open_generation
+        self.say(replace(event, is_open=self.is_open))
         model.lose(self, silent=False)
         if self._next_plan is not None:
             plan = self._next_plan
@@ -518,7 +532,9 @@ class Process:
         """Let the first rank of each shard on the node begin a checkpoint."""
         rank, ranks = model.rank_of(self), model.plan.ranks_on(self.worker.node)
         if not model.plan.mesh and rank == ranks[0]:
-            del self.agent.memory[1:]
+            # A real rank has erased those of later steps in its restore.
+            steps, memory = self.cluster.lineage.steps, self.agent.memory
+            memory[:] = [copy for copy in memory if steps[copy.content] < self.step][:1]
         if rank == next(r for r in ranks if model.shards[r] == model.shards[rank]):
             if model.plan.mesh and not model.begin_checkpoint(self):
                 return

@@ -16,7 +16,7 @@ from resilient.protocol.model import Phase, ResumeKind, ResumePoint, Status, Wai
 from resilient.protocol.ranks import from_spans, iterate
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import policy
-from resilient_run.decisions.job import coordinator, transitions
+from resilient_run.decisions.job import completion, coordinator, transitions
 from resilient_run.decisions.members import membership, next_members
 from resilient_run.decisions.state import JobState
 from tests.support import commands
@@ -124,6 +124,10 @@ def _no_check(state: JobState, generation: int) -> bool:
     return True
 
 
+def _no_note(draft: DecisionDraft, ranks: int, step: int | None) -> None:
+    pass
+
+
 @pytest.mark.parametrize(
     ("where", "name", "mutant"),
     [
@@ -134,6 +138,7 @@ def _no_check(state: JobState, generation: int) -> bool:
         (membership, "_dense", _holes),
         (membership, "_take", _all_spares_ready),
         (JobState, "is_current", _no_check),
+        (completion, "note_finished", _no_note),
     ],
     ids=lambda value: getattr(value, "__name__", str(value)),
 )

@@ -145,7 +145,7 @@ def test_in_the_middle_of_stopping_it_begins_again() -> None:
     # w1's exit and how w0 left were reported: both count as if they came now.
     assert job.joined("n1", "w2@n1/0:starting") == ["abort 0: w0"]
     assert job.core.phase is Phase.COLLECTING
-    assert job.ready("w2@n1") == ["publish 1: 0=w0 1=w2@n1; memory 40 from 0"]
+    assert job.ready("w2@n1") == ["publish 1: 0=w0 1=w2@n1; memory 40 from 0; looks for 1"]
 
 
 def test_a_rank_that_is_still_inside_is_aborted_again() -> None:
@@ -199,7 +199,8 @@ def test_a_node_that_went_and_came_while_nobody_led() -> None:
     job.elect("n0")
     job.joined("n0", "w0/0:restored:g0:s40")
     assert job.joined("n1", "w1@n1/0:ready:g0:s40:live40") == ["abort 0: w0"]
-    assert job.feed(job.left("w0", 40)) == ["publish 1: 0=w0 1=w1@n1; memory 40 from 0,1"]
+    published = job.feed(job.left("w0", 40))
+    assert published == ["publish 1: 0=w0 1=w1@n1; memory 40 from 0,1; looks for 1"]
 
 
 def test_a_node_that_only_the_last_leader_took_for_lost_comes_in_again() -> None:
@@ -360,7 +361,7 @@ def test_a_start_from_nothing_waits_for_those_who_may_have_made_steps() -> None:
     assert job.core.phase is Phase.COLLECTING and job.core.generation.commit_status_unknown
     job.arrive("n0")
     assert job.joined("n0", "w0/0:ready:g0:s7:live7") == [
-        "publish 1: 0=w0 1=w2@n2; memory 7 from 0"
+        "publish 1: 0=w0 1=w2@n2; memory 7 from 0; looks for 0-1"
     ]
 
 

@@ -44,13 +44,19 @@ LAST_STEP = 10_000
 
 @dataclass
 class Process:
-    """stage: starting, ready, joining, restoring, training, finished, gone."""
+    """One worker.
+
+    Attributes:
+        stage: starting, ready, joining, restoring, training, finished or gone.
+        is_open: the body of the loop goes on after the commit of its step.
+    """
 
     stage: str = "starting"
     generation: int = -1
     step: int = 0
     state_copies: tuple[StateCopy, ...] = ()
     dirty: bool = False
+    is_open: bool = False
     stuck: bool = False
     unkillable: bool = False
     doomed: bool = False  # its exit is on the way
@@ -58,7 +64,12 @@ class Process:
 
 @dataclass
 class Walk:
-    """One run. `told` are the events on their way to the coordinator, by time."""
+    """One run.
+
+    Attributes:
+        told: the events on their way to the coordinator, by time.
+        finished: the last step that each rank of the plan has finished, once it has told this.
+    """
 
     seed: int
     rng: random.Random = field(init=False)
@@ -68,6 +79,7 @@ class Walk:
     count: int = 0
     plan: Plan | None = None
     published: Plan | None = None
+    finished: dict[Worker, int] = field(default_factory=dict)
     stalled_s: float | None = None
     disk: int | None = None
     trace: list[str] = field(default_factory=list)
@@ -93,6 +105,7 @@ class Walk:
         self.drain_s = rng.uniform(0, HURT_S) if rng.random() < 0.2 else None
         self.sloppy = rng.random() < 0.5  # late answers, ignored signals, stuck starts
         self.length = rng.choice([5, LAST_STEP])
+        self.has_sections = rng.random() < 0.2
 
     # ------------------------------------------------------------ time and messages
 
@@ -186,10 +199,24 @@ class Walk:
                     isinstance(e, ev.StartWorker) and e.worker == worker for e in decision.effects
                 )
 
+    def _complete_step(self) -> float:
+        """Return the newest step that no rank of the last plan has reported as unfinished."""
+        first = self.published.resume_point.step if self.published else 0
+        return max(first, min(self.finished.values(), default=float("inf")))
+
+    def _note_finished(self, worker: Worker) -> int:
+        """Note and return the last step that a process has finished, because it leaves or ends."""
+        process = self.processes[worker]
+        step = process.step - process.is_open
+        if self.published is not None and self.published.rank_of(worker) is not None:
+            self.finished.setdefault(worker, step)
+        return step
+
     def _check_plan(self, plan: Plan) -> None:
         if self.published is not None:
             assert plan.generation > self.published.generation, "generations only grow"
-        self.published = plan
+        last_step = self._complete_step()
+        self.published, self.finished = plan, {}
         workers = [member.worker for member in plan.members]
         slots = [member.slot for member in plan.members]
         assert [member.rank for member in plan.members] == list(range(len(workers)))
@@ -206,7 +233,8 @@ class Walk:
         }
         for worker, rank in plan.donors:
             held[rank] |= {h.step for h in self.processes[worker].state_copies}
-        newest = max((step for steps in held.values() for step in steps), default=None)
+        complete = (step for steps in held.values() for step in steps if step <= last_step)
+        newest = max(complete, default=None)
         if plan.resume_point.kind is ResumeKind.MEMORY:
             assert plan.resume_point.step == newest
             assert plan.resume_point.source_ranks == tuple(
@@ -250,11 +278,15 @@ class Walk:
     def _do_PublishPlan(self, effect: ev.PublishPlan) -> None:
         self.plan = effect.plan
         self.stalled_s = self.now_s
+        last_step = effect.plan.resume_point.step
+        for process in self.processes.values():  # the job has given up all later steps
+            process.state_copies = tuple(h for h in process.state_copies if h.step <= last_step)
         for member in effect.plan.members:
             process = self.processes[member.worker]
             if process.stage == "gone":
                 continue
             process.stage, process.generation = "joining", effect.plan.generation
+            process.is_open = False
             self.tell(self.soon(), lambda w=member.worker: self._join(w))
 
     def _join(self, worker: Worker) -> None:
@@ -298,11 +330,8 @@ class Walk:
         inside = process.stage in ("joining", "restoring", "training")
         if inside and process.generation == generation and not process.stuck and not process.doomed:
             self._report(worker)
-            self.decide(
-                ev.WorkerInterrupted(
-                    worker, generation, process.step, process.state_copies, self.disk
-                )
-            )
+            facts = process.step, process.state_copies, self.disk, process.is_open
+            self.decide(ev.WorkerInterrupted(worker, generation, *facts))
 
     def _report(self, worker: Worker) -> None:
         process = self.processes[worker]
@@ -310,6 +339,7 @@ class Walk:
             keeps = self.rng.random() < 0.5
             process.state_copies = (StateCopy(process.step, "copy"),) if keeps else ()
         process.stage, process.dirty = "ready", False
+        self._note_finished(worker)
 
     def _do_DumpStacks(self, effect: ev.DumpStacks) -> None:
         pass
@@ -333,6 +363,7 @@ class Walk:
     def _do_Persist(self, effect: ev.Persist) -> None:
         process = self.processes[effect.worker]
         assert self.config.persists
+        assert effect.step <= self._complete_step(), "it writes a step that is not complete"
         assert process.stage == "gone" or effect.step in {h.step for h in process.state_copies}
         if process.stuck or self.rng.random() < 0.1:
             return
@@ -382,8 +413,9 @@ class Walk:
                 return
             if process.stage != "gone":
                 process.stage = "gone"
-                process.state_copies, step = (), process.step
-                self.decide(ev.WorkerExited(worker, status, step, self.disk))
+                process.state_copies = ()
+                event = ev.WorkerExited(worker, status, process.step, self.disk)
+                self.decide(structs.replace(event, finished_step=self._note_finished(worker)))
 
         if delay_s < 1.0:
             process.doomed = True
@@ -413,6 +445,10 @@ class Walk:
         if any(self.processes[w].stage == "finished" for w in workers):
             workers = [w for w in workers if self.processes[w].stage == "training"]
         self.rng.shuffle(workers)
+        for process in usual:
+            process.is_open = False
+        if self.config.persists and usual[0].step % 20 == 0:  # all ranks have finished this step
+            self.disk = max(self.disk or 0, usual[0].step) or None
         for worker in workers:
             process = self.processes[worker]
             process.dirty = self.rng.random() < 0.5
@@ -427,18 +463,17 @@ class Walk:
             return
         assert self.plan is not None
         process.step += 1
-        process.dirty = False
-        process.state_copies = (StateCopy(process.step),)
+        process.dirty, process.is_open = False, self.has_sections and self.rng.random() < 0.1
+        process.state_copies = (StateCopy(process.step, generation=generation),)
         if process.step == self.plan.resume_point.step + 1:
             self.decide(ev.WorkerStepped(worker, generation, process.step))
         over = self.now_s > HURT_S + 60 or process.step % LAST_STEP >= self.length
         if over and process.stage == "training" and process.generation == generation:
-            process.stage = "finished"
+            process.stage, process.is_open = "finished", False
+            self._note_finished(worker)
             self.decide(
                 ev.WorkerFinished(worker, generation, process.step, process.state_copies, self.disk)
             )
-        if self.config.persists and process.step % 20 == 0:
-            self.disk = max(self.disk or 0, process.step)
 
     def _watch(self) -> None:
         """What hang detection would say."""
@@ -528,6 +563,7 @@ class Walk:
                 in_collective,
                 () if error.ends_process else process.state_copies,
                 self.disk,
+                process.is_open,
             )
         )
 

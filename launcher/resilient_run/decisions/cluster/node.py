@@ -450,7 +450,7 @@ def _enter_if_due(state: NodeState, now_s: float) -> _Result:
         if known is not None and known.status not in INSIDE:
             workers[member.worker] = replace(
                 known, status=Status.ENTERED, slot=member.slot, generation=plan.generation,
-                step=plan.resume_point.step, state_copies=(),
+                step=plan.resume_point.step, state_copies=(), finished_step=None,
             )  # fmt: skip
     state = state.with_reentry(workers_before=state.inventory.workers, entered_s=now_s)
     state = state.with_inventory(workers=workers).with_plans(entered=plan.generation)
@@ -736,6 +736,7 @@ def _note(workers: Mapping[Worker, WorkerReport], event: ev.Event) -> Mapping[Wo
                 status=Status.FINISHED if finished else Status.READY,
                 generation=event.generation,
                 step=event.step,
+                finished_step=event.finished_step,
                 state_copies=tuple(
                     state_copy.of(event.generation) for state_copy in event.state_copies
                 ),

@@ -37,21 +37,21 @@ def note_finished(draft: DecisionDraft, ranks: Ranks, step: int | None) -> None:
     draft.set_generation(reported=generation.reported | ranks)
     if generation.complete_step is None or step < generation.complete_step:
         draft.set_generation(complete_step=step)
-        if step < state.committed_step:
+        if step < max(state.committed_step, generation.step):
             draft.drop_given_up()
 
 
 def unreported_ranks(state: JobState, point: ResumePoint) -> Spans:
     """Return the old ranks of which only their records can show that they have finished the step of
-    this resume point. The ranks have agreed on each checkpoint after its step."""
+    this resume point."""
     last, generation = state.plan, state.generation
     assert last is not None
     if point.kind is not ResumeKind.MEMORY:
         return ()
     if point.step == last.resume_point.step:
         return () if generation.is_restored else last.resume_point.unreported
-    if point.step < (generation.complete_step or generation.step):
-        return ()
+    if point.step < max(generation.step, last.resume_point.step):
+        return ()  # no rank commits a step before all have finished the one before it
     return spans(full(last.world_size) & ~generation.reported)
 
 
@@ -65,18 +65,22 @@ def has_only_unfinished(state: JobState) -> bool:
 def hide_newer_disk(draft: DecisionDraft) -> None:
     """Roll back if the disk has a step that is not complete.
 
-    `job.commit()` may write a checkpoint, although the body of the loop goes on after this call.
+    `job.commit()` may write a checkpoint, although the body of the loop goes on after this call. No
+    rank may have reported this checkpoint, so the job can learn of it at any time of a recovery.
     """
-    state, step = draft.state, draft.state.generation.complete_step
-    if step is None or state.roll_back is not None or not step < (state.persisted_step or 0):
+    state, generation = draft.state, draft.state.generation
+    step = generation.complete_step
+    if step is None or state.roll_back is not None or generation.has_hidden_disk:
         return
     if state.plan and (state.persisted_step or 0) < state.plan.resume_point.probation_end:
         return  # the generation has only repeated this step, and has not written it
-    if state.generation.step > step:  # otherwise the checkpoint is not of this generation
+    # If the generation has not committed a later step, the checkpoint is not from it.
+    if state.persisted_step == step + 1 <= generation.step:
         spike = Spike(step + 1, step, (), state.precautions.skipped, is_new=False)
         draft.set(roll_back=RollBack(spike, state.resumed_from, has_disk=True))
         draft.set(persisted_step=None, doubted_step=max(state.doubted_step, state.committed_step))
-        draft.set_recovery(scan_needed=True)
+        draft.set_generation(has_hidden_disk=True)
+        draft.set_recovery(scan_needed=True, scan_done=False)
 
 
 def give_up_step(draft: DecisionDraft, lost: LostRecords) -> None:

@@ -77,8 +77,8 @@ The decisions keep the following promises, and the simulator checks their conseq
 11. A job with a checkpoint directory is done or stopped only if the newest step that any memory
     holds is on disk.
 12. A job never begins again at step 0 if it has had a checkpoint, even a damaged one. The only
-    exception is an anomaly, or the loss of a rank's record, if its checkpoints were only in memory
-    and none of them is left.
+    exception is an anomaly, an unfinished step or the loss of a rank's record, if its checkpoints
+    were only in memory and no usable one is left.
 13. A node is excluded only after a comparison with other nodes (trials.py, inspection.py).
 14. After an anomaly, the job continues or ends only with a checkpoint, or with its first state. It
     skips a step only if the user allows it, and if no machine is to blame (anomalies.py).
@@ -372,6 +372,7 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
                 inside |= _rank_bit(draft, report.worker)
             if _is_beyond_resume_point(draft, report.step):
                 draft.count_step(report.step)
+            completion.note_finished(draft, _rank_bit(draft, report.worker), report.finished_step)
     draft.know_progress(event)
     draft.know_code(node, event.code)
     draft.set(managed=draft.state.managed or event.managed)
@@ -983,6 +984,8 @@ def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerSt
     """Handle the end of a spare, or of a replacement that has no rank yet."""
     draft.drop([event.worker])
     _abort_without_donors(draft, [event.worker])
+    if known.status in INSIDE and draft.state.is_current(known.generation):  # its node was lost
+        completion.note_finished(draft, _rank_bit(draft, event.worker), event.finished_step)
     if known.killed:
         return
     draft.why(f"worker {event.worker}, which has no rank, {describe_status(event.status)}")

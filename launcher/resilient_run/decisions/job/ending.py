@@ -425,10 +425,13 @@ def _is_cut_short(state: JobState) -> bool:
 
 
 def _num_lost_steps(state: JobState) -> int:
-    """Return how far the disk is behind the last generation. Wrong steps are no loss."""
+    """Return how far the disk is behind the last generation. Steps that are wrong or not complete
+    are no loss."""
     if state.plan is None or not state.config.persists or state.doubts_disk or state.has_anomaly:
         return 0
-    return max(0, max(state.generation.step, state.plan.resume_point.step) - _on_disk(state))
+    step, complete_step = state.generation.step, state.generation.complete_step
+    step = step if complete_step is None else min(step, complete_step)
+    return max(0, max(step, state.plan.resume_point.step) - _on_disk(state))
 
 
 def _give_up(draft: DecisionDraft, step: int, problem: str) -> None:

@@ -181,6 +181,7 @@ def notice_shards(draft: DecisionDraft) -> None:
 def advance(draft: DecisionDraft) -> None:
     """Publish the next plan, or do what it needs."""
     notice_shards(draft)
+    completion.hide_newer_disk(draft)
     if inspection.advance_test(draft):
         return
     extend_wait(draft)

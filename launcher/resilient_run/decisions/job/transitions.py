@@ -43,7 +43,6 @@ from resilient_run.decisions.hardware import (
 )
 from resilient_run.decisions.job import (
     anomalies,
-    completion,
     ending,
     evidence,
     late_workers,
@@ -331,8 +330,6 @@ def _decide(draft: DecisionDraft) -> None:
     exclude(draft, verdict.excluded)
     draft.enter(Phase.COLLECTING)
     cause = draft.state.root_cause
-    if verdict.outcome is None:
-        completion.hide_newer_disk(draft)
     if verdict.outcome is None and cause is not None and cause.is_outage:
         back_off.note_failed_generation(draft, cause)
         return
