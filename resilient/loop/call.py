@@ -499,6 +499,7 @@ class TrainCall:
         )
         self.monitors.attach()
         steps.between_steps.append(self._stop_if_due)
+        steps.after_tail.append(self._stop_if_due)
         steps.after_commit.append(self._name_changes)
         steps.begin(step)
         if not self.is_rehearsal:
@@ -883,6 +884,8 @@ class TrainCall:
 
     def _stop_if_due(self) -> None:
         """Carry out `stop`, or the exit of a signal handler. An exit without a code is a stop."""
+        if self.steps.body.goes_on and self.steps.keeps_step_until_optimizer:
+            return  # the code after job.commit() runs first
         deferred = self.context.client.deferred_exit
         if deferred is not None and deferred.code:
             self.steps.votes.wait_for_cast()
@@ -891,6 +894,7 @@ class TrainCall:
             self._stop_now()
 
     def _stop_now(self) -> None:
+        self.steps.body.end()  # if the step were repeated, it would ask for the same stop again
         self.steps.request_stop()
         self.context.client.wait_abort(self.generation_context.generation, threading.TIMEOUT_MAX)
         self.steps.check()

@@ -189,6 +189,7 @@ class Steps:
         rounds: is set if the script uses DiLoCo.
         num_updates: the number of steps of the protected optimizers in this call.
         claim_batches: is called before each vote for a step; see new_loaders.py.
+        after_tail: functions that are called before the optimizer step that ends an open body.
         before_optimizer: functions that all ranks call at least once in each step, before any of
             them changes its state. They get the optimizer, or None if none has stepped.
         before_commit: functions that all ranks call when a step is made.
@@ -216,6 +217,7 @@ class Steps:
         self.rounds: Rounds | None = None
         self.num_updates = 0
         self.claim_batches: Callable[[], object] = bool
+        self.after_tail: list[Callable[[], None]] = []
         self.before_optimizer: list[Callable[[Optimizer | None], None]] = []
         self.before_commit: list[Callable[[], None]] = []
         self.after_commit: list[Callable[[], None]] = []
@@ -304,6 +306,12 @@ class Steps:
     def follows_empty_pass(self) -> bool:
         """Whether the batches of a restored epoch have ended before this call has made a step."""
         return self.phase is StepPhase.AMENDING and self.step > 0 and not self.has_committed
+
+    @property
+    def keeps_step_until_optimizer(self) -> bool:
+        """Whether this rank will still have its committed step at the next optimizer step."""
+        is_usual = bool(self.optimizers) and self.rounds is None
+        return is_usual and not self._protected.live.known_writes.early
 
     @property
     def has_lost_connection(self) -> bool:
@@ -532,6 +540,7 @@ class Steps:
         self.after_commit, self.between_steps, self.after_batches = [], [], []
         self.before_last_step, self.before_optimizer, self.before_commit = [], [], []
         self.finite_checks, self.before_section, self.claim_batches = [], [], bool
+        self.after_tail.clear()
         self.sections.recurring.tasks.clear()
         self.sections.after_section.clear()
         self.pending.clear()
@@ -593,12 +602,15 @@ class Steps:
                 "forward and the backward pass, for example with torch.cuda.make_graphed_callables"
             )
         self._reopen()
+        was_open = self.body.goes_on
         self.body.end()
         if not self.gradients.flush(optimizer):
             # The script may have caught the error of an exchange. Only the abort shows this.
             if self.gradients.are_watched and self.has_lost_connection:
                 self._context.client.wait_abort(self._generation_context.generation, ABORT_WAIT_S)
             self.check()
+        for call in self.after_tail if was_open else ():
+            call()
         self._notice_local_step()
         may_pause = not self._has_prepared and not self.is_after_batches
         if may_pause and self._is_asked_to_pause:

@@ -23,6 +23,11 @@ class LoopBody:
         self._num_nodes: int | None = None  # of autograd, when the script last had the control
         self._commit: tuple[int, CallSite] = -1, ()  # of the newest `job.commit`
 
+    @property
+    def goes_on(self) -> bool:
+        """Whether the body has more code to run for the committed step."""
+        return self._open_step > 0
+
     def go_on(self, step: int, *, is_idle: bool = False) -> None:
         """Note that the body has more code to run after the commit of this step.
 

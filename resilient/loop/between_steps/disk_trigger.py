@@ -38,6 +38,7 @@ class DiskTrigger:
         self._considered_step = self._written_step = -1
         # A fault may have cancelled the newest checkpoint that was due.
         self._may_lack_checkpoint = generation_context.generation > 0
+        self._deferred_step: int | None = None  # see `write_deferred`
         self._is_overdue = False  # the newest checkpoint lacks a section, or it is time
         self._timer: _Timer | None = None  # None: only steps count
 
@@ -82,6 +83,8 @@ class DiskTrigger:
         """Begin to write the step to disk if it is time, or if the newest checkpoint that was due
         is missing. Collective."""
         step = self._context.step
+        if not self._steps.body.goes_on:
+            self.write_deferred()
         if self._options is None or step == self._considered_step:
             return
         if self._protected.context.withholds(step):
@@ -99,8 +102,20 @@ class DiskTrigger:
             self._may_lack_checkpoint |= survey.is_lost
             return
         self._may_lack_checkpoint = self._is_overdue = False
-        if is_due or survey.newest_step < newest_due:
+        if not is_due and survey.newest_step >= newest_due:
+            return
+        # A later start could not know that the code after job.commit() was interrupted.
+        steps, reduce = self._steps, self._protected.context.reduce
+        if steps.body.goes_on and not any(reduce([not steps.keeps_step_until_optimizer])):
+            self._deferred_step = step
+        else:
             self._persist(step)
+
+    def write_deferred(self, *_: object) -> None:
+        """Begin the checkpoint that has waited for the end of the body of the loop. Collective."""
+        step, self._deferred_step = self._deferred_step, None
+        if step == self._context.step:
+            self._persist(self._context.step)
 
     def _newest_timed(self, timer: _Timer, step: int) -> int:
         """Return the newest step that the time has made due. Collective after a recovery."""

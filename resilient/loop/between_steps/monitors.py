@@ -43,6 +43,7 @@ class Monitors:
         steps.between_steps += [self.run_tasks, self._compare_small_state]
         self._protected.memory.begin_training()
         self._disk.attach()
+        steps.before_optimizer.append(self._disk.write_deferred)
         steps.after_commit.append(self._protected.memory.keep_budget)
         if every := self._protected.context.verify_every:
             self._verifier = Verifier(every, self._generation_context.resume_point)

@@ -107,7 +107,7 @@ def test_each_section_of_a_loop_without_a_loader_counts_once(launch, shared_scri
 
 
 @pytest.mark.slow
-def test_a_bug_after_the_commit_ends_the_job_although_its_step_is_on_disk(
+def test_a_bug_after_the_commit_ends_the_job_although_a_checkpoint_is_due(
     launch, shared_script, tmp_path
 ):
     options = f"--checkpoint-dir={tmp_path / 'saved'}", "--checkpoint-every=5"

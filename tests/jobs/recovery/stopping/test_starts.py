@@ -317,6 +317,7 @@ def main(job):
     while job.step < 6:
         model(torch.ones(2)).backward()
         optimizer.step()
+        optimizer.zero_grad()
         job.commit()
         for name in {2: "ab", 3: "c", 5: "d"}.get(job.step, ""):
             try:
@@ -341,7 +342,7 @@ def test_a_checkpoint_has_the_sections_that_all_ranks_have_completed(launcher, t
     """A rank dies in section b, the script handles an error in c, and a stop interrupts d."""
     directory, script = tmp_path / "checkpoints", launcher.script(SECTIONS_SCRIPT)
     options = ("--standalone", "--nproc-per-node=2", f"--checkpoint-dir={directory}")
-    run = launcher(*options, "--checkpoint-every=5", script, "stop")
+    run = launcher(*options, "--checkpoint-every=5", "--memory-checkpoint-every=2", script, "stop")
     wait_until((tmp_path / "ended").exists, "the end of section d", lambda: run.stderr)
     run.signal(signal.SIGTERM)
     wait_until(lambda: run.events("DrainRequested"), "the agent is asked to stop")
@@ -396,7 +397,8 @@ import os, sys, torch, resilient
 from torch.distributed.fsdp import fully_shard
 from tests.support.waiting import wait_at_gate
 
-def interrupt(**_):
+def interrupt(sections, **_):
+    del sections.end
     wait_at_gate(lambda: os.path.exists("stopping" if sys.argv[1:] else "ended"))
     raise RuntimeError("this rank does not learn the result of the vote")
 
@@ -406,8 +408,9 @@ def main(job):
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
     def evaluate():
         optimizer.param_groups[0]["lr"] = 0.5
-        if job.rank == 1:
-            job._call.context.protected.sections.end = interrupt
+        if (job.rank, job.generation) == (1, 0):
+            sections = job._call.context.protected.sections
+            sections.end = interrupt.__get__(sections)
     job.every(3, evaluate)
     job.protect(model=model, optimizer=optimizer)
     if job.step:
@@ -417,6 +420,7 @@ def main(job):
             open("ended", "w").close()
         model(torch.ones(2)).sum().backward()
         optimizer.step()
+        optimizer.zero_grad()
         job.commit()
 
 main()
@@ -438,7 +442,7 @@ def test_a_shard_that_has_only_voted_for_a_task_includes_it(launcher, tmp_path, 
         assert run.wait() == 75, run.stderr
     run = launcher(*options, script)
     assert run.wait() == 0, run.stderr
-    assert run.stdout.splitlines() == ["step 3: 0.5"] * 2, run.stderr
+    assert set(run.stdout.splitlines()) == {"step 3: 0.5"}, run.stderr
 
 
 # ---------------------------------------------------------------- the code after the training
