@@ -162,6 +162,7 @@ class Node(ExitStack):
         self._stores: list[Any] = []
         self.callback(self._stores.clear)
         self._copies: Any = ()
+        self._live_steps: set[int] = set()  # those that ranks have had when they left
         self.lives: dict[Worker, Life] = {}
         self.results: list[Any] = [None] * len(processes)
         self.plans: list[tuple[Plan, str]] = []
@@ -220,6 +221,7 @@ class Node(ExitStack):
             self._pages.restored(worker)
             self.is_restoring = False
         if isinstance(message, REPORTS):
+            self._live_steps |= {its.step for its in message.state_copies if its.source == "live"}
             self._note_copies()
             message = replace(message, persisted_step=self._on_disk(message.persisted_step))
         self._events.append(replace(message, worker=worker))
@@ -331,4 +333,4 @@ class Node(ExitStack):
         held = [its for its in self._copies if point.is_in(its)]
         if any(its.source == "arena" for its in held):
             return "arena"
-        return "live" if point.step >= self._state.committed_step and not held else "memory"
+        return "live" if point.step in self._live_steps else "memory"

@@ -172,8 +172,8 @@ def setters_of(
         scopes = [its for its in ast.walk(function) if its is not function]
     else:  # the others belong to the set-up
         scopes = [its for its in tree.body if getattr(its, "name", "") in read_by(loop)]
-    is_flag = _is_stop_flag(name, function, loop)
-    return [its for its in scopes if _assigns_outside(name, its) and not is_flag]
+    found: list[Any] = [its for its in scopes if _assigns_outside(name, its)]
+    return [] if found and _is_stop_flag(name, function, loop) else found
 
 
 def is_set_first(name: str, helper: ast.FunctionDef, loop: Loop) -> bool:

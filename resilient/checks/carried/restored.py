@@ -2,52 +2,63 @@
 
 from __future__ import annotations
 
+import math
+from bisect import bisect
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
+import torch
 from numpy import ndarray
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from resilient.imports import is_script_module
 from resilient.state.objects.marks import MAX_COMPARED, ids_in, items_of
-from resilient.state.objects.walk import ATOMS, CONTAINERS
+from resilient.state.objects.walk import ATOMS, CONTAINERS, is_of_runtime
+from resilient.state.watch import addresses_of
+from resilient.torch_private.tensors import local_tensor
 
 _MAX_DEPTH = 32
 _OPENED = (*CONTAINERS, SimpleNamespace, nn.Module, Optimizer)
 
 
-def ids_of(protected: Sequence[Any]) -> set[int]:
-    """Return the identities of the protected objects, their parts, and the classes of modules."""
-    parts = list(_parts_of(protected))
-    kinds = {type(its) for its in parts if issubclass(type(its), nn.Module)}
-    classes = (base for kind in kinds for base in kind.__mro__)
-    return ids_in(protected).union(map(id, parts), map(id, classes))
+class RestoredObjects:
+    """What a restore changes at present.
+
+    Attributes:
+        ids: those of the protected objects, of their parts, and of the classes of modules.
+    """
+
+    def __init__(self, protected: Sequence[Any]) -> None:
+        parts = list(_parts_of(protected))
+        kinds = {type(its) for its in parts if issubclass(type(its), nn.Module)}
+        classes = (base for kind in kinds for base in kind.__mro__)
+        self.ids = ids_in(protected).union(map(id, parts), map(id, classes))
+        self._memory = sorted((its.start, its.stop) for its in map(_memory_of, parts) if its)
+
+    def has(self, value: Any) -> bool:
+        """Return whether a value is restored, or lies in the memory of one, as a view does."""
+        if id(value) in self.ids:
+            return True
+        addresses = _memory_of(value)
+        index = bisect(self._memory, (addresses.start, math.inf))
+        return bool(addresses and index) and addresses.start < self._memory[index - 1][1]
 
 
-def is_view_of(value: Any, protected: Sequence[Any]) -> bool:
-    """Return whether a value has no memory of its own, but lies in a protected tensor or array, as
-    after `Tensor.numpy` or through DLPack."""
-    if type(value) is ndarray:
-        is_borrowed = value.base is not None
-    else:
-        is_plain = type(value) is Tensor and bool(_addresses_of(value))
-        is_borrowed = is_plain and not value.untyped_storage().resizable()
-    if not is_borrowed:
-        return False
-    first = _addresses_of(value).start
-    return any(first in _addresses_of(its) for its in _parts_of(protected))
-
-
-def _addresses_of(value: Any) -> range:
+def _memory_of(value: Any) -> range:
     if issubclass(type(value), ndarray):
         return range(value.ctypes.data, value.ctypes.data + value.nbytes)
     if issubclass(type(value), Tensor):
-        with suppress(RuntimeError):  # a sparse tensor has no single storage
-            storage = getattr(value, "_local_tensor", value).untyped_storage()
-            return range(storage.data_ptr(), storage.data_ptr() + storage.nbytes())
+        local = local_tensor(value)
+        if (
+            type(local) in (Tensor, nn.Parameter)
+            and local.layout is torch.strided
+            and not local.is_nested
+        ):
+            (address,) = addresses_of([local])  # it is 0 on the device "meta"
+            first = address - int(local.storage_offset()) * local.element_size()
+            return range(first, first + local.untyped_storage().nbytes() * bool(address))
     return range(0)
 
 
@@ -55,13 +66,14 @@ def _parts_of(protected: Sequence[Any]) -> Iterator[Any]:
     """Yield these objects, and all that lies in their containers and in objects of the script."""
     seen: set[int] = set()
     level = list(protected)
-    for _ in range(_MAX_DEPTH):
+    for depth in range(_MAX_DEPTH):
         new = {id(its): its for its in level if id(its) not in seen and type(its) not in ATOMS}
         seen.update(new)
         yield from new.values()
-        opened = (its for its in new.values() if _is_opened(type(its)))
+        opened = (its for its in new.values() if _is_opened(type(its), not depth))
         level = [part for its in opened for part in items_of(its)[:MAX_COMPARED]]
 
 
-def _is_opened(kind: type) -> bool:
-    return issubclass(kind, _OPENED) or is_script_module(kind.__module__)
+def _is_opened(kind: type, is_given: bool) -> bool:
+    is_plain = issubclass(kind, _OPENED) or is_script_module(kind.__module__)
+    return is_plain or (is_given and not is_of_runtime(kind))

@@ -38,7 +38,7 @@ from resilient.checks.carried.corrections import Carried, Correction, LoopFindin
 from resilient.checks.carried.dead_code import DeadCode
 from resilient.checks.carried.helpers import UNKNOWN, ParsedFiles, helpers_in, is_helper, value_of
 from resilient.checks.carried.positions import LoopPositions
-from resilient.checks.carried.restored import ids_of, is_view_of
+from resilient.checks.carried.restored import RestoredObjects
 from resilient.checks.liveness import (
     LiveVariables,
     Loop,
@@ -89,6 +89,7 @@ class CarriedVariables:
         self._loops = LoopPositions(self._protected, self._findings)
         self._sources = ParsedFiles()
         self._is_at_commit = False  # the script itself has ended the step
+        self._restored = RestoredObjects([])
         self._ids: set[int] = set()  # of the protected objects and their parts
         self._marks: dict[tuple[int, str, str], Any] = {}  # see `_differs`
         self._turn = ""  # the items of the loops around the one that `look` is at
@@ -112,7 +113,8 @@ class CarriedVariables:
             The variables. None: call again after the next step.
         """
         self._steps.add(step)
-        self._ids, self._has_loop, self._turn = ids_of(self._protected), False, ""
+        self._restored = RestoredObjects(self._protected)
+        self._ids, self._has_loop, self._turn = self._restored.ids, False, ""
         if self._emptied:  # the helpers may have left something in them this time
             self._emptied, self._followed = set(), set()
         stack = (its for its, _ in traceback.walk_stack(frame))
@@ -525,8 +527,7 @@ class CarriedVariables:
     def _is_open(self, value: Any) -> bool:
         """Return whether a value is unprotected, and is data or an object of the script."""
         is_own = issubclass(type(value), _DATA) or is_script_module(type(value).__module__)
-        is_protected = id(value) in self._ids or self._is_restored(value)
-        return is_own and not is_protected and not is_view_of(value, self._protected)
+        return is_own and not self._restored.has(value) and not self._is_restored(value)
 
 
 def _is_in_train_function(frame: FrameType) -> bool:
