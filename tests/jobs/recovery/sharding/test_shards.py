@@ -174,13 +174,14 @@ def test_a_killed_rank_gets_its_shard_from_a_replica(launch, whole):
 @pytest.mark.slow
 @pytest.mark.parametrize("replicas", ["ddp", "hsdp"])
 @pytest.mark.cpu_only  # on GPUs, the others would wait for the votes of these ranks
-def test_a_step_that_only_some_ranks_have_committed_is_given_up(launch, whole, replicas):
+def test_a_step_that_only_some_ranks_have_committed_is_given_up(launch, whole, replicas, tmp_path):
     """The others have committed a step in which rank 3 has died, and rank 0 has raised an error.
     No copy of an earlier step is left, so the training begins again."""
     arguments = (f"--replicas={replicas}",)
     expected = whole(*arguments, num_ranks=4)
     faults = ("--fault", "late-kill:after:3:6", "--fault", "late-raise:after:0:6")
-    run = launch(NO_COPIES, script=SCRIPT, arguments=(*arguments, *faults), num_ranks=4).wait()
+    options = NO_COPIES, f"--checkpoint-dir={tmp_path / 'disk'}", "--checkpoint-every=1000"
+    run = launch(*options, script=SCRIPT, arguments=(*arguments, *faults), num_ranks=4).wait()
     assert run.code == 0, run.text()
     assert [resume_point["step"] for resume_point in resume_points_of(run)] == [0], run.text()
     assert len(list(run.out.glob("struck-*"))) == 2, "a fault never struck"
