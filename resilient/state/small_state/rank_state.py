@@ -544,6 +544,7 @@ class RankState:
             generation=self._generation,
             of_loaders=self.of_loaders,
             digests=last.record.digests,
+            early_hooks=self.unrestored.early_hooks,
         )
         return replace(draft_of(record, values), digests=last.digests)
 
@@ -778,6 +779,7 @@ class RankState:
             summary = _Summary({key: zlib.crc32(its) for key, its in values.items()}, known)
         was_open = bool(unreported) and step in self._open_steps
         summary = replace(summary, finished=spans(self._finished & from_spans(unreported)))
+        self.unrestored.early_hooks = self._committed.early_hooks
         summary = replace(summary, is_flagged=self.flag(), was_open=was_open)
         of_all = self._exchange(None if summary == _EMPTY else summary, group)
         self.was_flagged = of_all.is_flagged

@@ -81,6 +81,8 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
         of_loaders: `Hooks.own_state` of each protected loader.
         digests: of the state that replicas have in common, in the last two versions; see
             committed_step/replicas.py.
+        early_hooks: the paths at which the script has changed the hooks between `job.protect` and
+            its first commit. The next call must do so again.
     """
 
     generators: Generators = Generators()
@@ -93,6 +95,7 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     generation: int = -1
     of_loaders: Values = {}
     digests: tuple[StateDigest, ...] = ()
+    early_hooks: tuple[str, ...] = ()
 
     @property
     def version(self) -> tuple[int, int]:

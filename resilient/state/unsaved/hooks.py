@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from itertools import chain
 from operator import contains
@@ -27,7 +28,7 @@ class ScriptHooks:
 
     def __init__(self, objects: Mapping[str, Any], params: Mapping[str, Tensor]) -> None:
         self.follow(objects, params)
-        self._first = self._read()
+        self._at_protect = self._first = self._read()
 
     def follow(self, objects: Mapping[str, Any], params: Mapping[str, Tensor]) -> None:
         """Find the dictionaries in which torch keeps the hooks."""
@@ -43,9 +44,18 @@ class ScriptHooks:
         self._next_number = -1
         self._handles: list[int] | None = None
 
-    def by_path(self) -> dict[str, Any]:
-        """Return the present hooks."""
-        return {f"{path}.{index}": hook for path, index, hook in self._numbered()}
+    def by_path(self, *, are_new: bool = False) -> dict[str, Any]:
+        """Return those of the present hooks that `job.protect` has found, or the other ones."""
+        found, counts = {}, Counter[str]()
+        for path, table, number in self._of_script():
+            if ((path, number) not in self._at_protect) == are_new:
+                found[f"{path}.{counts[path]}"] = table[number]
+                counts[path] += 1
+        return found
+
+    def accept(self) -> None:
+        """Take the present hooks as the first ones."""
+        self._first = self._read()
 
     def changed(self) -> set[str]:
         """Return the paths that have other hooks than at first."""
@@ -73,9 +83,3 @@ class ScriptHooks:
             for number, hook in list(table.items()) if table else ():
                 if is_of_script(inspect.unwrap(hook)):
                     yield f"{path}.<hooks>", table, number
-
-    def _numbered(self) -> Iterator[tuple[str, int, Any]]:
-        counts: dict[str, int] = {}
-        for path, table, number in self._of_script():
-            counts[path] = counts.get(path, -1) + 1
-            yield path, counts[path], table[number]

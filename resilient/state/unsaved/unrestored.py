@@ -10,7 +10,9 @@ a change has four sources:
   variables, and the *surroundings* of the protected objects: closures, classes, threads, native
   objects, and the attributes of objects with a `state_dict()` of the script. A checkpoint on disk
   may outlive all ranks, so the surroundings are also compared when one is written.
-* **The hooks and the gradients** that outlive a step; see hooks.py and gradients.py.
+* **The hooks and the gradients** that outlive a step; see hooks.py and gradients.py. The code
+  between `job.protect` and the loop runs in each call. So a hook without state that appears before
+  the first commit is suspected only if the next call lacks it at its first optimizer step.
 * **No evidence.** A rank that was killed could not make its second survey. So the next process
   suspects all that may change in the surroundings, and the attributes that are too large for a step
   to compare them. Usual scripts have none of these. For global variables, it relies on the other
@@ -25,7 +27,7 @@ import inspect
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import islice, takewhile
 from types import FunctionType, ModuleType
 from typing import Any
@@ -60,6 +62,7 @@ from resilient.state.unsaved.hooks import ScriptHooks
 from resilient.state.unsaved.survey import MAX_PARTS, UNREAD, Survey, Variables
 from resilient.state.unsaved.variables import GlobalVariables, is_of_script
 from resilient.torch_private.tensors import parameters_in
+from resilient.torch_private.waits import never_compile
 
 MAX_COST_AROUND, MAX_COST_GLOBAL = 1 << 26, 1 << 30
 """The limits for a survey of the surroundings and of the global variables; see `ValueScan.cost`."""
@@ -83,6 +86,7 @@ _HOOKS = (
     "the set-up registers other hooks",
     "Register each hook before job.protect(), and let it test job.step",
 )
+_IN_NEW_HOOK = "it belongs to a hook that was registered after job.protect()", _PROTECT
 _CARRIED = (
     "the script carries its gradients from one step into the next one",
     "If the training needs them, add them up in a protected tensor",
@@ -94,10 +98,13 @@ class UnrestoredValues:
 
     Attributes:
         variables: None: only the surroundings are compared.
+        early_hooks: see `RankRecord`. Until the first commit, these are of the restored record.
     """
 
     def __init__(self) -> None:
         self.variables: GlobalVariables | None = None
+        self.early_hooks: tuple[str, ...] = ()
+        self._until_step = ExitStack()
         self._call: _WatchedCall | None = None
         self._has_looked = False  # at the end of the last call
         self._expected: set[str] = set()  # the changes that a `load_state_dict()` must bring back
@@ -120,7 +127,7 @@ class UnrestoredValues:
         """
         self.detach(is_interrupted=False)
         self._call = _WatchedCall(objects, kept, parts, classifier, optimizers, self.variables)
-        self._suspected = {}
+        self._suspected, self.early_hooks = {}, ()
 
     def restored(self, *, is_start: bool = False) -> None:
         """Suspect what the restore of a step has not brought back.
@@ -141,6 +148,14 @@ class UnrestoredValues:
             unseen = now.variable - loaded
             self._suspect(unseen - call.saved_among(unseen, now), _UNSEEN)
             self._suspect(call.unseen(), _UNSEEN)
+        for entry in call.optimizers if self.early_hooks else ():
+            handle = entry.optimizer.register_step_pre_hook(self._check_early_hooks)
+            table: Any = self._until_step.enter_context(handle).hooks_dict_ref()
+            table.move_to_end(handle.id, last=False)  # a later suspicion would miss this recovery
+
+    def _check_early_hooks(self, *_: Any) -> None:
+        if self._call is not None:
+            self._suspect(set(self.early_hooks) - self._call.hooks.changed(), _HOOKS)
 
     def follow_modules(self) -> None:
         """Watch the parts that the script has put into its modules."""
@@ -156,6 +171,12 @@ class UnrestoredValues:
             has_looked: `look` has run just before this read.
         """
         if (call := self._call) is not None:
+            if not call.has_committed:
+                self._until_step.close()
+                self._check_early_hooks()
+                self.early_hooks = tuple(sorted(call.hooks.changed()))
+                self._suspect(call.state_in_new_hooks(), _IN_NEW_HOOK)
+                call.hooks.accept()
             call.commit(has_looked=has_looked)
             self._suspect(call.hooks.changed(), _HOOKS)
             self._suspect(call.gradients.carried, _CARRIED)
@@ -172,6 +193,7 @@ class UnrestoredValues:
         if (call := self._call) is None:
             return
         call.gradients.close()
+        self._until_step.close()
         if call.has_state:  # else the result of the call before still counts
             self._has_looked, self._expected = False, set()
         if call.has_state and is_interrupted:
@@ -209,7 +231,8 @@ class UnrestoredValues:
 
     def _suspect(self, paths: Iterable[str], reason: tuple[str, str]) -> None:
         """Suspect each new path. Many parts of one variable get the path that they share."""
-        if reason in (_CHANGED, _UNSEEN, _NOT_LOADED):  # a list stands for its elements
+        # A list stands for its elements.
+        if reason in (_CHANGED, _UNSEEN, _NOT_LOADED, _IN_NEW_HOOK):
             paths = {re.sub(r"(\.\d+)+$", "", path) for path in paths}
         by_variable = defaultdict(list)
         for path in sorted(path for path in paths if path not in self._suspected):
@@ -235,9 +258,10 @@ class _WatchedCall:
         optimizers: Collection[ProtectedOptimizer],
         variables: GlobalVariables | None,
     ) -> None:
-        self._objects, self._optimizers, self._variables = objects, optimizers, variables
+        self._objects, self.optimizers, self._variables = objects, optimizers, variables
         self.kept, self._has_unseen = kept, False  # a step was committed without a `look`
         self.has_state = False  # a step was restored or committed
+        self.has_committed = False
         self._params = _parameters_in(objects)
         self.hooks = ScriptHooks(objects, self._params)
         self.gradients = CarriedGradients(objects.values())
@@ -274,7 +298,7 @@ class _WatchedCall:
         self.hooks.follow(self._objects, self._params)
 
     def commit(self, *, has_looked: bool) -> None:
-        self.has_state, self._has_unseen = True, not has_looked
+        self.has_state, self.has_committed, self._has_unseen = True, True, not has_looked
         self.gradients.commit(self._params)
         for watcher in self.kept:
             watcher.has_committed = True
@@ -289,6 +313,11 @@ class _WatchedCall:
         groups = self._surroundings()
         return Survey(groups, self._classifier, MAX_COST_AROUND, finds_variable=finds_variable)
 
+    def state_in_new_hooks(self) -> set[str]:
+        """Return what may change in the hooks that the first survey lacks."""
+        groups = [("", self.hooks.by_path(are_new=True))]
+        return Survey(groups, self._classifier, 0, finds_variable=True).variable
+
     def survey_globals(self, surroundings: Survey) -> Survey | None:
         if self._variables is None:
             return None
@@ -298,7 +327,7 @@ class _WatchedCall:
         yield from self._declaring.items()
         yield "", self.hooks.by_path()
         yield from ((path, _in_threads(owner)) for path, owner in self._with_threads.items())
-        for entry in self._optimizers:
+        for entry in self.optimizers:
             yield "", entry.attributes.left_out
             yield entry.name, {"step": inspect.unwrap(type(entry.optimizer).step)}
         for path, param in self._params.items():
@@ -339,7 +368,7 @@ class _WatchedCall:
     def unseen(self) -> set[str]:
         """Return further paths whose changes only the rank that has made the step could see."""
         paths = {path for watcher in self.kept for path in watcher.uncompared(has_looked=False)}
-        for entry in self._optimizers:
+        for entry in self.optimizers:
             # The job never calls this method, so it does not restore what that takes from outside.
             if _reads_global_data(inspect.unwrap(type(entry.optimizer).state_dict)):
                 paths.add(f"{entry.name}.state_dict()")
@@ -400,3 +429,6 @@ def _in_threads(owner: Any) -> dict[str, Any]:
         return script_values_in(owner)
     parts = attributes_of(owner).items()
     return {f"{key}.{k}": v for key, part in parts for k, v in script_values_in(part).items()}
+
+
+never_compile(UnrestoredValues._check_early_hooks, with_callees=True)  # a step may be compiled

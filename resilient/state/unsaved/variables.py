@@ -83,7 +83,8 @@ class GlobalVariables:
             if value is None or id(value) in seen:
                 continue
             seen.add(id(value))
-            self._roots.append((path, value, frozenset(_variables_in(value))))
+            borrowed = frozenset[str]() if path else _containers_of_libraries(value)
+            self._roots.append((path, value, frozenset(_variables_in(value)) - borrowed))
             yield self._read(*self._roots[-1])
             while met:
                 code = met.pop()
@@ -100,6 +101,20 @@ class GlobalVariables:
         # The compiler and imports add variables, but no constants.
         found = _variables_in(value).items()
         return path, {name: part for name, part in found if name in names or type(part) in ATOMS}
+
+
+def _containers_of_libraries(module: Any) -> frozenset[str]:
+    """Return the names of the containers that a module has imported from a library, such as the
+    counters of the compiler."""
+    found = _variables_in(module).items()
+    own = {name: part for name, part in found if isinstance(part, (dict, list, set))}
+    others = [its for its in list(sys.modules.values()) if own and type(its) is ModuleType]
+    return frozenset(
+        name
+        for other in others
+        for name in own.keys() & vars(other).keys()
+        if vars(other)[name] is own[name] and not is_of_script(other)
+    )
 
 
 def _variables_in(value: Any) -> dict[str, Any]:

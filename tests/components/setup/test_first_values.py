@@ -349,9 +349,11 @@ IN_THE_LOOP = {  # the paths that are suspects
     ),
     "late": ("", "global late; late = 1"),
     "": (
+        "from sys import path_importer_cache\n"
         "from random import shuffle\nfrom numpy.random import rand\nkept = {'a': [1, 2]}\n"
         "data = [numpy.ones(1 << 20)]\n@functools.cache\ndef size(): return 8",
-        "kept['a'].append(size() * rand()); shuffle(kept['a'])",
+        "kept['a'].append(size() * rand()); shuffle(kept['a'])\n"
+        "path_importer_cache[os.path.dirname(__file__) + '/none'] = None",
     ),
 }
 

@@ -199,6 +199,7 @@ def test_what_cannot_be_copied_is_suspected_with_its_flags(kind, value, suspects
 
 def test_a_flag_for_a_hook_is_not_restored(suspects):
     old, new = Rank("module", _is_hooked=False), Rank("module", _is_hooked=False)
+    old.state.commit(1)
     old.holder.register_forward_hook(lambda *_: None)
     old.holder._is_hooked = True
     new.take_over(old)

@@ -18,6 +18,8 @@ from torch import nn
 from torch.nn.utils import prune
 
 import resilient
+from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.state.protect import Protected
 from resilient.state.small_state.rank_state import RankState
 from resilient.torch_private import ddp
 from tests.components.ranks import run_ranks
@@ -191,7 +193,37 @@ def test_a_change_that_cannot_be_restored_is_suspected_without_a_survivor(
         old.state.commit(3)
     CHANGES[path](old)
     new.take_over(old, is_survivor=False)
+    new.state.commit(6)
     assert suspects == [path]
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_a_hook_after_protect_is_suspected_before_the_optimizer_unless_it_returns(
+    is_repeated, suspects
+):
+    def call(point):
+        model = nn.Linear(1, 1)
+        objects = {"model": model, "sgd": (optimizer := torch.optim.SGD(model.parameters()))}
+        protected.protect(objects, resume_point=point, rank=0, world_size=1)
+        if is_repeated or not point.step:
+            model.register_forward_hook(lambda *_: None)
+        optimizer.step()
+        assert suspects == ["model.<hooks>"] * (point.step and not is_repeated)
+        protected.commit(point.step + 1)
+        protected.state_copies()
+        protected.rank_state.detach(resets=True)
+
+    protected = Protected()
+    call(ResumePoint(ResumeKind.INITIAL, 0))
+    call(ResumePoint.in_memory(1, (0,)))
+    assert len(suspects) == (not is_repeated)
+
+
+def test_the_state_of_a_hook_after_protect_is_suspected(suspects):
+    call = Call()
+    call.model.register_forward_hook(counting())
+    call.state.commit(1)
+    assert suspects == ["model.<hooks>.0.count"]
 
 
 def test_a_native_object_is_suspected_only_if_it_has_changed(suspects):

@@ -131,6 +131,7 @@ def main(job: resilient.Job) -> None:
     optimizer.register_step_post_hook(lambda *_: add_one("optimizer"))
     if "task" in ARGS.collectives:
         job.every(2, lambda: add_one("task"), name="task")
+    job.mark_handled("optimizer.<hooks>")  # it only writes to the protected values
     job.protect(model=model, optimizer=optimizer, total=total, late=late)
     while job.step < (ARGS.steps or ENDLESS):
         step = job.step

@@ -14,6 +14,7 @@ from torch.distributed import distributed_c10d
 
 from resilient import Job
 from resilient.devices import groups, nccl
+from resilient.evidence import suspicions
 from resilient.torch_private.process_groups import backend_of
 from tests.support.waiting import wait_at_gate
 
@@ -36,6 +37,7 @@ ARGS = parser.parse_args()
 ballast: list[torch.Tensor] = []
 members: list[int] = []  # of the group of --creation, until it has its communicator
 targets: list[object] = []  # its back end, as soon as the group exists
+suspicions.handled.update(["ballast", "members", "targets"])  # only the test reads this
 
 
 def make_group(size, rank, ranks, *args, make=distributed_c10d._new_process_group_helper, **kwargs):

@@ -16,6 +16,7 @@ from megatron.core import parallel_state
 from megatron.training import checkpointing, get_train_state, losses, training
 from msgspec.structs import replace
 
+from resilient.evidence import suspicions
 from resilient.protocol import startup
 from tests.jobs.recovery.large import probe
 from tests.support.step_gate import wait_for_step
@@ -29,6 +30,7 @@ for flag in "plain", "no-copies", "copying-adam":
     parser.add_argument(f"--{flag}", action="store_true")
 args, further = parser.parse_known_args()
 of_microbatches: list[float] = []
+suspicions.handled.add("of_microbatches")  # only the test reads this
 
 
 class CopyingAdam(torch.optim.AdamW):

@@ -150,6 +150,7 @@ def main(job: resilient.Job) -> None:
     loader = job.loader(torch.randn(NUM_STEPS * BATCH_SIZE * job.world_size, WIDTH), BATCH_SIZE)
     if job.step == 0:
         torch.manual_seed(50 + job.rank)
+    job.mark_handled("LARGE_RECEIVED", "optimizer.in_the_middle")
     job.protect(**modules, optimizer=optimizer, scheduler=scheduler, loader=loader)
     if is_new and job.generation and (arena := job._call.context.protected.context.arena):
         # The set-up has filled these small parameters, so they keep their addresses.

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from resilient.evidence import suspicions
 from tests.support.waiting import wait_at_gate
 
 STEPS_PER_STOP = 6
@@ -24,6 +25,7 @@ STEPS_PER_STOP = 6
 
 _SPAN = 3  # the timer ends within about so many steps
 _times_s: dict[int, float] = {}  # of the steps of this process
+suspicions.handled.update([f"{__name__}._times_s"])  # only the test reads this
 
 
 def pass_step(out: Path, step: int) -> None:
