@@ -148,8 +148,8 @@ class UnrestoredValues:
             unseen = now.variable - loaded
             self._suspect(unseen - call.saved_among(unseen, now), _UNSEEN)
             self._suspect(call.unseen(), _UNSEEN)
-        for entry in call.optimizers if self.early_hooks else ():
-            handle = entry.optimizer.register_step_pre_hook(self._check_early_hooks)
+        for optimizer in call.optimizers.values() if self.early_hooks else ():
+            handle = optimizer.register_step_pre_hook(self._check_early_hooks)
             table: Any = self._until_step.enter_context(handle).hooks_dict_ref()
             table.move_to_end(handle.id, last=False)  # a later suspicion would miss this recovery
 
@@ -258,7 +258,10 @@ class _WatchedCall:
         optimizers: Collection[ProtectedOptimizer],
         variables: GlobalVariables | None,
     ) -> None:
-        self._objects, self.optimizers, self._variables = objects, optimizers, variables
+        self._objects, self._variables = objects, variables
+        # A `ProtectedOptimizer` would keep the parameters alive that the script replaces.
+        self.optimizers = {entry.name: entry.optimizer for entry in optimizers}
+        self._of_optimizers = [entry.attributes.left_out for entry in optimizers]
         self.kept, self._has_unseen = kept, False  # a step was committed without a `look`
         self.has_state = False  # a step was restored or committed
         self.has_committed = False
@@ -327,9 +330,9 @@ class _WatchedCall:
         yield from self._declaring.items()
         yield "", self.hooks.by_path()
         yield from ((path, _in_threads(owner)) for path, owner in self._with_threads.items())
-        for entry in self.optimizers:
-            yield "", entry.attributes.left_out
-            yield entry.name, {"step": inspect.unwrap(type(entry.optimizer).step)}
+        yield from (("", left_out) for left_out in self._of_optimizers)
+        for name, optimizer in self.optimizers.items():
+            yield name, {"step": inspect.unwrap(type(optimizer).step)}
         for path, param in self._params.items():
             if not isinstance(self._objects[path.partition(".")[0]], nn.Module):
                 yield path, vars(param)  # a module restores those of its parameters
@@ -368,10 +371,10 @@ class _WatchedCall:
     def unseen(self) -> set[str]:
         """Return further paths whose changes only the rank that has made the step could see."""
         paths = {path for watcher in self.kept for path in watcher.uncompared(has_looked=False)}
-        for entry in self.optimizers:
+        for name, optimizer in self.optimizers.items():
             # The job never calls this method, so it does not restore what that takes from outside.
-            if _reads_global_data(inspect.unwrap(type(entry.optimizer).state_dict)):
-                paths.add(f"{entry.name}.state_dict()")
+            if _reads_global_data(inspect.unwrap(type(optimizer).state_dict)):
+                paths.add(f"{name}.state_dict()")
         return paths
 
 
