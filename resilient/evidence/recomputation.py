@@ -389,6 +389,8 @@ class Evidence:
         kept = "With --checkpoint-dir, the corrected script could have continued from this step"
         if running.is_saved:
             kept = f"The corrected script will continue from the checkpoint of step {running.step}"
+        elif self._context.checkpoints is not None:
+            kept = f"Step {running.step} could not be written to disk"
         text = (
             f"the training depends on a value that a recovery does not restore. The job has "
             f"repeated the steps from {self._point.step} to {running.step} several times, and "

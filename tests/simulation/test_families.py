@@ -13,6 +13,7 @@ EXPECTED = {
     "drains": (12, ("AnswerRelease", "stays, because")),
     "roll-backs": (12, ("Spike", "SkipSteps")),
     "updates": (12, ("stage=done", "the new code has failed")),
+    "suspicions": (12, ("to verify the recovery", "repeats them once more")),
     "endless": (28, ("no new step was completed", "MoveRanks")),
     "nan": (50, ("Poison", "MoveRanks", "SkipSteps", "FirstResult")),
     "open-steps": (20, ("is_open=True", "so the job goes further back")),

@@ -16,7 +16,13 @@ from tests.simulation.faults.kinds import (
     with_open_steps,
 )
 from tests.simulation.faults.outages import with_outage
-from tests.simulation.features.jobs import with_arenas, with_drains, with_roll_backs, with_updates
+from tests.simulation.features.jobs import (
+    with_arenas,
+    with_drains,
+    with_roll_backs,
+    with_suspicions,
+    with_updates,
+)
 
 Draw = Callable[[int, int], tuple[Settings, list[InjectedFault]]]
 """Takes a seed and a number of nodes, and returns a job and its faults."""
@@ -27,6 +33,7 @@ FAMILIES: dict[str, tuple[Draw, str]] = {
     "drains": (with_drains, "calls of `resilient drain`"),
     "roll-backs": (with_roll_backs, "calls of `job.roll_back`, --roll-back and --resume-from"),
     "updates": (with_updates, "calls of `resilient update`, with good and with bad code"),
+    "suspicions": (with_suspicions, "recoveries that repeat steps to verify themselves"),
     "machines": (with_bad_machine, "broken machines, and the bugs that look like them"),
     "nan": (with_nan, "steps whose gradients have a NaN"),
     "open-steps": (with_open_steps, "sections that keep a step open, and records that are lost"),

@@ -232,6 +232,7 @@ class Settings:
         roll_back, resume_from: the values of these options, or 0.
         has_arenas: a rank without a replica trains in an arena.
         is_calm: see features/jobs.py.
+        suspicion: the steps that each recovery repeats are equal ("harmless"), or are "noisy".
         reads_rank: the script reads its rank before the train function.
         has_devices: each rank has a device of its own.
         has_one_fault: see `with_bad_machine`.
@@ -258,6 +259,7 @@ class Settings:
     resume_from: int = 0
     has_arenas: bool = False
     is_calm: bool = False
+    suspicion: str = ""
     reads_rank: bool = False
     has_devices: bool = False
     has_one_fault: bool = False

@@ -76,10 +76,9 @@ class Updates:
 
     def withholds(self, process: Process) -> bool:
         """Return whether the state of this process must not leave it."""
-        probation = process.model and process.model.plan.resume_point.probation
-        if not probation or process.stage != "training":
+        if process.model is None or process.stage != "training":
             return False
-        return process.step < probation.end_step
+        return process.step < process.model.plan.resume_point.probation_end
 
     def keep(self, model: GenerationModel) -> bool:
         """Let the ranks of a keeping generation copy their state. Return whether they are done."""

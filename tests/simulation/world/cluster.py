@@ -22,6 +22,7 @@ from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings
 from tests.simulation.features.arenas import Arenas
 from tests.simulation.features.completion import Completion
 from tests.simulation.features.drains import Drains
+from tests.simulation.features.recomputations import Recomputations
 from tests.simulation.features.roll_backs import SimulatedRollBacks
 from tests.simulation.features.updates import Updates
 from tests.simulation.show import settings_lines, show
@@ -156,6 +157,7 @@ class Cluster:
         self.drains = Drains(self)
         self.updates = Updates(self)
         self.roll_backs = SimulatedRollBacks(self)
+        self.recomputations = Recomputations(self)
         self.machines = Machines(self)
         self.outage = SimulatedOutage(self, faults)
         self.numbers = Numbers(self)

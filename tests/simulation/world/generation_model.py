@@ -303,6 +303,8 @@ class GenerationModel:
             return
         if self.ranks[0].is_open and self._begin_section():  # a rank pauses only after the body
             return
+        if self.cluster.recomputations.some_leave(self):
+            return
         if self.cluster.updates.breaks(self) or self._some_pause() or self._begin_section():
             return
         if self._awaits_copy() or self.cluster.roll_backs.some_ask(self) or self._finds_something():

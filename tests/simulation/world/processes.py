@@ -354,10 +354,7 @@ class Process:
                 self._begin_memory_checkpoint(self.model)
         point = self.model.plan.resume_point
         is_first = self._stepped != self.generation
-        if is_first or self.step in (
-            point.report_step,
-            point.probation and point.probation.end_step,
-        ):
+        if is_first or self.step in (point.report_step, point.probation_end):
             self.say(ev.WorkerStepped(self.worker, self.generation, self.step))
         if is_first:
             self._stepped = self.generation

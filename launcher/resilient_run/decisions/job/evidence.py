@@ -20,6 +20,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from resilient.protocol.anomalies import Recomputation, RecomputationStage, has_steps, joined_steps
+from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.resume_point import alone, choose_copies
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job import ending
@@ -48,10 +49,26 @@ def is_requested(state: JobState) -> bool:
     return current is not None and current.stage is RecomputationStage.REQUESTED
 
 
-def renews(state: JobState) -> bool:
-    """Return whether the next generation needs new processes, because it repeats steps that have
-    differed. A value that outlives a call of the train function would differ in each run."""
-    return state.recomputation is not None and state.recomputation.num_runs > 0
+def renews(state: JobState, point: ResumePoint) -> bool:
+    """Return whether the next generation needs new processes, because it begins again, or repeats
+    steps that have differed. A value may outlive a call of the train function."""
+    running = state.recomputation
+    return running is not None and (running.num_runs > 0 or point.kind is ResumeKind.INITIAL)
+
+
+def needs_no_lost_node(state: JobState, point: ResumePoint | None) -> bool:
+    """Return whether the job can go back, and knows that no rank has got beyond the comparison."""
+    if (running := state.recomputation) is None or not (point or running.may_begin_again):
+        return False
+    assert state.plan is not None
+    has_repeated = state.plan.resume_point.precautions.running_recomputation is not None
+    return state.generation.is_step_known or not has_repeated
+
+
+def may_discard(state: JobState) -> bool:
+    """Return False if only a recomputation has put the copies of an old job in doubt."""
+    current = state.precautions.recomputation
+    return current is None or current.may_begin_again
 
 
 def end_if_passed(draft: DecisionDraft) -> None:
@@ -65,6 +82,7 @@ def end_if_passed(draft: DecisionDraft) -> None:
         return
     # A new leader may not hear of the steps of the generation, but of a new one of the job.
     is_new = state.committed_step > max(current.step, state.generation.reached_step)
+    is_new |= current is state.recomputation and (state.persisted_step or 0) > current.step
     if is_new or state.generation.step > current.step or ending.has_finished(state):
         _put(draft, None)
 
@@ -84,8 +102,6 @@ def prepare_return(draft: DecisionDraft) -> None:
         return
     if current.stage is RecomputationStage.SAVING:
         _hide(draft, current)
-    elif current.stage is RecomputationStage.RUNNING and not draft.state.has_anomaly:
-        draft.keep_only_checkpoints()  # a job that begins again then gets new processes
 
 
 def _begin(draft: DecisionDraft, request: Recomputation) -> None:
@@ -130,4 +146,6 @@ def give_up(draft: DecisionDraft) -> None:
     assert current is not None
     _put(draft, replace(current, stage=RecomputationStage.ENDED, problem=NO_CHECKPOINT))
     draft.set(wait=None)
+    if current.is_saved:  # a generation of which this leader knows nothing may have removed it
+        draft.set_recovery(scan_needed=True, scan_done=False, scan_worker=None)
     draft.why(f"step {current.step} is not verified, because {NO_CHECKPOINT}")

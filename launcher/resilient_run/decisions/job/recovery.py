@@ -583,9 +583,7 @@ def _scanner(state: JobState, chosen: Membership) -> Worker | None:
 
 
 def _for_newer_step(state: JobState, now_s: float, found: Found, by_s: float) -> Wait | None:
-    """Return the result of `_for_lost_nodes`, unless the job looks for an older step and has it."""
-    running = state.recomputation
-    if running is not None and (found.resume_point or running.may_begin_again):
+    if evidence.needs_no_lost_node(state, found.resume_point):
         return None
     return _for_lost_nodes(state, now_s, found, by_s)
 
@@ -645,7 +643,7 @@ def _without_resume_point(
         has_begun = state.plan.resume_point.step or state.generation.stepped
         return GiveUp(state.roll_back) if has_begun else None
     if not any(isinstance(fault.anomaly, Spike) for fault in state.recovery.faults):
-        may_begin_again |= _has_no_good_step(state)
+        may_begin_again |= _has_no_good_step(state) and evidence.may_discard(state)
     may_begin_again |= state.has_own_checkpoints and not state.doubts_disk
     return None if may_begin_again else _without_state(state, found.held)
 
@@ -756,7 +754,11 @@ def _next_plan(
         return Ending(Outcome.UNRECOVERABLE, "no store could be opened for the ranks to meet at")
     # Nothing overwrites the wrong weights of a model outside of the train function.
     begins_again = state.has_anomaly and resume_point.kind is ResumeKind.INITIAL
-    renews = begins_again or is_too_full_to_recover(state.root_cause) or evidence.renews(state)
+    renews = (
+        begins_again
+        or is_too_full_to_recover(state.root_cause)
+        or evidence.renews(state, resume_point)
+    )
     seed = last.seed or round(1e9 * now_s)  # the nanoseconds of a clock are random enough for this
     plan = Plan(generation, (), store, resume_point, in_new_processes=renews, seed=seed)
     plan = replace(plan, renewed=tuple(filter(state.worker, state.recovery.renewed)))
