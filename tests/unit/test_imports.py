@@ -188,6 +188,7 @@ NO_PATCHES = {
     "internals.py: _listeners[id(owner)]",
     "record_writer.py: weakref.finalize(self, _unregister, words).atexit",
     "protect.py: self.rank_state.verdict",
+    "recomputation.py: self._protected.rank_state.flag",
     "batch_hooks.py: self._epochs.shown_step",
     *("indexed.py: writes.is_elsewhere", "indexed.py: writes.is_busy", "kept.py: writes.is_busy"),
     # Each call of the train function begins with the first values.
