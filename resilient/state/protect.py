@@ -203,9 +203,9 @@ class Protected:
         if resume_point.is_start:
             self.changes.read_restored()
         self.replicas.plan_comparison(registry, restoration)
-        resumption.settle(resume_point, handled)
-        if resume_point.step:
+        if resume_point.step:  # the ranks learn of each other's suspicions when they settle
             self.rank_state.unrestored.restored(is_start=resume_point.is_start)
+        resumption.settle(resume_point, handled)
         self.replicas.check_restored(restoration)
         self.poison.begin()
         self._sealing.seal()

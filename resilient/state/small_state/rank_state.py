@@ -779,7 +779,6 @@ class RankState:
             summary = _Summary({key: zlib.crc32(its) for key, its in values.items()}, known)
         was_open = bool(unreported) and step in self._open_steps
         summary = replace(summary, finished=spans(self._finished & from_spans(unreported)))
-        self.unrestored.early_hooks = self._committed.early_hooks
         summary = replace(summary, is_flagged=self.flag(), was_open=was_open)
         of_all = self._exchange(None if summary == _EMPTY else summary, group)
         self.was_flagged = of_all.is_flagged
@@ -830,7 +829,7 @@ class RankState:
             record = replace(record, values=record.values | lacking, epoch_start=start)
         self._write(record.values, snapshot)
         self.epoch_start = record.epoch_start
-        self.of_loaders = record.of_loaders
+        self.of_loaders, self.unrestored.early_hooks = record.of_loaders, record.early_hooks
         record = replace(
             record,
             generators=self._read_generators(),
