@@ -67,7 +67,7 @@ class ScriptChecks:
         self._known_optimizers = [*steps.optimizers, *map(keeper_of, steps.optimizers)]
         self._has_checked_first_step = self._has_seen_hooks = False
         self._is_first_rank = generation_context.rank == generation_context.generation == 0
-        carried = CarriedVariables(objects.values(), is_restored, handled)
+        carried = CarriedVariables(objects.values(), is_restored, handled, generation_context.rank)
         # A fault may have come before the check was complete.
         is_new = generation_context.generation == 0 or generation_context.resume_point.step <= 2
         self._carried = carried if is_new else None

@@ -20,7 +20,9 @@ from resilient.state.objects.walk import ATOMS
 
 _SETTINGS = re.compile(r"(self\.)?(args|cfg|config|opts?|options|hparams)\b")
 _OF_RANK = re.compile(r"rank|main|master|leader", re.IGNORECASE)
-"""The message must have the variables of all ranks, so a test of the rank counts as unknown."""
+"""Rank 0 takes a test of the rank for unknown, so that its message has the variables of all ranks.
+The others skip its code, because only rank 0 may have protected the objects in it."""
+_RANK = re.compile(r"job\.rank|[\w.]*get_rank\(\)")
 _COMPARISONS: dict[type, Callable[[Any, Any], Any]] = {
     ast.Eq: operator.eq, ast.NotEq: operator.ne, ast.Lt: operator.lt, ast.LtE: operator.le,
     ast.Gt: operator.gt, ast.GtE: operator.ge, ast.Is: operator.is_, ast.IsNot: operator.is_not,
@@ -37,8 +39,10 @@ class DeadCode(ast.NodeTransformer):
         changing: those of them that may have another value in a later step.
     """
 
-    def __init__(self, tree: ast.Module, values: Mapping[str, Any], changing: Names) -> None:
-        self._values, self._changing = values, set(changing)
+    def __init__(
+        self, rank: int, tree: ast.Module, values: Mapping[str, Any], changing: Names
+    ) -> None:
+        self._rank, self._values, self._changing = rank, values, set(changing)
         for node in ast.walk(tree):
             if isinstance(node, (ast.Global, ast.Nonlocal)):
                 self._changing.update(node.names)
@@ -77,6 +81,10 @@ class DeadCode(ast.NodeTransformer):
         if isinstance(node, ast.UnaryOp) and isinstance(node.op, ast.Not):
             operand = self._simplified(node.operand)
             return not operand.value if isinstance(operand, ast.Constant) else UNKNOWN
+        if self._rank and _RANK.fullmatch(ast.unparse(node)):
+            return self._rank
+        if self._rank and getattr(node, "attr", "") in ("is_main_process", "is_global_zero"):
+            return False
         with suppress(ValueError, TypeError):
             return ast.literal_eval(node)
         return value_of(node, self._values) if self._is_setting(node) else UNKNOWN
@@ -95,7 +103,8 @@ class DeadCode(ast.NodeTransformer):
 
     def _is_setting(self, node: ast.expr) -> bool:
         text = ast.unparse(node)
-        if _OF_RANK.search(text) or self._changing.intersection(re.findall(r"\.?\w+", text)):
+        is_unknown = _OF_RANK.search(text) and not self._rank
+        if is_unknown or self._changing.intersection(re.findall(r"\.?\w+", text)):
             return False
         if not isinstance(node, ast.Attribute):
             return isinstance(node, ast.Name)

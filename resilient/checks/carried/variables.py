@@ -83,7 +83,9 @@ class CarriedVariables:
         protected: Iterable[Any],
         is_restored: Callable[[Any], bool],
         handled: Collection[str] = (),
+        rank: int = 0,
     ) -> None:
+        self._rank = rank
         self._protected, self._is_restored = list(protected), is_restored
         self._findings = LoopFindings(handled)
         self._loops = LoopPositions(self._protected, self._findings)
@@ -173,7 +175,7 @@ class CarriedVariables:
         changing |= stored(
             *(its for its in function.body if loops and its.lineno > loops[0].lineno)
         )
-        dead_code = DeadCode(tree, settings, changing | stored(*loops))
+        dead_code = DeadCode(self._rank, tree, settings, changing | stored(*loops))
         for loop in loops:
             dead_code.generic_visit(loop)
 
@@ -401,6 +403,7 @@ class CarriedVariables:
             self._followed.add(use)
             if (function := self._sources.of_function(helper)) is None:
                 continue
+            DeadCode(self._rank, ast.Module([], []), {}, frozenset()).generic_visit(function)
             inner = _outer_values(helper, function)
             for key in given.keys() - stored(*function.body):
                 inner[key] = given[key].value
