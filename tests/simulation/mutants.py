@@ -308,7 +308,7 @@ def renewed_and_stays_out(
 # ---------------------------------------------------------------- orders and reports
 
 
-@mistake((node._CHANGES, OrderPart), seed=27)
+@mistake((node._CHANGES, OrderPart), seed=306)
 def carries_orders_out_twice(
     right: _OfNode, state: NodeState, change: OrderPart, now_s: float
 ) -> _NodeResult:
@@ -395,7 +395,7 @@ def _forgets(**fields: Any) -> Callable[..., failover.Resumed]:
     return resume
 
 
-@mistake((failover, "resume"), seed=44)
+@mistake((failover, "resume"), seed=142)
 def new_leader_forgets_exclusions(*arguments: Any, **keywords: Any) -> failover.Resumed:
     """A new leader does not know which slots are excluded."""
     return _forgets(records=NodeRecords())(*arguments, **keywords)
@@ -511,7 +511,7 @@ def never_starts_a_replacement(
     return dataclasses.replace(right(state, **keywords), to_start=())
 
 
-@mistake((membership, "_take"), seed=93)
+@mistake((membership, "_take"), seed=212)
 def takes_who_is_not_ready(
     right: Callable[..., Any], extra: dict[Worker, WorkerState], slot: Slot, *, ready: bool
 ) -> Worker | None:
@@ -1164,7 +1164,7 @@ def writes_poison_again(
     right(draft, replace(event, poison=None))
 
 
-@mistake((coordinator, "_leave"), seed=39, family="nan")
+@mistake((coordinator, "_leave"), seed=44, family="nan")
 def is_done_with_poison(
     right: Callable[..., Ranks], draft: DecisionDraft, event: Any, ranks: Ranks, status: Status
 ) -> Ranks:
@@ -1182,7 +1182,7 @@ def gives_up_good_checkpoints(right: Callable[..., bool], state: JobState, its: 
     return right(state, its) and not state.has_anomaly
 
 
-@mistake((anomalies, "note_anomaly"), seed=82, family="nan")
+@mistake((anomalies, "note_anomaly"), seed=116, family="nan")
 def makes_no_copy_before_the_wrong_step(
     right: Callable[..., None], draft: DecisionDraft, event: ev.WorkerFailed
 ) -> None:

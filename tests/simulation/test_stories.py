@@ -33,7 +33,7 @@ from resilient_run.decisions.job import (
     transitions,
 )
 from resilient_run.decisions.members import donors, waits
-from resilient_run.decisions.state import JobState
+from resilient_run.decisions.state import GenerationState, JobState
 from tests.simulation import story as stories
 from tests.simulation.checks.checkers import Checks
 from tests.simulation.checks.node_checks import NodeChecks
@@ -275,6 +275,13 @@ def a_returned_node_counts_only_for_the_minimum(patch: pytest.MonkeyPatch) -> No
 def a_bad_node_passes_the_last_copy_on(patch: pytest.MonkeyPatch) -> None:
     """The node needs ranks to give its state, but it cannot train."""
     patch.setattr(donors, "_giving_nodes", lambda state: set())
+
+
+@story(Outcome.DONE)
+def the_leader_is_lost_while_records_are_missing(patch: pytest.MonkeyPatch) -> None:
+    """The new leader takes the lost ranks for restored, so nobody looks for the records again."""
+    found = property(lambda generation: generation.is_restored)
+    patch.setattr(GenerationState, "has_found_records", found)
 
 
 @story(Outcome.DONE)

@@ -421,6 +421,8 @@ class GenerationState(Struct, frozen=True):
         is_step_known: one of its ranks has left it or has ended, and has told its last step.
         reported: the ranks that have told which step they have finished; see job/completion.py.
         complete_step: the lowest of these steps; None before the first report.
+        has_found_records: a rank has reported its restore, so no record of the resume point is
+            lost. `is_restored` cannot show this, because a new leader assumes it for lost ranks.
         has_hidden_disk: the job has begun a roll-back, because the disk has a later step.
         finished_step: the step after which its train function has returned.
         commit_status_unknown: no rank is left that knows whether it has committed a step.
@@ -448,6 +450,7 @@ class GenerationState(Struct, frozen=True):
     is_step_known: bool = False
     reported: Ranks = 0
     complete_step: int | None = None
+    has_found_records: bool = False
     has_hidden_disk: bool = False
     finished_step: int = 0
     commit_status_unknown: bool = False

@@ -531,7 +531,7 @@ def test_what_was_counted_goes_on_counting_under_the_next_leader() -> None:
         job.exited(worker)
         lines = job.feed(job.left("w0", 40, number))
         if number == 2:
-            assert lines == ["publish 3: 0=w0; memory 40 from 0"]
+            assert lines == ["publish 3: 0=w0; memory 40 from 0; looks for 1"]
             continue
         job.ready(f"w{number + 2}@n1")
         job.enter()

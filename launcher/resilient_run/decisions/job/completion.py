@@ -49,7 +49,7 @@ def unreported_ranks(state: JobState, point: ResumePoint) -> Spans:
     if point.kind is not ResumeKind.MEMORY:
         return ()
     if point.step == last.resume_point.step:
-        return () if generation.is_restored else last.resume_point.unreported
+        return () if generation.has_found_records else last.resume_point.unreported
     if point.step < max(generation.step, last.resume_point.step):
         return ()  # no rank commits a step before all have finished the one before it
     return spans(full(last.world_size) & ~generation.reported)

@@ -706,6 +706,7 @@ def _joined(draft: DecisionDraft, event: ev.WorkerJoined, who: _Reporters) -> No
 def _restored(draft: DecisionDraft, event: ev.WorkerRestored, who: _Reporters) -> None:
     draft.put(who.ranks & draft.state.roster.inside, Status.RESTORED)
     draft.set(has_own_checkpoints=event.has_own_checkpoints)
+    draft.set_generation(has_found_records=True)
     _note_timeout(draft, event.timeout_s)
 
 
