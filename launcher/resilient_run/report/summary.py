@@ -1187,7 +1187,7 @@ def _end_cause(
     return cause, tuple(fault for fault in others if fault.worker != cause.worker)
 
 
-def _is_part_of_recovery(event: ev.Event | ev.MemberEvent) -> bool:
+def _is_part_of_recovery(event: object) -> bool:
     """Return whether a rank has left only because its restore needs an earlier state."""
     error = event.error if isinstance(event, ev.WorkerFailed) else None
     return error is not None and bool(error.rereading or error.lost_records)

@@ -123,7 +123,8 @@ class Completion:
         if plan is None:
             return
         if isinstance(event, ev.Alike):
-            event, ranks = event.event, iterate(from_spans(event.ranks))
+            ranks = iterate(from_spans(event.ranks))
+            event = event.event
             is_current = event.generation == plan.generation
             workers = [plan.members[rank].worker for rank in ranks if is_current]
         else:
