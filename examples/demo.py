@@ -193,7 +193,7 @@ def main() -> None:
     for name, run in (("unbroken", unbroken), ("torchrun", theirs), ("resilient-run", ours)):
         num_kills = sum(record.is_killed for record in run.records)
         lost = f"{time_lost_s(run.records):.1f} s"
-        verdict = "equal, bit for bit" if is_equal(run, unbroken) else "DIFFERENT"
+        verdict = "bitwise identical" if is_equal(run, unbroken) else "DIFFERENT"
         verdict = "the reference" if run is unbroken else verdict
         print(row(name, num_kills, lost, num_repeated(run.records), verdict))
     if not is_equal(ours, unbroken):

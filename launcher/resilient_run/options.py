@@ -526,7 +526,7 @@ TABLE = {
            "such as 10m. With 0, one is written only at a stop and at the end. By default the "
            "interval is 5 to 30 minutes, depending on how long a write takes.",
            read=_steps_or_time, needs_checkpoint_dir=True, is_common=True),
-    Option("--checkpoint-keep N", JOB, "Keep the N newest checkpoints.", default=2, minimum=1),
+    Option("--checkpoint-keep N", JOB, "Keep the N latest checkpoints.", default=2, minimum=1),
     Option("--checkpoint-keep-every STEPS", JOB, "Also write and keep each step that is divisible "
            "by this number. If --checkpoint-every counts steps, it must be a multiple of them.",
            default=0, minimum=0, needs_checkpoint_dir=True),

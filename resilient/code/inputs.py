@@ -120,8 +120,8 @@ class SetUpFiles:
         end_ns = keeping.shelf.text(set_up_ends_of(keeping.digest), str(self._training))
         is_log = path.endswith(_SUFFIXES) and _OUTPUT.search(os.path.basename(path).lower())
         if modified_ns > int(end_ns or 0) and not is_log and not _is_read_by_runtime():
-            why = "the set-up reads this file, which has changed since the training began"
-            suspect(path, why, "Let the set-up read a file that nothing overwrites")
+            why = "the setup reads this file, which has changed since the training began"
+            suspect(path, why, "Let the setup read a file that nothing overwrites")
 
     def _choose(self, path: str, *, is_read: bool) -> bytes | None:
         """Return the content that takes the place of a file, or None if the disk counts."""

@@ -880,7 +880,7 @@ class Indexed:
             suspect(
                 f"{hooks.writes.name}.dataset",
                 "some entries in its lists or arrays differ from those before the interruption",
-                "Let the set-up make the same data in each call.",
+                "Let the setup make the same data in each call.",
             )
         newest: Any = saved.newest
         is_known = newest is not None and newest.place == self._place_at(epoch)
@@ -891,7 +891,7 @@ class Indexed:
             if self._load_again(newest, is_compared=is_compared) != newest.checksum and is_compared:
                 suspect(
                     hooks.writes.name,
-                    "it gives other values for its newest batch than before the interruption",
+                    "it gives other values for its latest batch than before the interruption",
                     "Let no sample depend on a counter, on the order of a directory, or on a "
                     "generator that is no attribute of the data or has no seed.",
                 )

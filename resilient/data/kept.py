@@ -609,7 +609,7 @@ class KeptLoader(StandIn, Replicated):
         if self._reader.is_unproven and not _has_no_buffer(self.iterable):
             suspect(
                 self._name,
-                "only its newest batches verify its position, as the steps change a random number "
+                "only its latest batches verify its position, as the steps change a random number "
                 "generator or a value that it uses",
                 "Give the loader a generator or a state of its own.",
             )
@@ -628,7 +628,7 @@ class KeptLoader(StandIn, Replicated):
     def why_fixed(self) -> str:
         return (
             "is the script's own pipeline, which divides the data itself. To allow other sizes, "
-            f"pass {self._REBUILD} if it has a DataLoader, or pass the data set and a batch size"
+            f"pass {self._REBUILD} if it has a DataLoader, or pass the dataset and a batch size"
         )
 
     def release(self) -> None:

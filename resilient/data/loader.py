@@ -50,13 +50,13 @@ _EXACT_TOKENS = "multiply the loss by job.first_world_size, and count no tokens 
 
 READ_TWICE = (
     "the script reads the protected loader a second time in the same epoch, but it may train on it "
-    "only once. To evaluate, create another loader. To repeat it, or to train on two data sets, "
+    "only once. To evaluate, create another loader. To repeat it, or to train on two datasets, "
     "protect a single loader, such as job.loader(lambda: itertools.chain(loader_a, loader_b))"
 )
 
 SAME_DATA = (
     "To get the same data in each call, sort lists of files, give a random split or random data a "
-    "fixed seed, and shuffle no global list in place. An attribute of the data set is not compared "
+    "fixed seed, and shuffle no global list in place. An attribute of the dataset is not compared "
     'if its name contains "cache"'
 )
 
@@ -115,7 +115,7 @@ class PassIterator(Iterator[Any]):
             self._has_failed = False
             self._hooks.refuse(
                 "the script reads on after an error that has ended the pass over its loader: catch "
-                "the error in the data set, or pass your own DataLoader with rebuild=False"
+                "the error in the dataset, or pass your own DataLoader with rebuild=False"
             )
         try:
             return next(self._batches)
@@ -833,7 +833,7 @@ def _class_of(loader: DataLoader) -> type[DataLoader]:
         raise ConfigError(
             f"job.loader() cannot rebuild this {type(loader).__name__}, which has its own "
             f"{lost[0]}: pass it without rebuild=True, exact=True and the options for fewer ranks, "
-            "or pass its data set and its arguments"
+            "or pass its dataset and its arguments"
         )
     return kind
 
@@ -863,7 +863,7 @@ def _check_division(division: Division, is_iterable: bool) -> None:
     is_whole = division.exact or division.whole_batches
     if division.equal_batches and (is_whole or is_iterable or division.batch_size is None):
         raise ConfigError(
-            "equal_batches=True needs a map-style data set and a batch_size, and works neither "
+            "equal_batches=True needs a map-style dataset and a batch_size, and works neither "
             "with whole_batches=True nor with exact=True"
         )
     if division.max_batch_size and division.batch_size is None and not is_whole:

@@ -171,7 +171,7 @@ class Loading:
             set_seed(seed)
         if len(checksums) > 1:
             raise ConfigError(
-                f"the data set {type(self.dataset).__name__} returns other values for the same "
+                f"the dataset {type(self.dataset).__name__} returns other values for the same "
                 "index, also after a fault: it probably has its own generator (numpy.random."
                 "default_rng, torch.Generator). Use the global generators, which are restored"
             )

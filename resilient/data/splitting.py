@@ -100,7 +100,7 @@ class Splitter:
         if not (self._is_function and takes(dataset, 0, 1, 0)) and not is_iterable:
             raise ConfigError(
                 f"job.loader() cannot read a {type(dataset).__name__} again after a fault: pass a "
-                "data set, or a function make(shard, num_shards, epoch) that returns the samples"
+                "dataset, or a function make(shard, num_shards, epoch) that returns the samples"
             )
         if options.get("shuffle") or options.get("sampler") is not None:
             raise ConfigError(
@@ -134,7 +134,7 @@ class Splitter:
         if isinstance(source, DataLoader) and cut.batch_size is not None:
             raise ConfigError(
                 "the function of job.loader() returns a DataLoader, whose batches are ready: pass "
-                "batch_size=None, or return the data set"
+                "batch_size=None, or return the dataset"
             )
         has_workers, collate_fn = bool(self._options.get("num_workers")), self._given_collate_fn
         if cut.batch_size is not None:

@@ -227,7 +227,7 @@ def describe(device: torch.device) -> str:
     name = f" ({torch.cuda.get_device_name(device)})" if device.type == "cuda" else ""
     backend = backend_of(dist.group.WORLD, device.type) if dist.is_initialized() else None
     parts = [f"torch {torch.__version__}"]
-    parts.append("no back end" if backend is None else f"back end {type(backend).__name__}")
+    parts.append("no backend" if backend is None else f"backend {type(backend).__name__}")
     if backend in nccl.communicators():
         parts.append("NCCL " + ".".join(map(str, torch.cuda.nccl.version())))
     return f"{device.type}{name}: {', '.join(parts)}"

@@ -198,7 +198,7 @@ def why_not_abortable(backend: Any) -> str:
     name = type(backend).__name__
     if isinstance(backend, _NEW) and not libnccl.can_revoke(backend):
         return f"{name} of this torch cannot be revoked (set TORCH_DIST_USE_NCCL2=0)"
-    return "" if isinstance(backend, _BACKENDS) else f"resilient does not know the back end {name}"
+    return "" if isinstance(backend, _BACKENDS) else f"resilient does not know the backend {name}"
 
 
 def num_started() -> int:
@@ -410,7 +410,7 @@ def _connect(device: torch.device, group: Any, is_bound: bool) -> None:
     backend = backend_of(group, "cuda")
     if backend is not None and "nccl" in backend.name() and not isinstance(backend, _BACKENDS):
         raise ConfigError(
-            f"a job could not recover safely with the back end {type(backend).__name__}: ask for "
+            f"a job could not recover safely with the backend {type(backend).__name__}: ask for "
             '"nccl" instead, or set TORCH_DIST_USE_NCCL2=0 if you have done so'
         )
     if isinstance(backend, _NEW):  # it ignores a second call

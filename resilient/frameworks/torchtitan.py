@@ -619,7 +619,7 @@ def _check_config(config: Any, resizing_option: str) -> None:
         ),
         'checkpointer.async_mode "async_with_pinned_mem", whose processes have a group that the '
         "job cannot abort": "pinned" in getattr(saver, "async_mode", ""),
-        "training.enable_cpu_offload, with which the set-up of the model may never end": (
+        "training.enable_cpu_offload, with which the setup of the model may never end": (
             config.training.enable_cpu_offload
         ),
         "--comm-backend, which needs other process groups than those of the job": (

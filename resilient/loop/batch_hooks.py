@@ -434,7 +434,7 @@ class BatchHooks:
             if len(together) > 1 and any(is_stream(loader.dataset) for loader in rebuilt):
                 raise ConfigError(
                     "a step cannot use iterable data together with another protected loader, "
-                    "because their padding differs: combine the data in one data set"
+                    "because their padding differs: combine the data in one dataset"
                 )
             if not self.passes.is_beside:
                 self.announce_step(is_last=batch.is_last)

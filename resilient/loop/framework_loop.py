@@ -147,7 +147,7 @@ class FrameworkLoop:
         warn(
             "kernels without abort",
             f"no abort ends the kernels of {back_end}. So after a fault, all ranks get new "
-            "processes at once, and the job may return to its newest memory checkpoint",
+            "processes at once, and the job may return to its latest memory checkpoint",
         )
 
     def changing_service(self, port: int) -> AbstractContextManager[None]:

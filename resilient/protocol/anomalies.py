@@ -98,9 +98,9 @@ class WrongStep(Struct, frozen=True, tag=True):
     def __str__(self) -> str:
         where = f" on {describe(from_spans(self.ranks))}" if self.ranks else ""
         if self.is_outvoted:
-            return f"{self.tensor} had other bits{where} than on another device"
+            return f"{self.tensor} differed{where} from that of another device"
         if self.is_finite:
-            return f"{self.tensor} had other bits{where} when the step was repeated"
+            return f"{self.tensor} differed{where} when the step was repeated"
         return f"{self.tensor} was not finite{where}" + (self.samples and f", with {self.samples}")
 
 
@@ -301,7 +301,7 @@ class Spike(Struct, frozen=True, tag=True):
     def __str__(self) -> str:
         if not self.steps:
             return f"{LACKS_VARIABLE}. The job returns to an older checkpoint, and skips nothing"
-        return f"a roll-back to step {self.target} or before was requested"
+        return f"a rollback to step {self.target} or before was requested"
 
 
 Anomaly: TypeAlias = Poison | WrongStep | Spike

@@ -74,7 +74,7 @@ class FirstCall(Replicated):
         ]:
             suspect(
                 path,
-                f"the set-up has made it {now[path]}, but {last[path]} in its last call",
+                f"the setup has made it {now[path]}, but {last[path]} in its last call",
                 "If this value depends on the state of a library, use --new-processes",
             )
 

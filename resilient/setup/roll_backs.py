@@ -96,7 +96,7 @@ class RollBacks:
     def refuse(self, step: int, reason: str) -> None:
         """Say why the training goes on, but only once: a detector may call in each step."""
         if not self._has_refused:
-            say(f"the training goes on without the roll-back of step {step}: {reason}")
+            say(f"the training goes on without the rollback of step {step}: {reason}")
         self._has_refused = True
 
     def ask(self, spike: Spike) -> Spike | None:
@@ -110,7 +110,7 @@ class RollBacks:
             try:
                 write_request(self._directory, spike)
             except OSError as error:
-                say(f"a fault or a stop may undo the roll-back of step {spike.step}: {error}")
+                say(f"a fault or a stop may undo the rollback of step {spike.step}: {error}")
         return spike
 
     def unfinished(self) -> Spike | None:
@@ -132,7 +132,7 @@ class RollBacks:
             except FileNotFoundError:  # another rank of this node has removed it
                 continue
             except (OSError, msgspec.MsgspecError) as error:
-                problem = f"the request for a roll-back in {place / name} cannot be read: {error}"
+                problem = f"the request for a rollback in {place / name} cannot be read: {error}"
                 raise CheckpointUnreadable(problem, step=self._point.step) from None
             if has_steps(skipped.steps, spike.steps):
                 is_on_disk = self._point.kind is ResumeKind.DISK

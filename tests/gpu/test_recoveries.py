@@ -234,7 +234,7 @@ def test_the_same_holds_for_a_script_that_binds_and_splits_its_groups(
     assert run.code == 0 and run.generations - 2 == num_deaths(run) == 1 + len(more), run.text()
     assert run.stderr.count("cannot be revoked") == IS_PREVIEW, run.text()
     (line,) = re.findall("training on cuda .*", run.stderr)
-    assert f"back end ProcessGroupNCCL{'2' * IS_NEW}, NCCL 2." in line
+    assert f"backend ProcessGroupNCCL{'2' * IS_NEW}, NCCL 2." in line
     if emulated_gpus:
         assert not any(usage.registered_bytes for _, usage in emulator.usages(emulated_gpus))
 

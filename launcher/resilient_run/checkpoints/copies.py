@@ -153,7 +153,7 @@ class CheckpointCopies:
                 continue
             error = await self._transfer("upload", self._checkpoints, self._url)
             if error and error != last_error:
-                self._say(f"the newest checkpoint was not copied to {self._url}: {error}")
+                self._say(f"the latest checkpoint was not copied to {self._url}: {error}")
             if not error:
                 copied = step
             last_error, wait_s = error, RETRY_S if error else POLL_S

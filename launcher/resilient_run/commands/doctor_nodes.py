@@ -248,11 +248,14 @@ def verdicts(ring: Sequence[str], answers: Mapping[str, NodeAnswer], num_nodes: 
         elif node not in found.good or result.problem or result.note:
             outage = found.outage and f"many nodes fail the node test: {found.outage}"
             reason = (
-                result.problem or outage or failure or result.note or "no partner has tested it"
+                result.problem or outage or failure or result.note or "no other node has tested it"
             )
             verdict = HealthVerdict.UNKNOWN
         elif failure:
-            verdict, reason = HealthVerdict.WARN, f"it has passed with one partner only: {failure}"
+            verdict, reason = (
+                HealthVerdict.WARN,
+                f"it has passed with only one other node: {failure}",
+            )
         else:
             verdict, reason = HealthVerdict.OK, ""
         rows.append(Check(one_line(node), one_line(", ".join(times)), verdict, one_line(reason)))

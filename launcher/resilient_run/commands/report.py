@@ -112,7 +112,10 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         "--metric", type=values.filled, metavar="NAME", help="the value to plot (default: loss)"
     )
     report.add_argument(
-        "--html", type=values.path, metavar="FILE", help="write the page of the job to this file"
+        "--html",
+        type=values.path,
+        metavar="FILE",
+        help="write the dashboard of the job to this file",
     )
     report.set_defaults(command=_report)
     status = commands.add_parser(
@@ -125,7 +128,7 @@ def add_commands(commands: argparse._SubParsersAction[argparse.ArgumentParser]) 
         type=values.path,
         metavar="LOGDIR",
         nargs="?",
-        help="the log directory of the job (default: your running job, or else the newest one)",
+        help="the log directory of the job (default: your running job, or else the latest one)",
     )
     status.set_defaults(command=_status)
 
@@ -212,7 +215,7 @@ def _copies_lines(found: JobCopies) -> list[str]:
     steps = ", ".join(f"{place} {step}" for place, step in found.copies.items())
     lines = [f"  if {fault}: {text}" for fault, text in found.setbacks.items()]
     lines += filter(None, (found.disk_interval, found.interval, found.shortage))
-    return [f"newest step in each copy: {steps or 'none'}", *lines] if steps or lines else []
+    return [f"latest step in each copy: {steps or 'none'}", *lines] if steps or lines else []
 
 
 def _now_text(now: _AgentStatus) -> str:

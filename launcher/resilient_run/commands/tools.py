@@ -87,7 +87,7 @@ def _parser() -> argparse.ArgumentParser:
     checkpoints = commands.add_parser(
         "checkpoints",
         help="list the checkpoints in a directory, and check them",
-        description="List the checkpoints in a directory, newest first.",
+        description="List the checkpoints in a directory, latest first.",
         epilog="Exit code: 0 if there are checkpoints; 1 if --verify finds a damaged one; 2 if "
         "there is no checkpoint, or if the command line is wrong.",
     )
@@ -112,7 +112,7 @@ def _parser() -> argparse.ArgumentParser:
         "checkpoint",
         type=values.path,
         metavar="CHECKPOINT",
-        help="a --checkpoint-dir, of which the newest step is used, or a step-* directory in it",
+        help="a --checkpoint-dir, of which the latest step is used, or a step-* directory in it",
     )
     export.add_argument(
         "out", type=values.path, metavar="OUT", help="a .safetensors, .pt or .pth file"

@@ -265,7 +265,7 @@ class Console:
         if set_up_s > max(_LONG_SET_UP_S, recovery.total_s / 2) and not self._has_told_set_up:
             self._has_told_set_up = True
             self.say(
-                f"the script's set-up took {duration(set_up_s)} of this recovery. Import modules "
+                f"the script's setup took {duration(set_up_s)} of this recovery. Import modules "
                 "and load data before the train function is called, keep other slow results with "
                 "job.build(lambda: ...), and create the model with the same seed on all ranks"
             )

@@ -45,7 +45,7 @@ class Metrics:
         yield self._counter("steps", "Committed steps of the job.", max(steps))
         ages_s = [age_s for age_s in now["last_step_s"].values() if age_s is not None]
         if ages_s:
-            text = "Unix time of the newest step of this node."
+            text = "Unix time of the latest step of this node."
             yield self._gauge("last_step_timestamp_seconds", text, time.time() - min(ages_s))
         if now["work"]:
             yield self._rank_steps(now["work"])
@@ -77,7 +77,7 @@ class Metrics:
 
     def _rank_steps(self, work: Mapping[int, Mapping[str, float]]) -> Any:
         labels = [*self._labels, "rank", "phase"]
-        text = "How a rank of this node spends its steps (medians of the newest ones)."
+        text = "How a rank of this node spends its steps (medians of the latest ones)."
         family = GaugeMetricFamily("resilient_rank_step_seconds", text, labels=labels)
         for rank, phases in work.items():
             for phase, seconds in phases.items():

@@ -220,7 +220,7 @@ class Web:
 
     def _tell_failure(self, error: Exception) -> None:
         if not self._has_failed:
-            self._say(f"the page and the metrics could not be updated: {error!r}")
+            self._say(f"the dashboard and the metrics could not be updated: {error!r}")
         self._has_failed = True
 
     # ------------------------------------------------------------ answers
@@ -307,7 +307,7 @@ class _Connection(asyncio.Protocol):
             text = head.decode("latin-1")
             status, kind, body = await self._answer(text) if is_complete else _refuse(400)
         except Exception as error:  # an exception here would end the job
-            self._say(f"a request to the page of the job has failed: {error!r}")
+            self._say(f"a request to the dashboard of the job has failed: {error!r}")
             status, kind, body = _refuse(500)
         headers = [
             f"HTTP/1.1 {status} {_STATUS[status]}",

@@ -47,7 +47,7 @@ MIN_STEPS = 10
 _ENDS = {
     Outcome.DONE: "done",
     Outcome.DRAINED: "stopped as asked",
-    Outcome.NOT_SAVED: "FAILED: the newest step is not on disk",
+    Outcome.NOT_SAVED: "FAILED: the latest step is not on disk",
     Outcome.UNREADABLE: "FAILED: the checkpoint cannot be read",
     Outcome.UNFIT: "not begun: the node should not train",
     Outcome.MISCONFIGURED: "FAILED: the script must be changed",
@@ -188,7 +188,7 @@ def _way_past(summary: Summary, cause: Fault) -> str:
     step = None
     if cause.error is not None and (batch := cause.error.batch) is not None:
         if batch.ends_data:
-            return ". The error ends the data, so no skip can pass it: catch it in the data set"
+            return ". The error ends the data, so no skip can pass it: catch it in the dataset"
         step = batch.step
     elif cause.kind is FaultKind.DIED and summary.training_s is not None and not cause.in_section:
         step = cause.step
@@ -210,7 +210,7 @@ def _remedy_for(anomaly: Anomaly) -> str:
     if anomaly.is_finite:
         return (
             "test the devices with `dcgmi diag -r 3`, and run `resilient check` to see whether "
-            "the script can repeat a step bit for bit"
+            "the script can repeat a step with bitwise identical results"
         )
     return (
         f"correct the data or the model, or leave this batch out with --skip-steps {anomaly.step}. "
@@ -524,7 +524,7 @@ def _pace_lines(summary: Summary, incidents: Sequence[Incident]) -> list[str]:
     first, last = (time_of_day(summary.unix_s(at_s)) for at_s, _ in (marks[0], marks[-1]))
     most = float(f"{60 * max(paces):.3g}")
     return [
-        f"pace, from 0 to {most:,g} steps a minute (^: an incident begins):",
+        f"throughput, from 0 to {most:,g} steps a minute (^: an incident begins):",
         *(f"  |{row}".rstrip() for row in rows),
         f"  +{axis}",
         f"   {first}{last.rjust(PACE_COLUMNS - len(first))}",
@@ -578,12 +578,12 @@ def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
     lines = []
     if summary.persisted_step is not None:
         path = os.path.join(checkpoint_dir, checkpoint_name(summary.persisted_step))
-        known = f"newest checkpoint: {path}"
-        lines.append(known if checkpoint_dir else f"newest step on disk: {summary.persisted_step}")
+        known = f"latest checkpoint: {path}"
+        lines.append(known if checkpoint_dir else f"latest step on disk: {summary.persisted_step}")
     # Only the agent passes `checkpoint_dir`. It prints its report before the last upload ends, so
     # this step would be out of date.
     if summary.bucket_step is not None and not checkpoint_dir:
-        lines.append(f"newest step in the bucket: {summary.bucket_step}")
+        lines.append(f"latest step in the bucket: {summary.bucket_step}")
     if summary.num_excluded:
         lines.append(
             f"{counted(summary.num_excluded, 'slot')} excluded: check the hardware with "

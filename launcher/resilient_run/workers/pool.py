@@ -575,7 +575,7 @@ class WorkerPool:
             limit = FAILURES_TO_NAME * len(plan.members)
             if connection is None and self._num_failed_connections == limit and self._trains(plan):
                 self._say(
-                    "the agent of the next node cannot be reached, so the small state of the ranks "
+                    "the agent of the next node cannot be reached, so the per-rank state "
                     "would not survive the loss of this node. Check the firewall between the nodes"
                 )
         fds = () if connection is None else (connection.writer.get_extra_info("socket").fileno(),)

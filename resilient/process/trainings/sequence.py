@@ -273,7 +273,7 @@ class Trainings:
         else:
             effect = (
                 "each new process makes all ranks start the script again. To avoid this delay, let "
-                "a training hand on only files and a return value of plain values"
+                "a training run produce only files and a return value of plain values"
             )
         warn("result of a training", f"{text}. So {effect}")
 

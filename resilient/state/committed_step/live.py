@@ -321,7 +321,7 @@ class LiveState:
             if context.rank == 0:  # the other ranks run the same script
                 context.note(
                     "parameters are changed before optimizer.step(), so a fault after this change "
-                    "repeats the steps since the newest memory checkpoint"
+                    "repeats the steps since the latest memory checkpoint"
                 )
         elif context.verdict is not None:
             self._open, self._gate = _OpenStep(context.verdict, committed), context.verdict

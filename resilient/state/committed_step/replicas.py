@@ -308,7 +308,7 @@ class Replicas:
             context.note(
                 f"only some ranks have {min(names.difference(placement.owned_names))}, so it has "
                 "no replica. If such a rank is lost with its memory, the job repeats the steps "
-                "since its newest memory checkpoint. To avoid this, keep it on all ranks"
+                "since its latest memory checkpoint. To avoid this, keep it on all ranks"
             )
         self._divide_again(holders.whole(placement.mesh, context.world_size, owners))
 

@@ -154,7 +154,7 @@ def shard_line(key: str, of_some: Collection[str]) -> str:
     return (
         f"{f'only some ranks have {name}' if name in of_some else cause}, so the state of each "
         "rank is a shard. Each checkpoint has the state of every rank, and a fault can make the "
-        "job repeat the steps since its newest memory checkpoint"
+        "job repeat the steps since its latest memory checkpoint"
     )
 
 

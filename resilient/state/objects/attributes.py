@@ -809,7 +809,7 @@ class ModuleAttributes(Attributes):
             if before != now and 0 not in (*before[0], *now[0]):
                 warn(
                     "converted parameter",
-                    f"{self._name}.{path} has got another shape or type than the set-up gives it, "
+                    f"{self._name}.{path} has got another shape or type than the setup gives it, "
                     "so a fault would now end the job. Convert it before job.protect()",
                 )
         self._forms = forms

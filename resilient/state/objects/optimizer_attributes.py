@@ -390,7 +390,7 @@ class OptimizerAttributes:
         return None
 
     def _suspect_other(self, path: str) -> None:
-        self._suspect([path], "the set-up makes it otherwise than before")
+        self._suspect([path], "the setup makes it otherwise than before")
 
 
 def _bytes_of(plain: Any) -> bytes:

@@ -567,7 +567,7 @@ class RankState:
             if not self._has_named_store:
                 self._has_named_store = True
                 self._note(
-                    f"rank {self._rank}: the memory checkpoint of step {step} lacks its small "
+                    f"rank {self._rank}: the memory checkpoint of step {step} lacks its per-rank "
                     f"state, because the node cannot keep it: {error}"
                 )
         if (sender := self.writer.sender) is not None:

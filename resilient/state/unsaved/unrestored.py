@@ -81,9 +81,9 @@ _LATE = "it is large, so its first change was found too late", _PROTECT
 _UNCOMPARED = "it is too large to be compared, or cannot be read", _PROTECT
 _UNSEEN = "its rank has ended before it could compare the value", _PROTECT
 _NOT_LOADED = "the state_dict() or the load_state_dict() of its object leaves it out", _SAVE
-_REPLACED = "the set-up creates a module of another class there", "Create it before job.protect()"
+_REPLACED = "the setup creates a module of another class there", "Create it before job.protect()"
 _HOOKS = (
-    "the set-up registers other hooks",
+    "the setup registers other hooks",
     "Register each hook before job.protect(), and let it test job.step",
 )
 _IN_NEW_HOOK = "it belongs to a hook that was registered after job.protect()", _PROTECT

@@ -234,7 +234,7 @@ def test_a_batch_that_is_equal_by_chance_does_not_verify_a_position(suspected):
         training = KeptTraining(lambda: mixture, train)
         try:
             found = training.until(1, step) + training.until(1)
-            assert found == training.plain(1) or "only its newest" in suspected["loader"]
+            assert found == training.plain(1) or "only its latest" in suspected["loader"]
         except ConfigError:
             num_refused += 1
         suspected.clear()

@@ -264,7 +264,7 @@ class NoLength(Dataset):
         (Numbers(8), {"sampler": range(8)}, "sampler option is mutually exclusive with shuffle"),
         (Numbers(8), {"sampler": iter([0]), "shuffle": False}, "list_iterator has no length"),
         (Numbers(8), {"equal_batches": True, "exact": True}, "equal_batches=True needs"),
-        (OwnLoader(Numbers(8)), {}, "pass its data set and its arguments"),
+        (OwnLoader(Numbers(8)), {}, "pass its dataset and its arguments"),
         (WithEpochs(Numbers(8)), {}, "its own set_epoch: pass it without rebuild=True"),
     ],
 )

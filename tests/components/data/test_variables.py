@@ -229,7 +229,7 @@ def test_other_data_that_a_load_finds_by_itself_is_suspected(
             return len(os.listdir(tmp_path))
 
     Training(lambda: DataLoader(Listing(), 2, num_workers=num_workers)).with_faults((fault,))
-    assert "other values for its newest batch" in suspected["loader"]
+    assert "other values for its latest batch" in suspected["loader"]
 
 
 @pytest.mark.parametrize("kind", [list, numpy.array, torch.tensor])

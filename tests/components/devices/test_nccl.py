@@ -114,14 +114,14 @@ def test_an_unknown_back_end_is_named(
     groups.join_alone(CPU)
     groups.warn_if_not_abortable(CPU)
     assert "does not know" not in capsys.readouterr().err
-    assert groups.describe(CPU) == f"cpu: torch {torch.__version__}, back end ProcessGroupGloo"
+    assert groups.describe(CPU) == f"cpu: torch {torch.__version__}, backend ProcessGroupGloo"
     monkeypatch.setattr(groups.gloo, "can_find_connections", lambda: True)
     monkeypatch.setattr(groups, "backend_of", lambda *_: Communicator())
     groups.warn_if_not_abortable(CPU)
     groups.leave()
-    assert "does not know the back end Communicator" in capsys.readouterr().err
+    assert "does not know the backend Communicator" in capsys.readouterr().err
     monkeypatch.setattr(nccl, "backend_of", lambda *_: SimpleNamespace(name=lambda: "nccl3"))
-    with pytest.raises(ConfigError, match="with the back end SimpleNamespace"):
+    with pytest.raises(ConfigError, match="with the backend SimpleNamespace"):
         nccl._connect(CPU, None, is_bound=False)
 
 

@@ -33,4 +33,4 @@ def test_a_line_names_a_state_that_cannot_be_taken_back(capfd):
 def test_a_line_names_a_request_that_cannot_be_stored(capfd):
     spike = Spike(40, 30, ((30, 40),))
     assert restored((), 5, "/dev/null/node").ask(spike) == spike
-    assert "may undo the roll-back of step 40" in capfd.readouterr().err
+    assert "may undo the rollback of step 40" in capfd.readouterr().err

@@ -514,7 +514,7 @@ class OwnNoise(Points):
         return self.inputs[index] + self.draws.normal()
 
 
-OTHER_VALUES = "the data set OwnNoise returns other values for the same index"
+OTHER_VALUES = "the dataset OwnNoise returns other values for the same index"
 
 
 @row(refusal=OTHER_VALUES, also_in=("exact",))

@@ -90,7 +90,7 @@ def test_a_job_that_is_not_saved_names_the_usable_step_on_disk(tmp_path: Path) -
     summary = summary_of(job)
     assert (summary.outcome, summary.persisted_step) == (Outcome.NOT_SAVED, 20)
     head, reason, *_ = summary_text(summary).splitlines()
-    assert head.startswith("FAILED") and "disk is full. The newest step on disk is 20" in reason
+    assert head.startswith("FAILED") and "disk is full. The latest step on disk is 20" in reason
 
 
 def test_killed_rank_phases_add_up(job: Job) -> None:

@@ -81,7 +81,7 @@ ADVICE = {
     "fewer, failure": "On fewer ranks, the local batches grow, and may differ in size. "
     "max_batch_size= of job.loader() limits them, and equal_batches=True makes them equal.",
     "fewer, samples": "The global batch changes with the number of ranks. Let job.loader() divide "
-    "the data, and do not let the data set or collate_fn depend on the rank or the batch size.",
+    "the data, and do not let the dataset or collate_fn depend on the rank or the batch size.",
 }
 SUSPECTED = (
     "A recovery may not restore the following values. So each recovery repeats some steps, and the "
@@ -271,7 +271,7 @@ class Checkup:
         title = "twice with a seed" if self._trial.is_seeded else "a second time"
         gap = next(gaps(reference, again, Demand(OF_THE_MODEL)), None)
         if gap is None:
-            _print_row(title, "equal bits")
+            _print_row(title, "bitwise identical")
             self._demand = Demand(noise=dict.fromkeys(noise, float("inf")))
             if noise:  # such as measured times
                 self._notes.append(f"Not compared, because they never repeat: {', '.join(noise)}.")
@@ -378,7 +378,7 @@ class Checkup:
             within = "the noise" if self._demand.allows_rounding else "rounding"
             _print_row(title, f"equal within {within} ({_size_of(distance)})")
         else:
-            _print_row(title, "equal bits")
+            _print_row(title, "bitwise identical")
 
     def _refute(self, title: str, result: str, *advice: str) -> None:
         _print_row(title, result)

@@ -874,7 +874,7 @@ def _end_as_asked(state: NodeState, asked: StopRequest, addition: str = "") -> _
     outcome = Outcome.DRAINED if state.inventory.managed else Outcome.SIGNALLED
     if _has_unsaved_step(state):
         outcome = Outcome.NOT_SAVED
-        addition += ": the newest step of this node is not written to disk"
+        addition += ": the latest step of this node is not written to disk"
         if state.inventory.persisted_step is not None:
             addition += f", but step {state.inventory.persisted_step} is there"
     return _end(state, nm.End(asked.reason + addition, outcome, signum=asked.signum))

@@ -304,7 +304,7 @@ def _end_if_lasting(
     if not is_first and now_s < normal_s + lasting_s:
         slowdown = replace(slowdown, normal_s=normal_s)
         return replace(known, slowdown=slowdown, due_s=normal_s + lasting_s), news
-    line = f"the job has its pace again: a step takes {_ms(change.step_s)}" * slowdown.has_line
+    line = f"the step time is back to normal: {_ms(change.step_s)}" * slowdown.has_line
     return replace(known, slowdown=None, told=None), news._replace(line=line)
 
 

@@ -62,7 +62,7 @@ def note_anomaly(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
     draft.keep_only_checkpoints()
     if state.phase in (Phase.RUNNING, Phase.RESTORING):
         where = _devices_of(state, anomaly) if isinstance(anomaly, WrongStep) else ""
-        abort(draft, f"{anomaly}{where}, so the job returns to its newest checkpoint")
+        abort(draft, f"{anomaly}{where}, so the job returns to its latest checkpoint")
 
 
 def _devices_of(state: JobState, wrong: WrongStep) -> str:

@@ -90,7 +90,7 @@ def cut_short(draft: DecisionDraft, reason: str) -> None:
         return
     has_trained = state.generation.stepped or state.plan.resume_point.step > _on_disk(state)
     if (draft.inside() and has_trained) or _is_due(state, _last_step(state, state.nodes)):
-        reason = f"{reason}, so the newest step was not written to disk. {_disk_text(state)}"
+        reason = f"{reason}, so the latest step was not written to disk. {_disk_text(state)}"
         draft.set_ending(outcome=Outcome.NOT_SAVED, reason=reason)
 
 
@@ -228,7 +228,7 @@ def _on_disk(state: JobState) -> int:
 def _disk_text(state: JobState) -> str:
     if state.persisted_step is None:
         return "No checkpoint is known to be on disk"
-    return f"The newest step on disk is {state.persisted_step}"
+    return f"The latest step on disk is {state.persisted_step}"
 
 
 def _is_due(state: JobState, last: _LastStep | None) -> bool:

@@ -117,7 +117,7 @@ def _begin(draft: DecisionDraft, request: Recomputation) -> None:
         return
     _put(draft, replace(request, stage=RecomputationStage.SAVING))
     if state.config.persists:
-        ending.save_first(draft, "the job keeps its newest state while it repeats steps")
+        ending.save_first(draft, "the job keeps its latest state while it repeats steps")
 
 
 def _has_older(state: JobState, request: Recomputation) -> bool:

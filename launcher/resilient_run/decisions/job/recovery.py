@@ -563,7 +563,7 @@ def _scan(
         by_s = now_s + worker_timeout_s(state)
     if is_new:
         yield ev.ScanCheckpoints(scanner, state.damaged_steps, state.return_step)
-    return Wait(WaitKind.SCAN, "a worker to find the newest checkpoint on disk", by_s)
+    return Wait(WaitKind.SCAN, "a worker to find the latest checkpoint on disk", by_s)
 
 
 def _may_discard(state: JobState, resume_point: ResumePoint | None) -> bool:

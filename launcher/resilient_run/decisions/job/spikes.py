@@ -98,4 +98,4 @@ def give_up(draft: DecisionDraft, roll_back: RollBack) -> None:
         draft.set(resumed_from=roll_back.resumed_from)  # the ranks have not got the older step
     draft.set(roll_back=None, wait=None)
     draft.set_recovery(scan_needed=True, scan_done=False, scan_worker=None, scan_problems=())
-    draft.why(f"the roll-back is given up: no checkpoint of step {target} or before is left")
+    draft.why(f"the rollback is given up: no checkpoint of step {target} or before is left")

@@ -90,7 +90,7 @@ def test_recovery_by_a_spare(launch: Launcher) -> None:
     assert run.wait() == 74, run.stderr
     assert "rank 1 died (SIGKILL)" in run.stderr
     assert run.stderr.count("the last step cannot be written to disk: no space.") == 1
-    assert "newest checkpoint" not in run.stderr
+    assert "latest checkpoint" not in run.stderr
 
 
 def full_pipe() -> tuple[int, int]:

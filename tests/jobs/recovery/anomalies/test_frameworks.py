@@ -50,7 +50,7 @@ def test_the_files_of_a_framework_end_with_the_last_good_step(launch, name, argu
 def test_a_single_nan_and_a_wrong_gradient_change_no_bit(launch, unbroken, name):
     faults = ["--inject=nan-gradient:rank=1,step=5", "--inject=wrong-gradient:rank=0,step=15"]
     run = finish(launch, name, faults=["--verify-every=16", *faults])
-    assert "is not finite" in run.stderr and "other bits on rank 0" in run.stderr, run.text()
+    assert "is not finite" in run.stderr and "differed on rank 0" in run.stderr, run.text()
     assert "only on the same device" not in run.stderr, run.text()
     assert_same_state(run, reference(unbroken, name))
 

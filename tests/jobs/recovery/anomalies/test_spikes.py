@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.any_device, pytest.mark.slow]
 
 LEFT_OUT = "--leave-out 13 14 15 16 17 18"
 SPIKE = "--spike 1,18,5"
-REFUSAL = "the training goes on without the roll-back of step"
+REFUSAL = "the training goes on without the rollback of step"
 
 
 def starts_of(run) -> list[tuple[str, int]]:

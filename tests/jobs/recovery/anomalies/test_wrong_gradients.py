@@ -22,7 +22,7 @@ def test_a_wrong_bit_in_a_repeated_step_is_undone(launcher, references, layout, 
     if has_partners := num_ranks > 1 and layout != "pipeline":
         checks = [5, 5, 11, 11, 17, 17, 12, 17, 17, 23, 23]
     assert [plan.resume_point.step for plan in run.plans()] == [0, *checks]
-    line = f"step 17: the gradient of model.4.mask had other bits on rank {num_ranks - 1} when"
+    line = f"step 17: the gradient of model.4.mask differed on rank {num_ranks - 1} when"
     assert line in run.stderr and "computed again to verify them: 4" in run.stderr, run.text()
     assert ("has only one replica" not in run.stderr) == has_partners, run.text()
 
@@ -51,7 +51,7 @@ def test_a_device_that_computes_wrongly_is_excluded_and_its_steps_are_undone(
     node = min(run.plans(), key=lambda plan: plan.generation).members[1].slot.node
     excluded = {its["node"] for its in run.effects("JudgeNode") if its["standing"] == "excluded"}
     assert excluded == {node} and "only on the same device" not in run.stderr, run.text()
-    first_check = rf"step 23: the gradient of \S+ had other bits on rank 1 .*node {node}\)"
+    first_check = rf"step 23: the gradient of \S+ differed on rank 1 .*node {node}\)"
     assert re.search(first_check, run.stderr), run.text()
 
 
@@ -81,7 +81,7 @@ def test_a_loan_outlives_its_process_and_a_start_names_its_unverified_steps(laun
     unverified = "has not verified the steps from 0 to this checkpoint of step 3"
     num_reads = 1 + run.stderr.count("(from disk)")  # the line comes with each of them
     assert run.stderr.count(unverified) == num_reads, run.text()
-    assert re.search("step 5: .* on rank 1 than on another device", run.stderr), run.text()
+    assert re.search("step 5: .* on rank 1 from that of another", run.stderr), run.text()
     assert run.code != 0 and "only on the same device" not in run.stderr, run.text()
 
 

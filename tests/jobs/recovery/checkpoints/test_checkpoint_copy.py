@@ -332,7 +332,7 @@ def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
         lambda: job.process.ask_status("copies")["copies"] == copies, "all copies are complete"
     )
     expected = (
-        "newest step in each copy: memory 9, disk 7, bucket 7\n"
+        "latest step in each copy: memory 9, disk 7, bucket 7\n"
         "  if a rank dies: no step is lost, except from optimizer.step() to the end of a step\n"
         "  if all ranks die: 1 step back (memory)\n"
         "  if all nodes are lost: 3 steps back (disk)\n"
@@ -346,5 +346,5 @@ def test_the_status_predicts_how_far_a_fault_sets_the_job_back(
     assert job.process.ask_status("copies")["copies"] == copies
     assert_same_state(open_gate(job), unbroken())
     assert "1 step repeated, from step 9 on" in show("report")
-    assert "newest step on disk: 20\nnewest step in the bucket: 20\n" in show("report")
+    assert "latest step on disk: 20\nlatest step in the bucket: 20\n" in show("report")
     assert not read_journal(find_journal(str(job.out / "logs"))).damaged_lines

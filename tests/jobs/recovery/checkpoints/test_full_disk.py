@@ -111,7 +111,7 @@ def test_the_exit_code_says_that_the_last_step_is_not_on_disk(launch, disk, is_s
         job.signal(signal.SIGTERM)
         job.wait_until(lambda: job.process.events("DrainRequested"), "the agent is asked to stop")
     run = open_gate(job)
-    assert run.code == 74 and "The newest step on disk is 8" in run.stderr, run.text()
+    assert run.code == 74 and "The latest step on disk is 8" in run.stderr, run.text()
     assert steps_in(disk / "c") == [8]
 
 

@@ -25,7 +25,7 @@ def test_only_the_run_on_fewer_ranks_refutes_a_rate_from_the_world_size(check):
     code, rows, text = check(TWO, "--steps=18", SCRIPT, "scales")
     assert code == 1, text
     others = "a second", "plain torch", *KILLS_OF_TWO, STOP
-    assert {rows[run] for run in others} == {"equal bits"}, text
+    assert {rows[run] for run in others} == {"bitwise identical"}, text
     assert rows["one rank"].startswith("DIFFERS at step 9: optimizer.param_groups.0.lr is 0.0079")
     assert "job.first_world_size" in text
     not_run = text.partition("The script is not safe yet. The check has not run:")[2]
@@ -46,7 +46,7 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
     command = [sys.executable, "-m", "resilient_run.commands.tools", "check", TWO, SCRIPT]
     done = commands.run(command, env=environment, cwd=work, capture_output=True, text=True)
     assert done.returncode == 0 and "All runs match" in done.stdout, done.stdout + done.stderr
-    assert done.stdout.count("equal bits") == 5 and "equal within rounding" in done.stdout
+    assert done.stdout.count("bitwise identical") == 5 and "equal within rounding" in done.stdout
     assert not list(work.iterdir()) and not list(temporary.iterdir())
 
 
@@ -54,15 +54,15 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
 @pytest.mark.parametrize(
     ("habits", "results"),
     [
-        ("timer nested", {"a second": "equal", "one rank": "equal within rounding"}),
+        ("timer nested", {"a second": "bitwise", "one rank": "equal within rounding"}),
         ("bfloat16", {"one rank": "equal within rounding"}),
-        ("fsdp timer", {"a second": "equal", "rank 0": "equal bits", "one rank": "equal within"}),
+        ("fsdp timer", {"a second": "bitwise", "rank 0": "bitwise", "one rank": "equal within"}),
         ("shuffles dropout batch-norm", {"one rank": "equal within rounding"}),
-        ("sampler", {"plain torch": "equal"}),
+        ("sampler", {"plain torch": ("bitwise identical", "equal within rounding")}),
         ("augments workers", {"plain torch": "equal within rounding", "one rank": "equal rates"}),
-        ("own-noise", {"rank 0": "equal bits", "one rank": "equal rates"}),
-        ("exact", {"plain torch": "does not apply to exact=True", "one rank": "equal bits"}),
-        ("no-seed", {"a second": "does not repeat itself", "rank 0": "equal bits"}),
+        ("own-noise", {"rank 0": "bitwise identical", "one rank": "equal rates"}),
+        ("exact", {"plain torch": "does not apply to exact=True", "one rank": "bitwise identical"}),
+        ("no-seed", {"a second": "does not repeat itself", "rank 0": "bitwise identical"}),
         ("entropy", {"twice with": "does not repeat", "rank 0": "equal within the noise"}),
     ],
 )
@@ -97,7 +97,7 @@ def test_wrong_scripts_are_found(check, habits, run, result, advice, has_all_run
     only = None if has_all_runs else (run, *kills, *["twice with"] * ("entropy" in habits))
     code, rows, text = check(SHORT, SCRIPT, *habits.split(), only=only)
     assert code == 1 and result in rows[run] and advice in text, text
-    assert all(rows[kill] == "equal bits" for kill in kills), text
+    assert all(rows[kill] == "bitwise identical" for kill in kills), text
 
 
 @pytest.mark.slow

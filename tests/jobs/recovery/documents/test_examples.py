@@ -73,7 +73,7 @@ def test_the_demo(tmp_path: Path) -> None:
     """Both launchers end with the right parameters, and the demo leaves no file behind."""
     command = f"mkdir empty && cd empty && TMPDIR=$PWD {sys.executable} {ROOT}/examples/demo.py"
     output = run_command(command, tmp_path, 600)
-    row = r"^(\S+) +2 +\S+ s +(\d+)  equal, bit for bit$"
+    row = r"^(\S+) +2 +\S+ s +(\d+)  bitwise identical$"
     repeated = {name: int(count) for name, count in re.findall(row, output, re.M)}
     assert repeated.keys() == {"torchrun", "resilient-run"}, output
     # Each kill comes ten steps after a checkpoint. It interrupts its own step, and the other rank

@@ -466,7 +466,7 @@ def test_a_job_of_four_ranks_goes_on_with_three(launch, unbroken, tmp_path):
     first = launch(*options, arguments=(*base, "--steps", "6")).wait()
     assert first.code == 0, first.text()
     # Without --checkpoint-every, the last step is on disk when the job has ended.
-    assert f"newest checkpoint: {tmp_path / 'c' / 'step-00000006'}\n" in first.stderr, first.text()
+    assert f"latest checkpoint: {tmp_path / 'c' / 'step-00000006'}\n" in first.stderr, first.text()
     run = launch(*options, arguments=base, num_ranks=3).wait()
     assert run.code == 0, run.text()
     assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 6

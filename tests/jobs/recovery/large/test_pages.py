@@ -44,7 +44,7 @@ def test_a_check_passes_through_the_adapter(tmp_path, program):
     output = run_command(
         f"resilient check --nproc-per-node=2 --steps=4 {program}", tmp_path, LIMIT_S
     )
-    assert output.count("equal bits") == 5 and "All runs match" in output, output
+    assert output.count("bitwise identical") == 5 and "All runs match" in output, output
 
 
 @pytest.mark.parametrize("module", ["torchtitan.train", "deepspeed"])

@@ -105,7 +105,7 @@ def test_a_job_names_the_settings_that_only_accelerate_launch_reads(launch, tmp_
 def test_a_check_takes_a_script_with_adapt(check, tmp_path):
     script = unconverted("hf_trainer", tmp_path / "train.py")
     code, rows, text = check("--nproc-per-node=2", "--steps=8", "--adapt", script)
-    assert code == 0 and rows["plain torch"] == rows["stopped, and"] == "equal bits", text
+    assert code == 0 and rows["plain torch"] == rows["stopped, and"] == "bitwise identical", text
 
 
 @with_frameworks
@@ -116,7 +116,9 @@ def test_a_check_takes_the_command_of_a_program(tmp_path):
     program = programs / "accelerate", "launch", "--multi_gpu", "--num_processes=2", script
     command = [programs / "resilient", "check", "--steps=8", "--", *program]
     done = commands.run(command, cwd=tmp_path, capture_output=True, text=True)
-    assert done.returncode == 0 and done.stdout.count("equal bits") == 5, done.stdout + done.stderr
+    assert done.returncode == 0 and done.stdout.count("bitwise identical") == 5, (
+        done.stdout + done.stderr
+    )
 
 
 @with_frameworks

@@ -127,7 +127,7 @@ def test_an_engine_that_never_starts_ends_the_job_with_its_last_line(launch):
 def test_the_check_kills_a_service(check):
     options = "--nproc-per-node=2", "--steps=10", f"--service=gen={COMMAND}", SCRIPT
     code, rows, text = check(*options)
-    assert code == 0 and rows["service gen"] == rows["stopped, and"] == "equal bits", text
+    assert code == 0 and rows["service gen"] == rows["stopped, and"] == "bitwise identical", text
     code, rows, text = check(*options, "--careless", only=["service gen"])
     assert code == 1 and rows["service gen"].startswith("DIFFERS") and "order()" in text, text
 

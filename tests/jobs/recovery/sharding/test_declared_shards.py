@@ -66,7 +66,9 @@ def test_a_commit_before_the_optimizer_step_ends_no_step(launcher, launch):
 def test_a_check_finds_an_incomplete_adapter(tmp_path):
     (tmp_path / "train.py").write_text(PAGE.replace("def restored", "def forgotten"))
     output = run_command("! resilient check --nproc-per-node 2 train.py", tmp_path, 600)
-    assert re.search(r"torchrun +equal bits\nrank 0 killed at step 4 +DIFFERS", output), output
+    assert re.search(r"torchrun +bitwise identical\nrank 0 killed at step 4 +DIFFERS", output), (
+        output
+    )
 
 
 def test_a_stop_does_not_end_a_new_process_that_has_the_state(launcher, launch):

@@ -117,7 +117,7 @@ def test_a_lasting_slowdown_gets_one_line_and_so_does_its_end(change, delay) -> 
     ((_, begun),) = job.events
     assert begun.age_s == pytest.approx(1.6 * (step - 40), abs=1.6), "it counts from its first step"
     job.train(40)
-    assert job.lines[1][1] == "the job has its pace again: a step takes 450 ms"
+    assert job.lines[1][1] == "the step time is back to normal: 450 ms"
     assert job.events[-1][1].step_s == job.events[-1][1].expected_s
 
 
@@ -268,7 +268,7 @@ def test_the_links_are_tested_when_the_loss_exceeds_the_cost(num_nodes: int) -> 
     assert 40 + 15 <= step <= 40 + (30 if num_nodes < 100 else 60)
     job.enter(num_nodes)
     job.train(100, 4.0)
-    assert job.steps_of_doubts(has_stayed=True) == [] and "pace again" in job.lines[-1][1]
+    assert job.steps_of_doubts(has_stayed=True) == [] and "back to normal" in job.lines[-1][1]
 
 
 def test_a_congested_network_is_tested_ever_more_rarely() -> None:
