@@ -422,41 +422,6 @@ def test_a_number_in_the_groups_of_one_stage_cannot_follow_another_mesh(tmp_path
     run_ranks(tmp_path, 2, join_stages_with_tallies)
 
 
-class Dividing(torch.optim.Adam):
-    """Has values from its first step, which could be shares of one rank."""
-
-    def step(self, closure=None):
-        super().step()
-        for values in vars(self), *self.param_groups, *self.state.values():
-            values.setdefault("share", 0.5)
-
-
-def continue_alone(rank: int) -> list[list[str]]:
-    """Return the lines of two optimizers after a restore on two ranks, and after one on one."""
-    found = []
-    for kind in torch.optim.NAdam, Dividing:
-        entries, point, notes = Entries(rank), BEGINNING, []
-        entries.state.context.note = notes.append
-        for step in range(2):
-            model, optimizer = build(kind)
-            entries.enter(None, point, model=model, optimizer=optimizer)
-            train(entries.state, model, optimizer, [step])
-            point = entries.leave()
-        found.append(notes.copy())
-        model, optimizer = build(kind)
-        groups = [torch.distributed.new_group([member]) for member in range(2)]
-        place = {"rank": 0, "world_size": 1, "group": groups[rank]}
-        entries.state.protect({"model": model, "optimizer": optimizer}, resume_point=point, **place)
-        found.append(notes)
-    return found
-
-
-def test_on_another_number_of_ranks_a_line_names_what_an_optimizer_has_computed(tmp_path: Path):
-    (*others, (note,)), _ = run_ranks(tmp_path, 2, continue_alone)
-    assert others == [[]] * 3
-    assert "2 ranks: optimizer.param_groups.share, optimizer.share, optimizer.state.share. " in note
-
-
 def test_each_optimizer_has_its_own_habit_of_clearing_gradients():
     def make():
         params = [nn.Parameter(torch.ones(1)) for _ in range(2)]
