@@ -33,6 +33,7 @@ def main(job):
             limit.with_name("cgroup.procs").write_text("0")
         model(torch.ones(2)).backward()
         optimizer.step()
+        optimizer.zero_grad()
         job.commit()
     best = model.state_dict() | {{"frozen": torch.zeros(()).expand_as(model.frozen)}}
     model.load_state_dict(best)
@@ -102,6 +103,7 @@ def main(job):
         if not evaluates:
             model(torch.ones(2)).backward()
             optimizer.step()
+            optimizer.zero_grad()
             job.commit()
         time.sleep(0.01)
 

@@ -144,6 +144,7 @@ def main(job):
         for x in loader:
             model(x.to(job.device)).sum().backward()
             optimizer.step()
+            optimizer.zero_grad()
         if epoch == 1:
             break
     print(f"{job.step}\\n", end="", flush=True)
@@ -179,6 +180,7 @@ def main(job):
             log.append(x.item())
             model(x.float().to(job.device)).backward()
             optimizer.step()
+            optimizer.zero_grad()
         if loader.is_at_end:
             log.append("end")
     if job.rank == 0:

@@ -127,6 +127,7 @@ def main(job):
             globals()[name](job, model)
         model(torch.ones(4, device=job.device)).sum().backward()
         optimizer.step()
+        optimizer.zero_grad()
         job.commit()
 
 

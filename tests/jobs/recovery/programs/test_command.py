@@ -47,6 +47,7 @@ def main(job):
         wait_for_step(Path(), step, job)
         model(torch.ones(2)).sum().backward()
         optimizer.step()
+        optimizer.zero_grad()
         job.commit()
 
 main()

@@ -30,6 +30,7 @@ def main(job):
     while job.step < int(sys.argv[1]):
         model(torch.ones(4, device=job.device)).sum().backward()
         optimizer.step()
+        optimizer.zero_grad()
         job.commit()
 
 main()
@@ -81,6 +82,7 @@ def main(job):
         for x in loader:
             model(x).sum().backward()
             optimizer.step()
+            optimizer.zero_grad()
 
 main()
 """

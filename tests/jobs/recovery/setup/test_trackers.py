@@ -22,6 +22,7 @@ def main(job):
                 mlflow.log_metric("loss", 1.0, step=job.step)
             model(x).sum().backward()
             optimizer.step()
+            optimizer.zero_grad()
     if job.rank == 0:
         mlflow.end_run()
         for run in mlflow.search_runs(output_format="list"):

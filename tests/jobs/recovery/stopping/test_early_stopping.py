@@ -94,6 +94,7 @@ def main(job):
         for batch in loader:
             model(batch.to(job.device)).sum().backward()
             optimizer.step()
+            optimizer.zero_grad()
         with torch.no_grad():
             if epoch == 1:
                 return "pruned", other
@@ -159,6 +160,7 @@ def main(job):
         for batch in loader:
             model(batch).sum().backward()
             optimizer.step()
+            optimizer.zero_grad()
         job.rank or print(phase, epoch)
     for epoch in job.epochs(3):
         train("a", epoch)

@@ -367,6 +367,7 @@ def main(job):
     while job.step < 5:
         model(torch.ones(2)).sum().backward()
         optimizer.step()
+        optimizer.zero_grad()
         job.commit()
     with job.section("evaluation"):
         wait_at_gate(lambda: os.path.exists("checkpoints/step-00000005"))
@@ -508,6 +509,7 @@ def main(job):
                 job.stop()
             model(x).backward()
             optimizer.step()
+            optimizer.zero_grad()
 
 main()
 """

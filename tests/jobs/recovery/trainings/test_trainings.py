@@ -125,6 +125,7 @@ def main(job, has_epochs):
         for batch in loader.get("loader", [torch.ones(1)] * 4):
             model(batch).sum().backward()
             optimizer.step()
+            optimizer.zero_grad()
             has_epochs or job.commit()
         if epoch >= 1:
             break
