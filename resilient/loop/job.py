@@ -34,7 +34,7 @@ from resilient.data.reader import is_builtin_iterator
 from resilient.errors import ConfigError
 from resilient.evidence import suspicions
 from resilient.gradients.pipeline import Pipeline
-from resilient.loop.between_steps.call_sites import has_tail, site_of
+from resilient.loop.between_steps.call_sites import site_of
 from resilient.loop.call import TrainCall
 from resilient.loop.framework_loop import adapt
 from resilient.loop.sections import Task
@@ -430,7 +430,7 @@ class Job:
         """
         steps, site = self._call.steps, site_of(sys._getframe(1))
         steps.notice_early_commit()
-        self._call.commit(has_tail=has_tail(site))
+        self._call.commit(has_tail=steps.body.has_tail(site))
         steps.body.note_commit(steps.step, site)
 
     def skip(self) -> None:
@@ -443,7 +443,7 @@ class Job:
         Raises:
             ConfigError: `protect` was not called, or the optimizer has already made the step.
         """
-        self._call.skip(has_tail=has_tail(site_of(sys._getframe(1))))
+        self._call.skip(has_tail=self._call.steps.body.has_tail(site_of(sys._getframe(1))))
 
     def roll_back(self, num_steps: int, skip: range | None = None) -> None:
         """Roll back the last steps and skip their batches, for example after a loss spike.

@@ -83,7 +83,7 @@ from resilient.errors import ConfigError, Interrupted, StaleGeneration
 from resilient.evidence.suspicions import suspect
 from resilient.gradients.averaging import Gradients
 from resilient.loop.between_steps.body import LoopBody
-from resilient.loop.between_steps.call_sites import CallSite, is_in_loop
+from resilient.loop.between_steps.call_sites import CallSite
 from resilient.loop.context import ProcessContext
 from resilient.loop.diloco import Rounds
 from resilient.loop.metrics import LineQueue
@@ -796,10 +796,9 @@ class Steps:
                 yield
             return
         # A section after all loops runs again if the job continues from a copy of this step.
-        is_copied = self.body.has_committed(self.step) and is_in_loop(site)
+        is_copied = self.body.has_committed(self.step) and self.body.is_in_loop(site)
         with self.sections.amending(name, timeout_s, is_copied=is_copied):
             yield
-        self.body.go_on(self.step, is_idle=True)
 
     def _follows_step(self, site: CallSite) -> bool:
         """Return whether a section stands after the step that is made or committed. Otherwise it is

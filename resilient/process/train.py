@@ -49,6 +49,7 @@ from resilient.errors import (
 from resilient.evidence import recomputation, suspicions
 from resilient.host_memory import private_bytes
 from resilient.loop.batch_hooks import bad_batch_of
+from resilient.loop.between_steps.call_sites import site_of_error
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.diloco import DiLoCo
@@ -1318,6 +1319,7 @@ class _Worker:
             harm, reentered: see `ErrorInfo`.
         """
         client, context = self._client, self._context
+        site = site_of_error(error)
         batch = None if call is None or service_of(error) else bad_batch_of(error, call.steps)
         if harm in (Harm.CONTEXT, Harm.HARDWARE):
             self._end_process(start, failure.describe(error, harm, batch=batch), error)
@@ -1326,9 +1328,7 @@ class _Worker:
         state_copies = self._find_state_copies(start, call)
         context.protected.rank_state.writer.end_sending()
         context.injector.reached("stopping", context.step)
-        is_open = call is not None and call.steps.body.is_open(
-            context.step, is_interrupted=client.is_aborted(start.generation)
-        )
+        is_open = call is not None and call.steps.body.is_open(context.step, site)
         report: ev.WorkerFailed | ev.WorkerInterrupted
         if call is not None and (info := self._finding_of(call, error, harm)):
             copies, persisted = () if info.mismatch else state_copies, self._persisted_step()

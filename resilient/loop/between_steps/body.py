@@ -8,10 +8,18 @@ it leaves the generation, and its page shows it to the agent; see decisions/job/
 
 from __future__ import annotations
 
-from resilient.loop.between_steps.call_sites import CallSite, has_tail, is_before
+import sys
+
+from resilient.loop.between_steps.call_sites import (
+    CallSite,
+    has_tail,
+    is_before,
+    is_in_loop,
+    site_of,
+    within,
+)
 from resilient.protocol.page import Page
 from resilient.state.small_state.rank_state import RankState
-from resilient.torch_private.tensors import count_nodes
 
 
 class LoopBody:
@@ -20,7 +28,7 @@ class LoopBody:
     def __init__(self, page: Page, rank_state: RankState) -> None:
         self._page, self._rank_state = page, rank_state
         self._open_step = self._doubted_step = 0  # 0: none
-        self._num_nodes: int | None = None  # of autograd, when the script last had the control
+        self._origin = site_of(sys._getframe())  # the loops around it do not train
         self._commit: tuple[int, CallSite] = -1, ()  # of the newest `job.commit`
 
     @property
@@ -28,13 +36,9 @@ class LoopBody:
         """Whether the body has more code to run for the committed step."""
         return self._open_step > 0
 
-    def go_on(self, step: int, *, is_idle: bool = False) -> None:
-        """Note that the body has more code to run after the commit of this step.
-
-        Args:
-            is_idle: no section runs, so the next forward pass may belong to the next step.
-        """
-        self._open_step, self._num_nodes = step, count_nodes() if is_idle else None
+    def go_on(self, step: int) -> None:
+        """Note that the body has more code to run after the commit of this step."""
+        self._open_step = step
         self._page.set_open_step(step)
         if step:
             self._rank_state.note_open(step)
@@ -52,8 +56,15 @@ class LoopBody:
     def note_commit(self, step: int, site: CallSite) -> None:
         """Note that a call of `job.commit` returns to the script."""
         self._commit = step, site
-        if has_tail(site):
-            self.go_on(step, is_idle=True)
+        if self.has_tail(site):
+            self.go_on(step)
+
+    def has_tail(self, site: CallSite) -> bool:
+        """Return whether more code follows a call in the training loop."""
+        return has_tail(within(site, self._origin))
+
+    def is_in_loop(self, site: CallSite) -> bool:
+        return is_in_loop(within(site, self._origin))
 
     def has_committed(self, step: int) -> bool:
         """Return whether the script has called `job.commit` for this step."""
@@ -63,12 +74,11 @@ class LoopBody:
         """Return whether a call after the commit of a step is in the same pass of the loop."""
         return not (self.has_committed(step) and is_before(site, self._commit[1]))
 
-    def is_open(self, step: int, *, is_interrupted: bool) -> bool:
+    def is_open(self, step: int, site: CallSite) -> bool:
         """Return whether this rank may not have finished its committed step.
 
         Args:
-            is_interrupted: the fault is that of another rank. This one usually waits in the next
-                step then, which a forward pass shows. An evaluation that fails can make one, too.
+            site: the place at which the script has ended. It may be in the next pass of the loop.
         """
-        has_gone_on = is_interrupted and self._num_nodes not in (None, count_nodes())
-        return 0 < self._doubted_step == step or (0 < self._open_step == step and not has_gone_on)
+        is_in_body = 0 < self._open_step == step and self.follows(step, site)
+        return is_in_body or 0 < self._doubted_step == step

@@ -10,8 +10,10 @@ from __future__ import annotations
 import dis
 import functools
 import os
-from itertools import takewhile
+from collections.abc import Iterator
+from itertools import pairwise, starmap, takewhile
 from types import CodeType, FrameType
+from typing import NamedTuple
 
 CallSite = tuple[tuple[CodeType, int], ...]
 """The code and the offset of the instruction in each frame of a call, innermost first."""
@@ -28,44 +30,82 @@ def site_of(frame: FrameType | None) -> CallSite:
     return tuple(found)
 
 
+def site_of_error(error: BaseException) -> CallSite:
+    """Return the place from which an error has come. Call this in the frame that has caught it."""
+    inner, entry = list[tuple[CodeType, int]](), error.__traceback__
+    outer = site_of(entry.tb_frame.f_back if entry else None)
+    while entry is not None:
+        inner.append((entry.tb_frame.f_code, entry.tb_lasti))
+        entry = entry.tb_next
+    return (*reversed(inner), *outer)
+
+
+def instruction_at(code: CodeType, offset: int) -> int:
+    """Return the offset of the instruction that a frame runs. `f_lasti` may point into its cache,
+    once the interpreter has specialized it."""
+    content = code.co_code
+    while offset > 0 and dis.opname[content[offset]] == "CACHE":
+        offset -= 2
+    return offset
+
+
 def is_before(first: CallSite, second: CallSite) -> bool:
     """Return whether a call stands before another one, in the function that contains both."""
-    for (code, offset), (other, other_offset) in zip(first[::-1], second[::-1], strict=False):
-        if code is not other or offset != other_offset:
-            return code is other and offset < other_offset
+    for (code, own), (other_code, other) in zip(first[::-1], second[::-1], strict=False):
+        if code is not other_code:
+            return False
+        if own != other and instruction_at(code, own) != instruction_at(code, other):
+            return own < other
     return False
+
+
+def within(site: CallSite, origin: CallSite) -> CallSite:
+    """Return a site up to the innermost frame that it shares with another one."""
+    pairs = zip(site[::-1], origin[::-1], strict=False)
+    num_shared = sum(1 for _ in takewhile(lambda pair: pair[0][0] is pair[1][0], pairs))
+    return site[: len(site) - num_shared + 1]
 
 
 def is_in_loop(site: CallSite) -> bool:
     """Return whether a loop of the train function, or of one of its callees, surrounds a call."""
-    frames = takewhile(lambda its: not its[0].co_filename.startswith(_PACKAGE), site)
-    return any(_is_in_loop(code, offset) for code, offset in frames)
-
-
-@functools.lru_cache(maxsize=256)
-def _is_in_loop(code: CodeType, offset: int) -> bool:
-    jumps = (its for its in dis.get_instructions(code) if its.opcode in _JUMPS)
-    return any(jump.argval <= offset < jump.offset for jump in jumps)
+    return any(rest.is_in_loop for rest in _rests(site))
 
 
 def has_tail(site: CallSite) -> bool:
-    """Return whether a further line may run after a call, before its loop begins again."""
-    answers = (_has_later_line(code, offset) for code, offset in site)
-    return next((answer for answer in answers if answer is not None), False)
+    """Return whether a further line may run after a call, before a loop around it begins again.
+    This may be an outer loop, as with an evaluation after the steps of each epoch."""
+    has_line = False
+    for rest in _rests(site):
+        if rest.is_in_loop and (has_line or rest.has_line_in_loop):
+            return True
+        has_line |= rest.has_line
+    return False
+
+
+class _Rest(NamedTuple):
+    """What follows a call in its function."""
+
+    is_in_loop: bool
+    has_line_in_loop: bool
+    has_line: bool
+
+
+def _rests(site: CallSite) -> Iterator[_Rest]:
+    frames = takewhile(lambda frame: not frame[0].co_filename.startswith(_PACKAGE), site)
+    return starmap(_rest_of, frames)
 
 
 @functools.lru_cache(maxsize=256)
-def _has_later_line(code: CodeType, offset: int) -> bool | None:
-    """Return the answer of `has_tail` for one frame, or None if it returns to its caller first."""
-    lines = {at: line for start, end, line in code.co_lines() for at in range(start, end, 2)}
-    for instruction in dis.get_instructions(code):
-        if instruction.offset <= offset:
-            continue
-        # A jump back to the head of the loop has the line of the head, or of the call.
-        if (lines.get(instruction.offset) or 0) > (lines.get(offset) or 0):
-            return True
+def _rest_of(code: CodeType, offset: int) -> _Rest:
+    lines = {at: line or 0 for start, end, line in code.co_lines() for at in range(start, end, 2)}
+    is_in_loop = has_line_in_loop = has_line = False
+    later = [its for its in dis.get_instructions(code) if its.offset > offset]
+    for before, instruction in pairwise([None, *later]):
+        # The handlers of exceptions may stand after the end of the function, and jump into a loop.
+        if instruction.opname == "PUSH_EXC_INFO" and before and before.opname.startswith("RETURN"):
+            break
+        # A jump back to the head of a loop has the line of the head, or of the call.
+        has_line |= lines.get(instruction.offset, 0) > lines.get(offset, 0)
         if instruction.opcode in _JUMPS and instruction.argval <= offset:
-            return False
-        if instruction.opname.startswith("RETURN"):
-            return None
-    return None
+            is_in_loop, has_line_in_loop = True, has_line
+    return _Rest(is_in_loop, has_line_in_loop, has_line)

@@ -13,6 +13,7 @@ from torch.distributed.fsdp import fully_shard
 
 import resilient
 from resilient.errors import ConfigError, Interrupted
+from resilient.loop.between_steps.call_sites import site_of_error
 from resilient.protocol.model import ResumePoint
 from resilient.state.small_state.rank_state import RecordsLost
 from tests.components.loop.test_steps import DATA, Process, train_on
@@ -91,21 +92,26 @@ def test_an_abort_within_the_commit_leaves_the_step_open_if_code_follows(end):
         if end is not skip_early:
             train_on(DATA, *training)
         job._call.steps.after_commit.append(process.abort)
-        with pytest.raises(Interrupted):
+        with pytest.raises(Interrupted) as caught:
             end(job, seen)
-        is_open = job._call.steps.body.is_open(1, is_interrupted=True)
+        is_open = job._call.steps.body.is_open(1, site_of_error(caught.value))
         assert (job.step, finished(process), is_open) == (1, len(seen), not seen)
 
 
-def test_a_survivor_that_has_begun_the_next_step_has_finished_the_last_one():
+@pytest.mark.parametrize("place", ["tail", "next step"])
+def test_a_rank_that_ends_in_the_next_pass_has_finished_the_last_step(place):
+    """The evaluation in the tail looks like a forward pass of the next step."""
     with Process().enter() as job:
         model, optimizer = protect(job)
-        train_on(DATA, model, optimizer)
-        commit_early(job, [])
-        body = job._call.steps.body
-        assert body.is_open(1, is_interrupted=True)
-        model(DATA)
-        assert not body.is_open(1, is_interrupted=True) and body.is_open(1, is_interrupted=False)
+        with pytest.raises(Interrupted) as caught:
+            while True:
+                if job.step:
+                    raise Interrupted
+                train_on(DATA, model, optimizer)
+                job.commit()
+                if model(DATA).requires_grad and place == "tail":
+                    raise Interrupted
+        assert job._call.steps.body.is_open(1, site_of_error(caught.value)) == (place == "tail")
 
 
 @pytest.mark.parametrize("end", [commit_last, commit_early])

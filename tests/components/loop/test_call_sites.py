@@ -14,6 +14,10 @@ LOOPS = {
     "while not sites:\n    commit()\nwork()": False,
     "for _ in range(1):\n    with block():\n        commit()": False,
     "def step():\n    commit()\nfor _ in range(1):\n    step()\nwork()": False,
+    "for _ in range(1):\n    with block():\n        commit()\nwork()": False,
+    "for _ in range(1):\n    for _ in range(1):\n        commit()\nwork()": False,
+    "for _ in range(1):\n    for _ in range(1):\n        commit()\n    work()": True,
+    "def f():\n    for _ in [0]:\n        commit()\nfor _ in [0]:\n    f()\n    work()": True,
     "for _ in range(1):\n    commit()\n    work()": True,
     "for _ in range(1):\n    if not sites:\n        commit()\n    work()": True,
     "def step():\n    commit()\n    work()\nfor _ in range(1):\n    step()": True,
@@ -25,7 +29,7 @@ def sites_of(text):
     sites = []
     names = {"sites": sites, "work": bool, "block": nullcontext}
     exec(text, names | {"commit": lambda: sites.append(site_of(sys._getframe(1)))})
-    return sites
+    return [tuple(frame for frame in site if frame[0].co_filename == "<string>") for site in sites]
 
 
 @pytest.mark.parametrize(("text", "expected"), LOOPS.items())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from resilient.setup import repeated_saves
+from tests.components.ranks import run_ranks
 
 
 def load_distributed(path: Path) -> dict[str, torch.Tensor]:
@@ -65,3 +67,30 @@ def test_a_temporary_file_replaces_no_file(tmp_path, left, exists):
         os.replace(temporary, path)
     assert os.listdir(tmp_path) == ["best.pt"] and path.stat().st_size > 4
     assert torch.load(path) == (1 if exists else 2)
+
+
+def test_the_best_file_is_no_copy_of_a_file_that_was_not_replaced(tmp_path):
+    """The code before the batches ends its skip while the steps of a recomputation go on."""
+    last, best = tmp_path / "last.pt", tmp_path / "best.pt"
+    torch.save(5, last)
+    torch.save(4, best)
+    with ExitStack() as recomputation:
+        repeated_saves.skip(until=recomputation)
+        with ExitStack() as before_batches:
+            repeated_saves.skip(until=before_batches)
+        torch.save(0, last)
+        shutil.copy(last, best)
+    assert (torch.load(last), torch.load(best)) == (5, 4)
+
+
+def save_on_own_disk(rank: int, directory: Path) -> bool:
+    (path := directory / str(rank)).mkdir()
+    if rank == 0:
+        (path / ".metadata").touch()
+    with ExitStack() as repetition:
+        repeated_saves.skip(until=repetition)
+        return dcp.save({"x": torch.zeros(())}, checkpoint_id=path) is None
+
+
+def test_all_ranks_leave_out_a_distributed_save_that_one_of_them_finds(tmp_path):
+    assert run_ranks(tmp_path, 2, save_on_own_disk, tmp_path) == [True, True]
