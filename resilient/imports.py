@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import dis
 import importlib.machinery
 import importlib.util
 import itertools
@@ -76,6 +77,15 @@ def is_of_script(frame: types.FrameType) -> bool:
     is_own = package in ("resilient", "resilient_run")
     is_installed = package in sys.stdlib_module_names or "-packages" in frame.f_code.co_filename
     return not is_own and not is_installed
+
+
+def instruction_at(code: types.CodeType, offset: int) -> int:
+    """Return the offset of the instruction that a frame runs. `f_lasti` may point into its cache,
+    once the interpreter has specialized it."""
+    content = code.co_code
+    while offset > 0 and dis.opname[content[offset]] == "CACHE":
+        offset -= 2
+    return offset
 
 
 def user_line(error: BaseException) -> str:

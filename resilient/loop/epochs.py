@@ -44,6 +44,7 @@ from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import batch_seed
+from resilient.imports import instruction_at
 from resilient.loop.context import ProcessContext
 from resilient.loop.new_loaders import NewLoaders
 from resilient.loop.result import Result
@@ -593,6 +594,7 @@ def is_left_by_script(frame: FrameType | None) -> bool:
     Args:
         frame: the frame of the iterator. Generators between it and the loop are skipped.
     """
-    frame = _frame_of_loop(frame)
-    name = "" if frame is None else dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    if (frame := _frame_of_loop(frame)) is None:
+        return False
+    name = dis.opname[frame.f_code.co_code[instruction_at(frame.f_code, frame.f_lasti)]]
     return name in ("POP_TOP", "POP_ITER", "FOR_ITER", "END_FOR")

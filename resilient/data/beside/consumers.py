@@ -15,6 +15,8 @@ from collections.abc import Iterable, Iterator
 from types import CodeType, FrameType, GeneratorType
 from typing import Any, NamedTuple
 
+from resilient.imports import instruction_at
+
 Place = tuple[CodeType, int]
 """An instruction, by its offset."""
 
@@ -23,6 +25,10 @@ _JUMPS = ("JUMP_ABSOLUTE", "JUMP_FORWARD", "JUMP_BACKWARD")
 _NAMES_OF_A_MERE_LOOP = frozenset({"iter", "next", "StopIteration"})
 _WRAPPERS = (tuple, zip, map, filter, enumerate, itertools.islice)
 _MAX_WRAPPERS = 4
+
+
+def place_of(frame: FrameType) -> Place:
+    return frame.f_code, instruction_at(frame.f_code, frame.f_lasti)
 
 
 class IteratorCall(NamedTuple):
@@ -42,7 +48,7 @@ class IteratorCall(NamedTuple):
         while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:
             generators.append(frame)
             frame = frame.f_back
-        return IteratorCall(generators, (frame.f_code, frame.f_lasti))
+        return IteratorCall(generators, place_of(frame))
 
     @property
     def is_of_loop(self) -> bool:
@@ -87,7 +93,7 @@ def _body_of(code: CodeType, offset: int) -> range:
 
 def is_in_body(place: Place, frames: Iterable[FrameType]) -> bool:
     """Return whether one of the frames runs the body of the `for` statement at this place."""
-    return any(its.f_code is place[0] and its.f_lasti in _body_of(*place) for its in frames)
+    return any(its.f_code is place[0] and place_of(its)[1] in _body_of(*place) for its in frames)
 
 
 def _computes(code: CodeType) -> bool:

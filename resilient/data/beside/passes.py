@@ -218,8 +218,7 @@ class Passes:
         """Return what the script gets for the iterator of the last call of `open`."""
         if self._group is None:
             return batches
-        caller = sys._getframe(2)
-        return _WatchedPass(self, batches, (caller.f_code, caller.f_lasti), self._is_heir)
+        return _WatchedPass(self, batches, consumers.place_of(sys._getframe(2)), self._is_heir)
 
     def begin(self, iterator: _WatchedPass, request: IteratorCall) -> None:
         """Find out from the first request to an iterator whether the loader leads."""

@@ -6,12 +6,14 @@ from __future__ import annotations
 import contextlib
 import itertools
 import random
+import sys
 from typing import Any
 
 import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, RandomSampler
 
+from resilient.data.beside.consumers import IteratorCall
 from resilient.errors import ConfigError, Interrupted
 from resilient.protocol.model import ResumePoint
 from resilient.state.small_state.rng import set_seed
@@ -248,3 +250,12 @@ def test_what_a_recovery_could_not_repeat_is_refused_in_the_first_step(form, opt
 
     with pytest.raises(ConfigError, match=words):
         run(first_step, (), **options)
+
+
+def test_a_loop_over_a_generator_is_recognized_after_python_has_specialized_it():
+    def requests():
+        for _ in range(100):
+            yield IteratorCall.of(sys._getframe())
+
+    found = [(request.place, request.is_of_loop) for request in requests()]
+    assert set(found) == {(found[0][0], True)}
