@@ -15,8 +15,8 @@ pass. This is the one that the script would still have had:
 
 A generator creates its iterator only at the first request, so its own age counts instead.
 
-`itertools.cycle` reads one pass, and then repeats the batches that it has kept. So a resumed pass
-loads its earlier batches again, and gives them to the new cycle in the order in which they are due.
+`itertools.cycle` reads one pass, and then repeats its batches without showing its position. So its
+iterator never ends, and repeats the batches itself. A resumed pass loads its earlier ones again.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from __future__ import annotations
 import itertools
 import sys
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, NoReturn, Protocol
 
@@ -327,12 +326,12 @@ class Passes:
 
     @property
     def _is_cycle_in_use(self) -> bool:
-        """Whether the script still has the cycle. It allows no weak reference."""
-        return self.cycle is not None and self.cycle.has_other_owner
+        """Whether the script still has the cycle."""
+        return self.cycle is not None and self.cycle.is_in_use
 
     def note_cycle(self) -> None:
         if self.cycle is not None:
-            self._pass = self._pass._replace(in_cycle=self.cycle.next_index())
+            self._pass = self._pass._replace(in_cycle=self.cycle.next_index)
 
     def as_cycled(self, batches: Any) -> Any:
         """Return the batches for an iterator after `begin`, which a cycle may read."""
@@ -376,7 +375,7 @@ class _WatchedPass(Iterator[Any]):
     def __next__(self) -> Any:
         passes, request = self.passes, IteratorCall.of(sys._getframe(1))
         if (group := passes._group) is None or passes not in group.members:
-            return next(self._batches)
+            return self._read()
         passes.is_look = False
         if self._is_new:
             self._is_new = False
@@ -408,6 +407,9 @@ def _refuse_second_pass(name: str) -> NoReturn:
 class _CycledPass:
     """The batches that an `itertools.cycle` gets.
 
+    Attributes:
+        next_index: that of the next batch, once the loader has ended.
+
     Args:
         first: the index of the batch that follows the end of a resumed pass. None: it is a new one.
     """
@@ -415,40 +417,33 @@ class _CycledPass:
     def __init__(
         self, passes: Passes, loader: Repeatable, batches: Iterator[Any], first: int | None
     ) -> None:
-        self._passes, self._loader, self._first = passes, loader, first
+        self._passes, self._loader = passes, loader
+        self.next_index, self._lacks_earlier = first or 0, first is not None
         self._rest: Iterator[Any] | None = batches
         self._batches: list[Any] = []  # in the order of the pass
-        self._due: deque[int] | None = None  # the indices of the earlier ones that the cycle lacks
-        self._indices: dict[int, int] = {}  # by id
-        self._cycle: Any = None
+        self._iterator: weakref.ref[Any] | None = None  # a cycle allows no weak reference
 
     def read(self, iterator: Iterator[Any]) -> Any:
-        """Return the next batch for the cycle over this iterator, or raise StopIteration."""
+        """Return the next batch for the cycle over this iterator.
+
+        Raises:
+            StopIteration: the loader is empty.
+        """
         new = [] if self._rest is None else list(itertools.islice(self._rest, 1))
-        if self._due is None:  # the first request has found the position
-            self._batches = [] if self._first is None else self._loader.earlier_batches()
-            self._due = deque(range(len(self._batches)))
-            self._due.rotate(-(self._first or 0))
+        if self._lacks_earlier:  # the first request has found the position
+            self._lacks_earlier, self._batches = False, self._loader.earlier_batches()
         if new:
             self._loader.check_cycled()
             self._batches += new
             return new[0]
         if self._rest is not None:
-            self._indices = {id(batch): index for index, batch in enumerate(self._batches)}
-            self._rest, self._cycle = None, consumers.cycle_over(iterator)
-            self._passes.cycle = self
-        if not self._due:
+            self._rest, self._iterator, self._passes.cycle = None, weakref.ref(iterator), self
+        if not self._batches:
             raise StopIteration
-        return self._batches[self._due.popleft()]
+        index = self.next_index % len(self._batches)
+        self.next_index = (index + 1) % len(self._batches)
+        return self._batches[index]
 
     @property
-    def has_other_owner(self) -> bool:
-        return sys.getrefcount(self._cycle) > 2  # this attribute, and the argument
-
-    def next_index(self) -> int:
-        """Return the index of the batch that the cycle gives next. A whole turn changes nothing."""
-        if self._due or not self._batches:
-            return self._due[0] if self._due else 0
-        batch = next(self._cycle)
-        deque(itertools.islice(self._cycle, len(self._batches) - 1), maxlen=0)
-        return self._indices[id(batch)]
+    def is_in_use(self) -> bool:
+        return self._iterator is not None and self._iterator() is not None

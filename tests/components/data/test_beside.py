@@ -8,12 +8,14 @@ import itertools
 import random
 import sys
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, RandomSampler
 
 from resilient.data.beside.consumers import IteratorCall
+from resilient.data.beside.passes import _CycledPass
 from resilient.errors import ConfigError, Interrupted
 from resilient.protocol.model import ResumePoint
 from resilient.state.small_state.rng import set_seed
@@ -259,3 +261,11 @@ def test_a_loop_over_a_generator_is_recognized_after_python_has_specialized_it()
 
     found = [(request.place, request.is_of_loop) for request in requests()]
     assert set(found) == {(found[0][0], True)}
+
+
+def test_a_cycle_knows_its_position_if_the_loader_gives_one_object_twice():
+    batches, iterator = [same := object(), object(), same], Mock()
+    cycled = _CycledPass(Mock(), Mock(), iter(batches), None)
+    found = [(cycled.read(iterator), cycled.next_index) for _ in range(9)]
+    assert [batch for batch, _ in found] == batches * 3
+    assert [index for _, index in found[2:]] == [0, 1, 2, 0, 1, 2, 0]
