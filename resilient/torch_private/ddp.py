@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import get_gradient_edge
 from torch.distributed import utils
 from torch.nn.parallel import DistributedDataParallel
 
@@ -41,6 +42,7 @@ _FIRST_ARGUMENTS = (
 )
 _OF_PROCESS = ("device_ids", "output_device", "init_sync")
 _ORDER = "rebuilt_per_bucket_param_indices"
+_DEFAULT_SAMPLE_RATE = 100  # of DDP's statistics; torch has no method that returns the rate
 
 
 class _ReducerInputs(NamedTuple):
@@ -221,6 +223,7 @@ def rebuild_buckets(module: Any) -> list[int]:
     if _ORDER not in module._get_ddp_logging_data():
         module._set_ddp_runtime_logging_sample_rate(1)
         module.logger.set_runtime_stats_and_log()
+        module._set_ddp_runtime_logging_sample_rate(_DEFAULT_SAMPLE_RATE)
     return list(map(int, module._get_ddp_logging_data().get(_ORDER, "").replace(",", "").split()))
 
 
@@ -229,15 +232,19 @@ def fill_buckets(module: Any, order: list[int]) -> None:
 
     A reducer can fill its buckets without a backward pass only in the order of its parameters.
     """
-    inputs, old = _with_reducer[module], module.reducer  # it keeps autograd's nodes and streams
-    old._remove_autograd_hooks()
+    inputs = _with_reducer.pop(module)  # after an error, the module has no reducer to remove
     params = [inputs.params[index] for index in order]
     is_sparse = [inputs.is_sparse[index] for index in order]
     names = {place: inputs.names[index] for place, index in enumerate(order) if inputs.names}
     with _requiring_gradients(params):
+        # The old buckets go first, because the device may have no room for both. Autograd's nodes
+        # must outlive the old reducer, because they have the streams of the set-up.
+        edges = [get_gradient_edge(param) for param in params]
+        module.reducer._remove_autograd_hooks()
+        module.reducer = module.logger = None
         module._ddp_init_helper(params, is_sparse, names, module.static_graph)
+        del edges
     _with_reducer[module] = inputs
-    del old
     if module.static_graph:
         module.static_graph = False
         with warnings.catch_warnings():  # the constructor has given them
