@@ -153,15 +153,16 @@ class Resumption:
         """Return the error for a last checkpoint that was written after the loss of some nodes."""
         step, ranks = lost.request.step, describe(from_spans(lost.request.ranks))
         problem = f"the checkpoint of step {step} lacks the state of {ranks}"
+        names = ", ".join(f'"{name}"' for name in lost.names)
+        hint = (
+            f"To continue with new values there, write job.mark_handled({names}) before "
+            "job.protect()"
+        )
         if any(older < step for older in steps_in(self._context.directory())):
-            error = CheckpointCorrupt(problem, step=step)
+            error = CheckpointCorrupt(f"{problem}. {hint}", step=step)
             error.is_on_disk = True
             return error
-        names = ", ".join(f'"{name}"' for name in lost.names)
-        return ConfigError(
-            f"{problem}, and there is no older one. To continue with new values there, write "
-            f"job.mark_handled({names}) before job.protect()"
-        )
+        return ConfigError(f"{problem}, and there is no older one. {hint}")
 
     def _find_owners(
         self, registry: ProtectedObjects, on_disk: Placement | None

@@ -1042,7 +1042,7 @@ def test_a_checkpoint_that_lacks_a_record_is_passed_over_or_refused(tmp_path, mo
         protected.disk.persist(step, str(tmp_path))
         wait_until(lambda step=step: checkpoint_reader.newest_complete(tmp_path) == step, "a write")
     monkeypatch.setattr(RankState, "_own_record", lambda *_: None)  # as if another rank had written
-    with pytest.raises(CheckpointCorrupt, match="step 4 lacks the state of rank 0"):
+    with pytest.raises(CheckpointCorrupt, match=r"4 lacks the state of rank 0.*mark_handled"):
         start(4)
     with pytest.raises(ConfigError, match=r'no older one.* job.mark_handled\("generators"\)'):
         start(2)
