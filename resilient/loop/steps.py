@@ -12,8 +12,8 @@ step that every rank has finished; see decisions/job/completion.py and body.py.
 
 A usual commit waits for no other rank. A rank can make a step only with the votes of all ranks; see
 votes.py. So the ranks are at most one step apart. If a fault comes between the optimizer and the
-commit of some rank, the job returns to a rank that still has the step before, or else to the newest
-memory checkpoint.
+end of the body on some rank, the job returns to a rank that still has the step before. If there is
+none, it returns to the newest checkpoint in memory or on disk, or to step 0.
 
 **On a GPU, a commit can be provisional.** If the verdict of the vote gates the optimizers, the host
 commits the step before the device has made it, and keeps the commit before. `settle` waits for the

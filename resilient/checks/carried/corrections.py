@@ -34,8 +34,8 @@ class Correction(enum.Enum):
     )
     STEP = "The steps continue after a fault, so write `{detail}`."
     COMMIT = (
-        "A fault skips the code after job.commit(). So change {names} before this call, or in "
-        "job.every()."
+        "A change after job.commit() is not a part of the committed step. So change {names} before "
+        "this call, or in job.every()."
     )
 
 

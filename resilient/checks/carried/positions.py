@@ -1,8 +1,8 @@
 """Finds what a loop loses of its own position in a fault.
 
 A protected loader continues with the next batch, and `job.step` with the next step. A count beside
-them begins again, and so does an iterable that is not protected. A loop without a loader continues
-after its `job.commit()`, so the rest of that turn does not run.
+them begins again, and so does an iterable that is not protected. A job that continues from a step also
+lacks the changes that the loop has made after the `job.commit()` of this step.
 """
 
 from __future__ import annotations

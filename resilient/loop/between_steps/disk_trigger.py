@@ -154,7 +154,7 @@ class DiskTrigger:
             self._persist(step, waits=True)  # or a checkpoint of the next step would be skipped
 
     def write_again(self) -> None:
-        """Replace the checkpoint of this step, because it lacks a section that runs only once. If
+        """Replace the checkpoint of this step, because a later section has changed the state. If
         it is still being written, the training does not wait, and a later step is written."""
         if (step := self._context.step) == self._written_step:
             survey = self._protected.disk.survey(step, lists=False)

@@ -87,8 +87,8 @@ class Monitors:
         recorder.begin(steps.step, generation.world_size, is_exact=context.exact, has_mesh=has_mesh)
 
         def between_steps() -> None:
-            # A kill or a stop comes next. If it interrupted another rank in the last step, this
-            # rank could rightly lack a part of its small state, and the result would vary.
+            # A kill or a stop comes next. If it interrupted another rank in the last step, the
+            # job would go back, and the trial would test a recovery to another step in each run.
             steps.votes.wait_for_all()
             if trial.lists_paths and generation.rank == 0:
                 recorder.write_paths(self._protected.rank_state.fates())
