@@ -30,6 +30,7 @@ class TrainingHistory(Replicated):
         is_deterministic: False: two repetitions of the same steps have differed.
         clocks: the small values that have differed in this way, although the model has not.
         earlier_code: the code version that has made the restored step, if it is another one.
+        has_new_arguments: an earlier start has made the restored step with other arguments.
         change: what is new in this generation, for people; "" if nothing is.
     """
 
@@ -39,6 +40,7 @@ class TrainingHistory(Replicated):
         self.first_step, self.is_deterministic = 0, True
         self.clocks: list[str] = []
         self.earlier_code = self.change = ""
+        self.has_new_arguments = False
         self._point = place.resume_point
         arguments = [its for its in sys.argv[1:] if not _NO_SETTING.search(its)]
         self._arguments = digest_of(encode(ascii(arguments)))
@@ -76,6 +78,7 @@ class TrainingHistory(Replicated):
             self.earlier_code = state["code"]
             self.cut("the code has changed")
         elif self._point.is_start and state["arguments"] != self._arguments:
+            self.has_new_arguments = True
             self.cut("the arguments of the script have changed")
         else:
             self.is_deterministic &= state["is_deterministic"]

@@ -142,7 +142,9 @@ class Evidence:
         if not self._protected.rank_state.was_flagged or not (known := self._of_all()).suspicions:
             self._is_open = order is None
             return False
-        refusal = _refusal_in(self._stored, point.step, known)
+        # The correction may be an argument of the script, which leaves its code as it is.
+        stored = [] if self.history.has_new_arguments else self._stored
+        refusal = _refusal_in(stored, point.step, known)
         if any(ranks.reduce([bool(refusal)])):
             self._finding = ConfigError(refusal)
         elif order is not None and order.stage is RecomputationStage.ENDED:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 from pathlib import Path
 
@@ -63,6 +64,11 @@ def test_a_harmful_value_ends_each_start_until_it_is_handled(launcher, tmp_path)
     again = run_job(launcher, options, "--effect=weights")
     assert_refused(again, "checkpoint of step 14")
     assert resumed_steps(again) == [14] and files_of(tmp_path / "saved") == good
+
+    copied = shutil.copytree(tmp_path / "saved", tmp_path / "copied")
+    corrected = run_job(launcher, f"--checkpoint-dir={copied}", "--effect=none")
+    assert corrected.code == 0 and resumed_steps(corrected) == [14], corrected.text()
+    assert "the arguments of the script have changed" in corrected.warnings[0]
 
     handled = run_job(launcher, options, "--effect=weights", HANDLED="helper")
     assert handled.code == 0 and resumed_steps(handled) == [14], handled.text()
