@@ -73,6 +73,12 @@ class LoopFindings:
         advice = _advice_for([Carried(name, place, correction, "...")], correction)
         self._suspected.setdefault(name, (f"the loop at {place} {what}", advice))
 
+    def suspect_tail(self, name: str, place: str, verb: str) -> None:
+        """Suspect code after `job.commit()` at once, because the first step may already lack it."""
+        if not self._is_handled(name):
+            why = f"the loop {verb} it after the job.commit() at {place}, so no step has its effect"
+            suspicions.suspect(name, why, "Make job.commit() the last statement of the loop")
+
     def conclude(self) -> list[Carried]:
         """Pass on the suspicions, and return the variables for which to refuse the script."""
         for name, (why, advice) in self._suspected.items():

@@ -1,8 +1,8 @@
 """Finds what a loop loses of its own position in a fault.
 
 A protected loader continues with the next batch, and `job.step` with the next step. A count beside
-them begins again, and so does an iterable that is not protected. A job that continues from a step also
-lacks the changes that the loop has made after the `job.commit()` of this step.
+them begins again, and so does an iterable that is not protected. A job that continues from a step
+also lacks the changes that the loop has made after the `job.commit()` of this step.
 """
 
 from __future__ import annotations
@@ -10,17 +10,17 @@ from __future__ import annotations
 import ast
 import gc
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
-from types import FrameType
 from typing import Any
 
 from torch import Tensor, nn
 
 from resilient.checks.carried.corrections import Correction, LoopFindings
-from resilient.checks.carried.helpers import UNKNOWN, value_of
+from resilient.checks.carried.helpers import UNKNOWN, ParsedFiles, value_of
 from resilient.checks.carried.source_writes import POSITION, places_in, positions_of, written_in
-from resilient.checks.liveness import FUNCTIONS, Names, read_by, stored
+from resilient.checks.carried.tails import calls_with_effects, outside_of_sections
+from resilient.checks.liveness import Names, read_by, stored
 from resilient.state.objects.marks import MAX_COMPARED, glance_at
 from resilient.state.objects.walk import CODE, is_of_runtime
 
@@ -44,10 +44,9 @@ class LoopPositions:
         self.protected_ids: set[int] = set()
         self.num_looks = 0
 
-    def is_at_commit(self, frames: Iterable[FrameType]) -> bool:
-        """Return whether the script itself ends the step, in a loop without a protected loader."""
-        calls = ((its.f_globals.get("__name__"), its.f_code.co_name) for its in frames)
-        return not self._loaders and ("resilient.loop.job", "commit") in calls
+    @property
+    def has_loaders(self) -> bool:
+        return bool(self._loaders)
 
     def loader_in(self, values: dict[str, Any]) -> str:
         """Return the name of a variable that has a protected loader."""
@@ -154,15 +153,29 @@ class LoopPositions:
         is_protected = id(value) in self.protected_ids and not issubclass(type(value), nn.Module)
         return is_protected or self.reads_loader(value)
 
-    def note_after_commit(
-        self, block: list[ast.stmt], line: int, values: dict[str, Any], place: str
+    def note_tail(
+        self, tail: list[ast.stmt], values: dict[str, Any], place: str, sources: ParsedFiles
     ) -> None:
-        """Note the protected objects that a block changes after the commit in this line."""
-        for node in (its for top in _after(line, block) for its in _outside_of_sections(top)):
+        """Note what the code after a commit changes, or may change."""
+        simple = (ast.Expr, ast.Assign, ast.AugAssign)
+        changed = set()
+        for node in (its for its in outside_of_sections(tail) if isinstance(its, simple)):
             for target, _ in written_in(node):
-                name = re.split(r"\W", ast.unparse(target))[0]
+                name = _variable_in(ast.unparse(target))
                 if not isinstance(target, ast.Name) and id(values.get(name)) in self.protected_ids:
-                    self._findings.note(name, place, Correction.COMMIT)
+                    changed.add(name)
+        for name in sorted(changed):
+            if self._loaders:  # the source does not show whether this commit ends the step
+                self._findings.suspect_tail(name, place, "changes")
+            else:
+                self._findings.note(name, place, Correction.COMMIT)
+        for callee in calls_with_effects(tail, values, sources):
+            if _variable_in(callee) not in changed:
+                self._findings.suspect_tail(re.split(r"[(\[]", callee)[0] or callee, place, "calls")
+
+
+def _variable_in(source: str) -> str:
+    return re.split(r"\W", source)[0]
 
 
 def _restarting(
@@ -269,24 +282,3 @@ def _moduli_of(counter: str, loop: ast.For) -> list[ast.expr]:
     rests = [its for its in rests if re.fullmatch(rf"{counter}( . \d+)?", ast.unparse(its.left))]
     num_reads = sum(isinstance(its, ast.Name) and its.id == counter for its in nodes)
     return [its.right for its in rests] if len(rests) == num_reads else []
-
-
-def _after(line: int, block: Sequence[ast.stmt]) -> list[ast.stmt]:
-    """Return the statements of a block that follow the commit in this line, outside of sections."""
-    index = next((i for i, its in enumerate(block) if line <= (its.end_lineno or 0)), None)
-    if index is None or block[index].lineno > line:
-        return []
-    parts = (getattr(block[index], name, ()) for name in ("body", "orelse", "finalbody"))
-    found = [its for part in parts for its in _after(line, part)] + list(block[index + 1 :])
-    return [] if any(".commit()" in ast.unparse(its) for its in found) else found
-
-
-def _outside_of_sections(node: ast.AST) -> Iterator[ast.stmt]:
-    """Yield the simple statements in some code, except for those in a `job.section`."""
-    if isinstance(node, (ast.Expr, ast.Assign, ast.AugAssign)):
-        yield node
-    elif not isinstance(node, FUNCTIONS) and not any(
-        ".section(" in ast.unparse(its) for its in getattr(node, "items", ())
-    ):
-        for child in ast.iter_child_nodes(node):
-            yield from _outside_of_sections(child)

@@ -39,6 +39,7 @@ from resilient.checks.carried.dead_code import DeadCode
 from resilient.checks.carried.helpers import UNKNOWN, ParsedFiles, helpers_in, is_helper, value_of
 from resilient.checks.carried.positions import LoopPositions
 from resilient.checks.carried.restored import RestoredObjects
+from resilient.checks.carried.tails import tail_after
 from resilient.checks.liveness import (
     LiveVariables,
     Loop,
@@ -91,6 +92,7 @@ class CarriedVariables:
         self._loops = LoopPositions(self._protected, self._findings)
         self._sources = ParsedFiles()
         self._is_at_commit = False  # the script itself has ended the step
+        self._tails: list[tuple[list[ast.stmt], dict[str, Any], str]] = []  # one for each frame
         self._restored = RestoredObjects([])
         self._ids: set[int] = set()  # of the protected objects and their parts
         self._marks: dict[tuple[int, str, str], Any] = {}  # see `_differs`
@@ -122,11 +124,14 @@ class CarriedVariables:
         stack = (its for its, _ in traceback.walk_stack(frame))
         # A loop around the train function, as in a sweep, runs again from its beginning.
         frames = list(itertools.takewhile(_is_in_train_function, stack))
-        self._is_at_commit = self._loops.is_at_commit(frames)
+        calls = ((its.f_globals.get("__name__"), its.f_code.co_name) for its in frames)
+        self._is_at_commit = ("resilient.loop.job", "commit") in calls
         self._loops.protected_ids, self._loops.num_looks = self._ids, len(self._steps)
         for its in reversed(frames):
             if may_be_edited(its, adapts=read_settings().adapts):
                 self._look_at(its)
+        while self._tails:
+            self._loops.note_tail(*self._tails.pop(0), self._sources)
         return self._findings.conclude() if len(self._steps) > 1 else None
 
     def _look_at(self, frame: FrameType) -> None:
@@ -144,7 +149,9 @@ class CarriedVariables:
         self._drop_dead_code(tree, function, [*loops[:1], *later], values)
         if self._is_at_commit:
             block = function.body if self._has_loop else loops[0].body
-            self._loops.note_after_commit(block, line, values, f"{path}:{line}")
+            if self._loops.has_loaders and loops:  # the code after the batches is a part of a step
+                block, self._tails = loops[-1].body, []
+            self._tails.append((tail_after(line, block), values, f"{path}:{line}"))
         if not loops:
             return
         live, self._function = LiveVariables(), function
@@ -235,7 +242,7 @@ class CarriedVariables:
         if len(loops) > 1 or self._has_loop:
             around = function.body if self._has_loop else loops[0].body
             self._note_from_weights(around, loop, live, values, place)
-        for its in loops if self._is_at_commit else ():
+        for its in loops if self._is_at_commit and not self._loops.has_loaders else ():
             if isinstance(its, ast.For):
                 used, place = live.in_bodies.get(its, frozenset()), f"{path}:{its.lineno}"
                 is_first = its is loops[0] and not self._has_loop

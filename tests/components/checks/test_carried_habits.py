@@ -182,6 +182,59 @@ def a_change_after_the_commit(job, model):
             best.loss /= 2
 
 
+def count_step(stats):
+    stats.count += 1
+
+
+def show_step(step):
+    log.info("step %d at %f", step, time.time())
+
+
+@expect(suspected="count_step torch.rand model")
+def calls_after_the_commit(job, model):
+    stats = resilient.State(count=0)
+    job.protect(stats=stats)
+    while job.step < 9:
+        while job.step < 5:
+            job.commit()
+            count_step(stats)
+            if torch.rand(()) < 0:
+                break
+        print(model(DATA[0]))
+
+
+@expect(suspected="count_step stats")
+def a_commit_within_the_batches(job, model):
+    stats = resilient.State(count=0, total=0)
+    job.protect(stats=stats, loader=(loader := Batches(None)))
+
+    def train_epoch():
+        for _ in loader:
+            job.commit()
+            count_step(stats)
+            stats.total += 1
+
+    for _ in job.epochs(2):
+        train_epoch()
+        model(DATA[0])
+
+
+@expect()
+def only_reports_after_the_commit(job, model):
+    job.protect()
+    bar = tqdm(disable=True)
+    while job.step < 9:
+        loss = model(DATA[0]).sum()
+        job.commit()
+        print(f"{loss.item():.2f}", round(time.perf_counter()))
+        show_step(job.step)
+        bar.update(1)
+        if job.step == 8:
+            torch.save(model.state_dict(), "model.pt")
+        with job.section():
+            model(torch.rand(4))
+
+
 # ---------------------------------------------------------------- harmful habits
 
 
