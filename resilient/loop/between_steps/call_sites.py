@@ -13,6 +13,8 @@ import os
 from collections.abc import Iterator
 from itertools import pairwise, starmap, takewhile
 from types import CodeType, FrameType
+
+from resilient.imports import instruction_at
 from typing import NamedTuple
 
 CallSite = tuple[tuple[CodeType, int], ...]
@@ -38,15 +40,6 @@ def site_of_error(error: BaseException) -> CallSite:
         inner.append((entry.tb_frame.f_code, entry.tb_lasti))
         entry = entry.tb_next
     return (*reversed(inner), *outer)
-
-
-def instruction_at(code: CodeType, offset: int) -> int:
-    """Return the offset of the instruction that a frame runs. `f_lasti` may point into its cache,
-    once the interpreter has specialized it."""
-    content = code.co_code
-    while offset > 0 and dis.opname[content[offset]] == "CACHE":
-        offset -= 2
-    return offset
 
 
 def is_before(first: CallSite, second: CallSite) -> bool:
