@@ -44,7 +44,11 @@ def train(job, args: argparse.Namespace) -> None:
         "zero_optimization": {"stage": 3, "reduce_bucket_size": 4 * WIDTH**2},
     }
     engine, *_ = deepspeed.initialize(model=model, config=config)
-    job.protect(engine=engine) if job else engine.load_checkpoint(args.out)
+    if job:
+        job.mark_handled("random", "threading")  # they cause the faults
+        job.protect(engine=engine)
+    else:
+        engine.load_checkpoint(args.out)
     times = []
     with (args.out / f"steps-{os.getpid()}.txt").open("w", buffering=1) as log:
         for step in range(engine.global_steps + 1, 3 * SAVE_EVERY * args.kills + SAVE_EVERY):

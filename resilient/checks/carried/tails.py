@@ -24,7 +24,7 @@ _BUILTINS = (
 _METHODS = (
     # They read a value.
     "clone|cpu|detach|float|format|get|get_last_lr|item|items|join|keys|max|mean|min|norm|numel"
-    "|numpy|state_dict|sum|tolist|values|enable_grad|inference_mode|no_grad"
+    "|numpy|state_dict|sum|tolist|values|enable_grad|inference_mode|no_grad|get_rank|get_world_size"
     # They report, or work with files.
     "|add_scalars?|close|exists|flush|mkdir|open|touch|unlink|write|write_bytes|write_text"
     # They change nothing that a step reads, or other checks look at their objects.

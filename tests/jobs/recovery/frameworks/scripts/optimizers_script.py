@@ -88,6 +88,7 @@ def assert_not_copied(job: resilient.Job, optimizers: dict) -> None:
 @resilient.train
 def train(job: resilient.Job, args: argparse.Namespace) -> None:
     models, optimizers = build(args)
+    job.mark_handled("assert_not_copied")
     job.protect(**models, **optimizers)
     while job.step < NUM_STEPS:
         if job.step == args.stop:
