@@ -10,7 +10,8 @@ generation has lost the same values, and makes the steps again. **Nothing of the
 process** (`RankContext.withholds`), so they cannot replace a good copy. Then it compares.
 
 * If the states are equal, the lost values do not matter, or the steps have rebuilt them. The
-  generation trains on.
+  generation trains on. But equal steps say nothing about a value that only the code after the
+  batches reads. Such a value ends the job, unless this code has run in the repeated steps.
 * If they differ, the job repeats the steps again, in new processes. A value that differs in the
   same way twice in a row ends the job. The first run may have had old processes, so there may be a
   third.
@@ -25,6 +26,7 @@ A job that starts from step 0 again has lost nothing. So a difference never ends
 from __future__ import annotations
 
 import os
+import sys
 import threading
 from collections.abc import Collection
 from contextlib import ExitStack, suppress
@@ -34,6 +36,7 @@ from typing import Any, NamedTuple
 import torch
 from msgspec.structs import replace
 
+from resilient.checks.carried.late_reads import read_after_batches
 from resilient.code.loading import CODE
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
@@ -111,6 +114,7 @@ class Evidence:
         self._problem = ""  # why the recovery stays unverified; see `_warn`
         self._is_open = False  # a new suspicion would still count for this recovery
         self._values: dict[str, bytes] | None = None  # of the repeated step
+        self._has_ended_batches = False  # in the repeated steps
         self._skipped_saves = ExitStack()
         self._has_read_newer = False  # see `_keep_files`
         self._protected.rank_state.flag = self._has_suspicion
@@ -232,6 +236,7 @@ class Evidence:
         self._protected.sections.after_end.append(self._read_values)
         steps.between_steps.insert(0, self._between_steps)
         steps.before_optimizer.insert(0, self._before_optimizer)
+        steps.after_batches.append(self._after_batches)
         if running.mesh != self._place.sizes:
             self._end(replace(running, problem="the number of ranks or the mesh has changed"))
         elif self._point.step < running.first_step:
@@ -316,6 +321,9 @@ class Evidence:
         if self._running is not None and self._context.step >= self._running.step:
             self._compare(self._running)
 
+    def _after_batches(self) -> None:
+        self._has_ended_batches = True
+
     def begin_return(self, *, is_stopped: bool) -> None:
         """Note that the train function has returned, before its last step is committed."""
         if not is_stopped:  # the state has the changes of the code after the loop
@@ -345,6 +353,7 @@ class Evidence:
             sums = checksums.of_all(self._values, expected, rank, group)
             differing = tuple((name, its) for name, its in sums if its != expected[name])
         if not differing:
+            self._refuse_late_reads(running)
             return
         known = self._of_all()
         again = [name for name, its in differing if (name, its) in running.difference]
@@ -353,13 +362,28 @@ class Evidence:
         if (problem := self._why_inexact(running, known)) or not known.suspicions:
             self._end(replace(running, problem=problem, is_lasting=problem == _NOT_DETERMINISTIC))
         elif again and is_model_steady:
-            self._refuse(running, known, again)
+            reason = (
+                f"The job has repeated the steps from {self._point.step} to {running.step} several "
+                f"times, and each time got another result for {', '.join(again[:MAX_IN_PLAN])}"
+            )
+            self._refuse(running, known, reason)
         elif running.num_runs + 1 < MAX_RUNS:
             self._leave(replace(running, num_runs=running.num_runs + 1, difference=differing))
         elif is_model_steady:
             self.history.clocks = sorted({*self.history.clocks, *varying})
         else:
             self._end(replace(running, problem=_NOT_DETERMINISTIC, is_lasting=True))
+
+    def _refuse_late_reads(self, running: Recomputation) -> None:
+        """End the job if the equal steps could not show the effect of a lost value. Collective."""
+        if not self._point.step:
+            return
+        known = self._of_all()
+        names = [] if self._has_ended_batches else [its.name for its in known.suspicions]
+        late = names and read_after_batches(names, sys._getframe())
+        if any(self._protected.context.reduce([bool(late)])):
+            reason = f"The steps collect {', '.join(late) or 'it'} for the code after the batches"
+            self._refuse(running, known, reason)
 
     def _why_inexact(self, running: Recomputation, known: _Knowledge) -> str:
         """Return why the repeated steps may differ although no value is lost, or "".
@@ -387,16 +411,14 @@ class Evidence:
         self.history.is_deterministic &= not ended.is_lasting
         self._problem = ended.problem
 
-    def _refuse(self, running: Recomputation, known: _Knowledge, differing: list[str]) -> None:
+    def _refuse(self, running: Recomputation, known: _Knowledge, reason: str) -> None:
         kept = "With --checkpoint-dir, the corrected script could have continued from this step"
         if running.is_saved:
             kept = f"The corrected script will continue from the checkpoint of step {running.step}"
         elif self._context.checkpoints is not None:
             kept = f"Step {running.step} could not be written to disk"
         text = (
-            f"the training depends on a value that a recovery does not restore. The job has "
-            f"repeated the steps from {self._point.step} to {running.step} several times, and "
-            f"each time got another result for {', '.join(differing[:MAX_IN_PLAN])}. "
+            f"the training depends on a value that a recovery does not restore. {reason}. "
             f"{_list_of(known.suspicions)} {kept}"
         )
         if self._place.rank == 0 and running.is_saved:

@@ -13,9 +13,9 @@ import os
 from collections.abc import Iterator
 from itertools import pairwise, starmap, takewhile
 from types import CodeType, FrameType
+from typing import NamedTuple
 
 from resilient.imports import instruction_at
-from typing import NamedTuple
 
 CallSite = tuple[tuple[CodeType, int], ...]
 """The code and the offset of the instruction in each frame of a call, innermost first."""

@@ -11,6 +11,7 @@ import torch
 
 from resilient.state.copies.checkpoint_catalog import steps_in
 from tests.jobs.launcher.harness import Launcher
+from tests.jobs.recovery.anomalies import late_effects_script
 from tests.jobs.recovery.anomalies.evidence_script import ADVICE, plain_result
 from tests.jobs.recovery.harness import Launch, Run, final_state, read_journal
 from tests.jobs.recovery.nodes import Nodes
@@ -85,6 +86,28 @@ def test_a_clock_is_no_difference_and_does_not_hide_that_of_a_metric(launcher, a
     run = run_job(launcher, KILL, f"--clock --effect=metric {arguments}")
     assert_refused(run, "another result for stats.total.")
     assert torch.load(run.out / "total.pt") == sum(range(13)), "a repeated step has replaced it"
+
+
+@pytest.mark.slow
+def test_equal_steps_do_not_clear_a_value_that_the_end_of_the_epoch_reads(launcher):
+    script = Path(late_effects_script.__file__)
+    run = Launch(launcher, *KILL.split(), script=script, num_ranks=2).wait()
+    assert run.code == 2 and "collect LOSSES for the code after" in run.stderr, run.text()
+
+
+@pytest.mark.slow
+def test_a_verified_recovery_runs_the_code_after_the_commit_of_its_step(launcher):
+    script = Path(late_effects_script.__file__)
+    options = "--memory-checkpoint-every=4", "--inject=kill:rank=1,step=14,at=optimizer"
+    run = Launch(launcher, *options, script=script, arguments=("--tail",), num_ranks=2).wait()
+    assert run.code == 0 and not run.missed and not run.warnings, run.text()
+    assert resumed_steps(run) == [0, 12, 8], run.text()
+    model, optimizer = late_effects_script.build("cpu")
+    for step in range(1, 25):
+        late_effects_script.make_step(model, optimizer)
+        late_effects_script.shrink(model, step)
+    for rank in range(2):
+        torch.testing.assert_close(final_state(run.out, rank), model.state_dict(), rtol=0, atol=0)
 
 
 @pytest.mark.slow
