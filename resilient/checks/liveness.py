@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ast
+import functools
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar, cast
 
 FILLS = frozenset(
     {"copy_", "fill_", "zero_", "normal_", "uniform_", "random_", "bernoulli_"}
@@ -16,6 +18,25 @@ FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 _COMPREHENSIONS = (ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 Loop = ast.For | ast.While
 Names = frozenset[str]
+F = TypeVar("F", bound=Callable[..., Any])
+
+_remembering: list[Any] = []
+
+
+def remembered(function: F) -> F:
+    """Keep the results of a function of some nodes until `forget_results`.
+
+    The checks ask the same questions for each variable. Without this, they would delay the first
+    steps of a long train function by seconds.
+    """
+    _remembering.append(cached := functools.cache(function))
+    return cast("F", cached)
+
+
+def forget_results() -> None:
+    """Drop the results of all `remembered` functions. Call this when a tree changes."""
+    for function in _remembering:
+        function.cache_clear()
 
 
 class LiveVariables:
@@ -110,6 +131,7 @@ def _around(line: int, nodes: Iterable[ast.AST]) -> list[ast.stmt]:
     return [n for n in nodes if isinstance(n, ast.stmt) and n.lineno <= line <= (n.end_lineno or 0)]
 
 
+@remembered
 def read_by(*nodes: ast.AST) -> Names:
     """Return the variables that these nodes read. A nested function reads them at once."""
     found: set[str] = set()
@@ -118,12 +140,13 @@ def read_by(*nodes: ast.AST) -> Names:
             found.add(node.target.id)
         if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
             found.add(node.id)
-        inner = read_by(*ast.iter_child_nodes(node))
+        inner = frozenset().union(*map(read_by, ast.iter_child_nodes(node)))
         is_scope = isinstance(node, FUNCTIONS + _COMPREHENSIONS)
         found |= inner - stored(*ast.iter_child_nodes(node)) if is_scope else inner
     return frozenset(found)
 
 
+@remembered
 def stored(*nodes: ast.AST) -> Names:
     """Return the variables that these nodes set in their own scope."""
     found: set[str] = set()
@@ -133,10 +156,11 @@ def stored(*nodes: ast.AST) -> Names:
         elif isinstance(node, ast.arg):
             found.add(node.arg)
         elif not isinstance(node, FUNCTIONS + _COMPREHENSIONS):
-            found |= stored(*ast.iter_child_nodes(node))
+            found.update(*map(stored, ast.iter_child_nodes(node)))
     return frozenset(found)
 
 
+@remembered
 def outer_variables(function: ast.FunctionDef) -> Names:
     """Return the variables of outer scopes that a function may read before it sets them."""
     scopes = (node for node in ast.walk(function) if isinstance(node, (ast.Global, ast.Nonlocal)))

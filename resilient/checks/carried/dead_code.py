@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 from resilient.checks.carried.helpers import UNKNOWN, value_of
-from resilient.checks.liveness import FUNCTIONS, Loop, Names
+from resilient.checks.liveness import FUNCTIONS, Loop, Names, forget_results
 from resilient.state.objects.walk import ATOMS
 
 _SETTINGS = re.compile(r"(self\.)?(args|cfg|config|opts?|options|hparams)\b")
@@ -72,8 +72,10 @@ class DeadCode(ast.NodeTransformer):
                     return part
             test.values = rest or [ast.copy_location(ast.Constant(not decides), test)]
             return test if len(rest) > 1 else test.values[0]
-        value = self._value_of(test)
-        return ast.copy_location(ast.Constant(value), test) if type(value) in ATOMS else test
+        if type(value := self._value_of(test)) not in ATOMS:
+            return test
+        forget_results()
+        return ast.copy_location(ast.Constant(value), test)
 
     def _value_of(self, node: ast.expr) -> Any:
         if isinstance(node, ast.Compare):

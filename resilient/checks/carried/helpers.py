@@ -39,6 +39,7 @@ class ParsedFiles:
 
     def __init__(self) -> None:
         self._parse = functools.cache(ast.parse)
+        self._loops_around = functools.cache(loops_around)
 
     def of_file(self, path: str) -> ast.Module:
         with suppress(SyntaxError, ValueError):  # the file has changed
@@ -51,7 +52,7 @@ class ParsedFiles:
             text = f"def _(): [{', '.join((*code.co_freevars, *code.co_names))}]"
             return loops_around(ast.parse(text), 1)[0]
         last_line = max(line or 0 for *_, line in code.co_lines())
-        function = loops_around(self.of_file(code.co_filename), last_line)[0]
+        function = self._loops_around(self.of_file(code.co_filename), last_line)[0]
         return function if function is not None and function.name == code.co_name else None
 
     def of_methods(self, kind: type) -> list[ast.FunctionDef]:

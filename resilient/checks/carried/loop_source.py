@@ -25,6 +25,7 @@ from resilient.checks.liveness import (
     Names,
     filled_by,
     read_by,
+    remembered,
     stored,
 )
 
@@ -49,6 +50,8 @@ def first_value(function: ast.FunctionDef, name: str, loop: Loop, tree: ast.Modu
 
     A value from `job.step` or from `loader.num_done` is right after a fault, too.
     """
+    if name not in stored(loop):
+        return None
     values = _values_before(function, name, loop, tree) or ["None"] * _is_read_later(name, loop)
     if not values:
         return None
@@ -208,8 +211,7 @@ def is_switched(name: str, loop: Loop) -> bool:
 
 def ends_with_step(name: str, loop: Loop) -> bool:
     """Return whether the loop resets a variable in each step, as a sum over microbatches."""
-    ends = [its for its in ast.walk(loop) if isinstance(its, ast.If) and _ends_step(its)]
-    for block in [loop.body, *(its.body for its in ends)]:
+    for block in [loop.body, *(its.body for its in _ends_of_steps(loop))]:
         last = next((its for its in reversed(block) if name in read_by(its) | stored(its)), None)
         if (
             isinstance(last, ast.Assign)
@@ -220,6 +222,11 @@ def ends_with_step(name: str, loop: Loop) -> bool:
         if last is not None and ast.unparse(last) in (f"{name}.clear()", f"{name}.reset()"):
             return True
     return False
+
+
+@remembered
+def _ends_of_steps(loop: Loop) -> list[ast.If]:
+    return [its for its in ast.walk(loop) if isinstance(its, ast.If) and _ends_step(its)]
 
 
 def later_loops(function: ast.FunctionDef, running: Loop) -> list[Loop]:
@@ -264,6 +271,7 @@ def emptied_by(node: ast.stmt) -> list[ast.expr]:
     return [its.value if ast.unparse(its).endswith("[:]") else its for its in places]
 
 
+@remembered
 def _ends_step(node: ast.If) -> bool:
     direct = (its for its in node.body if isinstance(its, ast.Expr))
     return any(_ENDS_STEP.search(ast.unparse(its)) for its in (node.test, *direct))

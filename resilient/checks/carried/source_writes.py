@@ -8,7 +8,7 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
-from resilient.checks.liveness import FILLS, FUNCTIONS, Names, read_by, stored
+from resilient.checks.liveness import FILLS, FUNCTIONS, Names, read_by, remembered, stored
 
 _CHANGING_CALLS = frozenset(
     {"append", "appendleft", "extend", "add", "insert", "update", "step", "update_parameters"}
@@ -30,6 +30,7 @@ FORMS = frozenset({"device", "dtype", "shape", "size", "numel", "ndim", "dim", "
 _ORDERS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 
 
+@remembered
 def positions_in(code: ast.AST) -> Names:
     """Return the source of the places to which some code assigns the position of the job."""
     assigned = (its for its in ast.walk(code) if isinstance(its, ast.Assign))
@@ -60,6 +61,7 @@ def _is_constant(value: ast.AST) -> bool:
     return not used_by(value) - read_by(*called)
 
 
+@remembered
 def clocks_in(code: ast.AST) -> Names:
     """Return the variables into which some code puts nothing but times and constants, and the
     counts that it only divides by a time, or a time by them."""

@@ -44,6 +44,7 @@ from resilient.checks.liveness import (
     LiveVariables,
     Loop,
     Names,
+    forget_results,
     loops_around,
     outer_variables,
     read_by,
@@ -132,6 +133,7 @@ class CarriedVariables:
                 self._look_at(its)
         while self._tails:
             self._loops.note_tail(*self._tails.pop(0), self._sources)
+        forget_results()  # they would keep the trees alive
         return self._findings.conclude() if len(self._steps) > 1 else None
 
     def _look_at(self, frame: FrameType) -> None:
