@@ -227,6 +227,7 @@ def main(job: resilient.Job) -> None:
     if variant == "scaler":
         kept["scaler"] = scaler
     torch.manual_seed(100 + job.rank)
+    job.mark_handled("optimizer.moments")
     job.protect(**kept)
     used = open(ARGS.out / f"parts-{os.getpid()}.txt", "a", buffering=1)
     moments = net.moments = optimizer.moments = Moments(job)
