@@ -8,7 +8,9 @@ A file is not kept if the job seems to make it: it is newer than the code versio
 the first set-up, or its name suggests an output. Only the node that has read a file keeps it. So
 the ranks compare what a later node has found on disk; see comparison.py.
 
-Any other file is read from disk. If it has changed since the first set-up, the job suspects it.
+Any other file is read from disk. If it has changed since the first set-up, the job suspects it. A
+file that this set-up has made, such as a cache, has not changed. A later node learns from the other
+ranks when this set-up has ended, so it decides only in the restore.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ import stat
 import sys
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
@@ -76,6 +78,7 @@ class SetUpFiles:
         self._written: set[str] = set()
         self._num_bytes = 0
         self._of_preamble: dict[str, bytes] = {}
+        self._undecided: dict[str, tuple[str, int]] = {}  # by key, the path and its time
 
     def begin(self, training: int, *, is_repeated: bool) -> None:
         """Watch the set-up of the training with this number, or the preamble for 0."""
@@ -89,10 +92,34 @@ class SetUpFiles:
         """Let all further reads go to the disk."""
         self._patches.close()
         is_first, self._began_ns = self._began_ns and not self._is_repeated, 0
-        if is_first and self._training and (keeping := self._keeping()) is not None:
-            with suppress(OSError):  # the files of this set-up are then suspected, too
-                ends = {str(self._training): str(time.time_ns())}
+        if is_first and self._training:
+            self._note_ends(of_preamble_ns=1)  # it has ended before the version was taken
+
+    def _note_ends(self, *, of_preamble_ns: int) -> None:
+        """Note that a set-up has ended, unless this node has had an earlier one."""
+        if (keeping := self._keeping()) is not None:
+            with suppress(OSError):  # the files of this set-up may then be suspected, too
+                ends = {"0": str(of_preamble_ns), str(self._training): str(time.time_ns())}
                 keeping.shelf.put(set_up_ends_of(keeping.digest), ends)
+
+    def first_end_ns(self) -> int:
+        """Return when this node has first ended the present set-up or preamble, or 0."""
+        if (keeping := self._keeping()) is None:
+            return 0
+        return int(keeping.shelf.text(set_up_ends_of(keeping.digest), str(self._training)) or 0)
+
+    def decide(self, first_end_ns: int, unchanged: Collection[str]) -> None:
+        """Suspect the changed files that a later node has read. All ranks have ended the set-up.
+
+        Args:
+            first_end_ns: the earliest result of `first_end_ns` on any node, or 0.
+            unchanged: the keys of the files whose content is the one that another node keeps.
+        """
+        undecided, self._undecided = self._undecided, {}
+        for key, (path, modified_ns) in undecided.items():
+            if modified_ns > first_end_ns and key not in unchanged:
+                _suspect(path)
+        self._note_ends(of_preamble_ns=time.time_ns())
 
     def keep_preamble(self, keeping: Keeping) -> None:
         """Keep what the preamble has read before it had this version, unless it has changed."""
@@ -117,11 +144,19 @@ class SetUpFiles:
         keeping, modified_ns = self._keeping(), changed_ns(path)
         if keeping is None or not keeping.taken_ns < modified_ns < self._began_ns:
             return
-        end_ns = keeping.shelf.text(set_up_ends_of(keeping.digest), str(self._training))
+        key, end_ns = f"{self._training} {self._folders.name_of(path)}", self.first_end_ns()
         is_log = path.endswith(_SUFFIXES) and _OUTPUT.search(os.path.basename(path).lower())
-        if modified_ns > int(end_ns or 0) and not is_log and not _is_read_by_runtime():
-            why = "the setup reads this file, which has changed since the training began"
-            suspect(path, why, "Let the setup read a file that nothing overwrites")
+        if modified_ns <= end_ns or is_log or _is_read_by_runtime() or self._is_as_kept(key, path):
+            return
+        if end_ns:
+            _suspect(path)
+        else:
+            self._undecided[key] = path, modified_ns
+
+    def _is_as_kept(self, key: str, path: str) -> bool:
+        """Return whether a file was only written again with its kept content."""
+        kept = self.seen.get(key + KEPT)
+        return kept is not None and kept == checksum(_read(path)[0] or b"")[:16]
 
     def _choose(self, path: str, *, is_read: bool) -> bytes | None:
         """Return the content that takes the place of a file, or None if the disk counts."""
@@ -157,6 +192,11 @@ class SetUpFiles:
         if (used := content if kept is None else kept) is not None:
             self.seen[key + (NEWER if kept is None else KEPT)] = checksum(used)[:16]
         return None if kept == content else kept
+
+
+def _suspect(path: str) -> None:
+    why = "the setup reads this file, which has changed since the training began"
+    suspect(path, why, "Let the setup read a file that nothing overwrites")
 
 
 def _read(path: str) -> tuple[bytes | None, int]:

@@ -54,7 +54,7 @@ def changed_inputs_of(digest: str) -> str:
 
 
 def set_up_ends_of(digest: str) -> str:
-    """Return the table with the time of day at which the first set-up of each training ended."""
+    """Return the table with the time of day at which this node first ended each set-up."""
     return f"set-up ends of {digest}"
 
 

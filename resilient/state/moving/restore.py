@@ -105,6 +105,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_sealed: see `Holdings`.
         old: what the new placement takes from its parts. None: it has none, or they do not matter.
         code: a digest of the files and the libraries that it has imported.
+        set_up_end_ns: the time of day at which its node has first ended the set-up, or 0.
         mesh: the mesh for which its record was made. None: it has no record.
         is_same_rank: this record was made for the rank that the process has now.
         version: the `RankRecord.version` of this record.
@@ -116,6 +117,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_sealed: bool
     old: _OldDivision | None
     code: int
+    set_up_end_ns: int
     mesh: tuple[int, ...] | None = None
     is_same_rank: bool = False
     version: tuple[int, int] = (-1, -1)
@@ -319,8 +321,8 @@ class Restoration:
             old = _OldDivision(
                 placement.main.division, placement.owned_names, placement.divided_step
             )
-        code = comparison.own_description()
-        own = _Report(options, *optimizers, holdings.is_sealed, old, digest_of(code))
+        code, end_ns = comparison.own_description(), comparison.own_set_up_end_ns()
+        own = _Report(options, *optimizers, holdings.is_sealed, old, digest_of(code), end_ns)
         if holdings.record:
             record = record_of(holdings.record)
             own = msgspec.structs.replace(
@@ -374,8 +376,10 @@ class Restoration:
             self.shard_map = holders.whole(place.mesh, self._size, owners)
 
     def _compare_code(self, own: bytes) -> None:
+        unchanged: set[str] = set()
         if len({report.code for report in self._reports}) > 1:
-            comparison.compare(gather_distinct([own], self._group)[0])
+            unchanged = comparison.compare(gather_distinct([own], self._group)[0])
+        comparison.judge_inputs((report.set_up_end_ns for report in self._reports), unchanged)
 
     # ------------------------------------------------------------ moving
 

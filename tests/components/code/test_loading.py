@@ -129,6 +129,29 @@ Path('teacher.pt').write_text('new')"""
     assert node.run("", training.format(True)) == "teacher.pt"
 
 
+def test_a_later_node_suspects_only_what_has_changed_since_the_first_set_up(tmp_path):
+    first, later = Node(tmp_path), Node(tmp_path)
+    first.write({"teacher.pt": "old", "params.json": "same"})
+    training = """
+import time; from resilient.code import inputs
+inputs.suspect = lambda name, *_: print(name)
+time.sleep(0.02); CODE.begin_set_up(1, is_repeated={0}); time.sleep(0.02)
+{0} or Path('cache.bin').write_text('new')
+for name in 'teacher.pt', 'params.json', 'cache.bin':
+    Path(name).read_bytes()
+CODE.end_set_up(); time.sleep(0.02)  # the clock of files is coarse
+"""
+    later.run()
+    end_ns = first.run("", f"{training.format(False)}print(comparison.own_set_up_end_ns())")
+    first.write({"teacher.pt": "new", "params.json": "same"})
+    again = training.format(True)
+    *suspected, other = first.run("", f"{again}print(comparison.own_description())").splitlines()
+    assert suspected == ["teacher.pt"]
+    unchanged = f"comparison.compare([{other}, comparison.own_description()])"
+    ends = f"[comparison.own_set_up_end_ns(), {end_ns}]"
+    assert later.run("", f"{again}comparison.judge_inputs({ends}, {unchanged})") == "teacher.pt"
+
+
 def test_ranks_compare_only_what_both_have_loaded(tmp_path):
     found = []
     for name, text in ("a", OLD), ("b", NEW):

@@ -86,7 +86,7 @@ class LargeRestore:
 
     def _report(self, rank: int) -> bytes:
         record = (1, self.size, 1), True, (0, GENERATION)
-        own = 1, [2**31], True, None, digest_of(b"code")
+        own = 1, [2**31], True, None, digest_of(b"code"), 0
         return encode(restore._Report(self._options(rank), *own, *record))
 
     def _offer(self, rank: int) -> bytes:
