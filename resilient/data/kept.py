@@ -37,7 +37,7 @@ from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, PassIter
 from resilient.data.lookahead import NOT_PREPARED, as_lists, check_lookahead, num_in_sight
 from resilient.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads, Way
 from resilient.data.same_samples.probe import has_same_samples
-from resilient.data.splitting import takes
+from resilient.data.splitting import is_stream, takes
 from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
 from resilient.evidence.suspicions import suspect
@@ -769,6 +769,15 @@ class _KeptPass(map):  # type: ignore[type-arg]
 
 AnyLoader = JobLoader | KeptLoader
 """A result of `Job.loader`."""
+
+
+def starts_over(loader: AnyLoader) -> bool:
+    """Return whether a new iterator would certainly begin again without the job. A stream may keep
+    its position, unless each pass reads a copy of it in new data workers."""
+    data = loader.iterable if isinstance(loader, KeptLoader) else loader
+    if not isinstance(data, DataLoader):
+        return isinstance(data, Sequence)
+    return not is_stream(data.dataset) or (data.num_workers > 0 and not data.persistent_workers)
 
 
 def _has_no_buffer(loader: Any) -> bool:

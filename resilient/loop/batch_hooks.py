@@ -18,7 +18,7 @@ import torch
 from resilient.checks.reads import NUM_STEPS
 from resilient.data.beside.consumers import IteratorCall, Place, is_in_body
 from resilient.data.beside.passes import Passes
-from resilient.data.kept import AnyLoader, KeptLoader
+from resilient.data.kept import AnyLoader, KeptLoader, starts_over
 from resilient.data.loader import READ_TWICE, JobLoader
 from resilient.data.processes import FirstPasses
 from resilient.data.reader import Way
@@ -187,6 +187,7 @@ class BatchHooks:
         if self._steps.rounds is not None:  # a group may have left out the first batches
             self._steps.rounds.num_batches += self._num_on_trial - 1
         self.is_on_trial, self._num_on_trial = False, 0
+        self._epochs.first_positions[self.name] = 0
         self._epochs.may_train(self._place)
 
     def end_protection(self) -> None:
@@ -245,10 +246,21 @@ class BatchHooks:
         self._reader = IteratorCall.of(next(outside)).place
         if self.is_on_trial:
             return True
-        may_train = self._epochs.may_train(self._place)
-        if may_train and self.loader in self._epochs.new_loaders.loaders:
+        if not self._epochs.may_train(self._place):
+            return False
+        if self._has_dropped_pass():
+            self._epochs.forbid_training(self.name)
+            return False
+        if self.loader in self._epochs.new_loaders.loaders:
             self._epochs.new_loaders.restore_writes(self)
-        return may_train
+        return True
+
+    def _has_dropped_pass(self) -> bool:
+        """Return whether the script has used batches of this epoch that torch would give again."""
+        if self.passes.is_beside:
+            return False
+        first = self._epochs.first_positions.setdefault(self.name, self.loader.num_done)
+        return self.loader.num_done > first and starts_over(self.loader)
 
     def is_in_loop(self) -> bool:
         frames = (its for its, _ in traceback.walk_stack(sys._getframe(1)))
@@ -261,6 +273,7 @@ class BatchHooks:
 
     def ask_to_look(self) -> None:
         self._steps.check_in_evaluation()
+        self._epochs.check_untrained()
         if self._steps.num_updates != self._num_updates:
             raise ConfigError(READ_TWICE)
 

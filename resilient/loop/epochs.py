@@ -112,6 +112,8 @@ class Epochs(Replicated):
         loaders: the protected loaders.
         new_loaders: those that take their place in the current epoch.
         passes: those of the protected loaders, if one of them may repeat beside another one.
+        first_positions: by the name of a loader, its `num_done` when its batches of the current
+            epoch began in this call.
         has_returned: the train function has returned on every rank after the committed step.
         may_have_returned: the script has left the current epoch, and its loop has a `return`.
         at_ended_loop: functions that are called in place of a loop whose train function has
@@ -138,6 +140,8 @@ class Epochs(Replicated):
             lambda: self._is_in_epoch and steps.phase is not StepPhase.BEFORE_BATCHES,
             exact=context.exact,
         )
+        self.first_positions: dict[str, int] = {}
+        self._forbidden: tuple[str, int] | None = None  # see `forbid_training`
         self.repeated_step: int | None = None
         self.shown_step: int | None = None
         self._context, self._generation_context, self._steps = context, generation_context, steps
@@ -368,7 +372,7 @@ class Epochs(Replicated):
         """Prepare for the code between `for epoch` and the loop over the batches."""
         self._is_in_epoch, self.has_returned, self.has_ended_pass = True, False, False
         self._is_over = self.may_have_returned = False
-        self._knew_of_stop = None
+        self._knew_of_stop, self.first_positions = None, {}
         self._steps.begin_epoch()
         self.new_loaders.begin_epoch()
         self.passes.begin_epoch(self.num_ended)
@@ -443,6 +447,30 @@ class Epochs(Replicated):
         self._begin_batches(self._start)
         return True
 
+    def forbid_training(self, name: str) -> None:
+        """Allow no further optimizer step in this epoch, because the script has dropped its pass
+        over this loader, and begins another one. An epoch has only one position in the data."""
+        steps = self._steps
+        if self._forbidden is None:
+            self._forbidden = name, steps.num_updates
+            steps.before_commit.append(self.check_untrained)
+        self.check_untrained()
+
+    def check_untrained(self) -> None:
+        """Raise ConfigError if the script has trained since `forbid_training`."""
+        if self._forbidden is None:
+            return
+        steps, (name, num_updates) = self._steps, self._forbidden
+        # Without a protected optimizer, each batch counts as a step.
+        if steps.num_updates != num_updates or not steps.optimizers:
+            line = (
+                f"the script trains on a second iterator over {name} in the same epoch. Torch "
+                "would begin again with the first batch, but an epoch has only one pass here. "
+                f"Write `batches = iter({name})` once in each epoch, and `next(batches)` in each "
+                "step. To begin again, go on to the next epoch of job.epochs()"
+            )
+            steps.leave_with(ConfigError(line))
+
     def _begin_batches(self, start: EpochStart) -> None:
         """Handle the end of the code before the batches."""
         self.close()
@@ -503,7 +531,11 @@ class Epochs(Replicated):
 
         self.close()
         self._replay.check_unseen_writes()
+        self.check_untrained()
         self._steps.end_epoch(advance, flag=is_stopped)
+        if self._forbidden is not None:
+            self._forbidden = None
+            self._steps.before_commit.remove(self.check_untrained)
         if not has_returned:
             self._steps.check()
             self._steps.run_between_steps()

@@ -282,8 +282,9 @@ def test_each_way_to_read_the_loader_trains_on_every_sample_once():
                     step(x, indexes)
                 next(iter(loader))  # to draw a picture of it, for example
             elif epoch == 1:
+                batches = iter(loader)
                 for _ in range(len(loader)):
-                    step(*next(iter(loader)))
+                    step(*next(batches))
             elif epoch == 2:
                 for i, (x, indexes) in enumerate(loader):
                     if i == 3:
@@ -300,6 +301,81 @@ def test_each_way_to_read_the_loader_trains_on_every_sample_once():
         sampler.set_epoch(epoch)
         assert indexes == list(sampler)[: len(indexes)]
     assert all(len(set(epoch)) == len(epoch) for epoch in seen)
+
+
+ROWS = torch.arange(32.0).view(8, 4)
+LOADERS = {
+    "built": lambda job: job.loader(ROWS, 1),
+    "kept": lambda job: job.loader(DataLoader(ROWS), rebuild=False),
+    "list": lambda job: job.loader(list(ROWS.split(1))),
+    "iterator": lambda job: job.loader(iter(ROWS.split(1))),
+}
+
+
+def new_in_each_step(loader, train):
+    for _ in range(3):
+        train(next(iter(loader)))
+
+
+def new_after_two_steps(loader, train):
+    for count in 2, 1:
+        batches = iter(loader)
+        for _ in range(count):
+            train(next(batches))
+
+
+def loop_after_one_step(loader, train):
+    train(next(iter(loader)))
+    for x in loader:
+        train(x)
+
+
+def train_with(kind: str, epoch: Callable[..., None], num_epochs: int = 1) -> list[int]:
+    """Return the numbers of the rows on which the script has trained."""
+    seen = []
+
+    @resilient.train
+    def main(job):
+        model, loader = nn.Linear(4, 2), LOADERS[kind](job)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        job.protect(model=model, optimizer=optimizer, loader=loader)
+
+        def train(x):
+            model(x).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            seen.append(int(x[0, 0]) // 4)
+
+        for _ in job.epochs(num_epochs):
+            epoch(loader, train)
+
+    main()
+    return seen
+
+
+@pytest.mark.parametrize("epoch", [new_in_each_step, new_after_two_steps, loop_after_one_step])
+@pytest.mark.parametrize("kind", ["built", "kept", "list"])
+def test_training_on_a_pass_that_torch_would_begin_again_is_refused(kind, epoch, capsys):
+    with pytest.raises(SystemExit, match="2"):
+        train_with(kind, epoch)
+    assert "trains on a second iterator over loader" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("epoch", [new_in_each_step, new_after_two_steps])
+def test_a_new_pass_over_an_iterator_continues_it(epoch):
+    assert train_with("iterator", epoch) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("kind", ["built", "kept", "list"])
+def test_an_evaluation_after_a_dropped_pass_gets_all_batches(kind):
+    def epoch(loader, train):
+        batches = iter(loader)
+        train(next(batches))
+        train(next(batches))
+        del batches
+        assert torch.equal(torch.cat(list(loader)), ROWS)
+
+    assert train_with(kind, epoch, 2) == [0, 1, 0, 1]
 
 
 class Numbers(IterableDataset):
