@@ -637,7 +637,7 @@ def test_persist_when_asked(tmp_path, monkeypatch):
         assert notes == []
         assert bits(begin(late, ResumePoint(ResumeKind.DISK, 3))) == expected
         assert (torch.initial_seed() == 50 + rank) == (rank < 2)
-    assert len(notes) == 1 and "are seeded" in notes[0], "it left none: said, and seeded"
+    assert records[2] is None and notes == [], "on another number of ranks, new seeds are usual"
     with pytest.raises(CheckpointMissing):
         ranks[1].disk.persist_last(Persist(SELF, 9, (StateCopy(9),)), DiskRequest(str(tmp_path)))
 
