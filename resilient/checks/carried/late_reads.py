@@ -34,10 +34,7 @@ def read_after_batches(names: Collection[str], frame: FrameType) -> list[str]:
     steps, around = _loops_behind(frame, sources)
     if steps is None or not around:
         return []
-    modules = filter(imports.is_script_module, list(sys.modules))
-    paths = {getattr(sys.modules[name], "__file__", None) or "" for name in modules}
-    nodes = (node for path in paths for node in ast.walk(sources.of_file(path)))
-    functions = [its for its in nodes if isinstance(its, ast.FunctionDef)]
+    functions = _functions_of_script(sources)
     later, inner = _reached_from(around, functions, steps), _reached_from([steps], functions, None)
     # The source does not show the calls of a hook, or of the method `forward`.
     of_steps = [steps, *(its for its in functions if its in inner or its not in later)]
@@ -49,6 +46,13 @@ def read_after_batches(names: Collection[str], frame: FrameType) -> list[str]:
     unread = collected - _read_in({node for its in of_steps for node in ast.walk(its)})
     late = unread & _read_in(later)
     return [name for name in names if _last_part(name) in late]
+
+
+def _functions_of_script(sources: ParsedFiles) -> list[ast.FunctionDef]:
+    modules = filter(imports.is_script_module, list(sys.modules))
+    paths = {getattr(sys.modules[name], "__file__", None) or "" for name in modules}
+    nodes = (node for path in paths for node in ast.walk(sources.of_file(path)))
+    return [its for its in nodes if isinstance(its, ast.FunctionDef)]
 
 
 def _loops_behind(frame: FrameType, sources: ParsedFiles) -> tuple[ast.stmt | None, list[ast.stmt]]:
