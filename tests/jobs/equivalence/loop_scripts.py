@@ -203,14 +203,14 @@ def step(model, optimizer, batch, inputs=None):
     return loss
 
 
-def loop_row(more_places="", warns=()):
+def loop_row(more_places=""):
     """Ranks die before each of the first batches of epoch 1, and twice after its last one."""
     places = "rank=0,at=1.1 rank=1,at=1.0 rank=1,at=1.2"
     places += f" rank=0,at=1.after rank=1,at=1.after {more_places}"
-    return row(places, also_on=3, differs_on_fewer=RANDOM, warns=warns)
+    return row(places, also_on=3, differs_on_fewer=RANDOM, warns=())
 
 
-@loop_row(warns=("before the batches of the epoch runs again",))
+@loop_row()
 def code_before_the_batches(job):
     model, optimizer, loader = set_up(job)
     target = copy.deepcopy(model.module).requires_grad_(False).eval()

@@ -32,7 +32,7 @@ OF_FRAMEWORKS = rows_of("framework_scripts")
 ROWS = list(all_rows().values())
 CELLS = [cell for row in ROWS for cell in cells_of(row)]
 SAMPLE = set(sample_of(ROWS))
-WARNINGS = ("these values", "before the batches of the epoch runs again")
+WARNINGS = ("these values",)
 
 
 def case_of(cell: Cell, *, is_quick: bool, is_by_day: bool = True) -> Any:
