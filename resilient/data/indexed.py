@@ -246,7 +246,7 @@ class _Pass:
 
 
 class Indexed:
-    """Implements `Source` for a data set with `__getitem__`.
+    """Implements `Source` for a dataset with `__getitem__`.
 
     Attributes:
         base_seed: the newest seed that the loader has drawn for data workers, or None.

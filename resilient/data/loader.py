@@ -812,7 +812,7 @@ def _per_replica(identity: Mapping[str, Any]) -> int:
 
 
 def arguments_of(loader: DataLoader) -> tuple[Any, int | None, dict[str, Any]]:
-    """Return the data set, the batch size and the other arguments of a DataLoader."""
+    """Return the dataset, the batch size and the other arguments of a DataLoader."""
     names = (*WORKER_OPTIONS, "collate_fn", "pin_memory", "persistent_workers", "generator")
     options = {name: getattr(loader, name) for name in (*names, "in_order")}
     if is_stream(loader.dataset):

@@ -3,9 +3,12 @@ The other pages keep the form that CONTRIBUTING.md describes."""
 
 from __future__ import annotations
 
+import ast
 import re
 import runpy
 from pathlib import Path
+
+import pytest
 
 import resilient
 from resilient.protocol.injections import KINDS, POINTS
@@ -52,3 +55,17 @@ def test_every_exit_code_and_injected_fault_is_explained() -> None:
     assert [code for code in EXIT_CODES.values() if f"\n| {code} |" not in troubleshooting] == []
     injection = (DOCS / "operate/fault-injection.md").read_text()
     assert [word for word in (*KINDS, *POINTS) if f"`{word}`" not in injection] == []
+
+
+@pytest.mark.slow
+def test_the_messages_that_troubleshooting_quotes_exist() -> None:
+    paths = [*(DOCS.parent / "resilient").rglob("*.py"), *(DOCS.parent / "launcher").rglob("*.py")]
+    strings = "\n".join(
+        node.value
+        for path in paths
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Constant) and isinstance(node.value, str)
+    )
+    cells = re.findall(r'^\| (".*?) \|', (DOCS / "operate/troubleshooting.md").read_text(), re.M)
+    quoted = [text for cell in cells for text in re.findall(r'"(.*?)"', cell)]
+    assert quoted and [text for text in quoted if text not in strings] == []

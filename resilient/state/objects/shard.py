@@ -30,7 +30,7 @@ class Shard(Protectable):
         layout: the settings on which the division depends, in any words. A checkpoint with another
             layout is refused.
         derives_late: the framework completes the derived parameters only after the commit.
-            Otherwise the job suspects those that `restored` gives other bits than the commit.
+            Otherwise the job suspects those that differ from the commit after `restored`.
     """
 
     number: int | None = None
