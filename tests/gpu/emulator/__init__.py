@@ -5,6 +5,7 @@ and lets every interpreter of this environment call `activate` when it starts.
 """
 
 import ctypes
+import io
 import os
 import sys
 from importlib.machinery import ModuleSpec, PathFinder
@@ -33,7 +34,8 @@ def usages(directory):
     """
     found, size = [], ctypes.sizeof(Usage)
     for name in os.listdir(directory):
-        with open(os.path.join(directory, name), "rb") as file:
+        # A job would take a file that its setup reads with `open` for an input.
+        with io.FileIO(os.path.join(directory, name)) as file:
             data = file.read(size).ljust(size, b"\0")  # the file may be new
         found.append((int(name.partition("-")[0]), Usage.from_buffer_copy(data)))
     return found

@@ -20,9 +20,10 @@ CHECKPOINT, BEFORE, AFTER = "from a checkpoint", "before the step", "after the s
 RESUMED = {
     "ddp log": {
         "ahead": BEFORE,
-        "updated": AFTER,
-        "bad on a survivor": AFTER,
-        "bad on the victim": AFTER,
+        "updated": CHECKPOINT,
+        "done": AFTER,
+        "bad on a survivor": BEFORE,
+        "bad on the victim": CHECKPOINT,
         "good only on the victim": BEFORE,
     },
     "fsdp arena": {
@@ -37,7 +38,8 @@ RESUMED = {
     "ddp shrink": {"ahead": BEFORE},
     "fsdp arena shrink": {"ahead": BEFORE},
 }
-"""For each kind of job and each window, the place at which the job continues."""
+"""For each kind of job and each window, the place at which the job continues. It continues after
+the step only if each rank has finished it, and if the victim has left its record."""
 
 
 def in_windows(out: Path, habits: str, *windows: str, mutant: str = "") -> campaign.KillResult:
@@ -61,9 +63,10 @@ def test_a_rank_dies_while_the_hosts_are_a_step_ahead(tmp_path, habits):
     )
 
 
-def test_a_rank_that_trusts_its_own_word_gets_wrong_parameters(tmp_path):
-    result = in_windows(tmp_path, "ddp", "ahead", mutant="vote")
-    assert any("parameters" in line for line in result.wrong), result
+def test_a_rank_that_trusts_its_own_word_logs_wrong_parameters(tmp_path):
+    """The job repeats this step in any case, because the other ranks have not finished it."""
+    result = in_windows(tmp_path, "ddp log", "ahead", mutant="vote")
+    assert any(line.endswith("log: bias") for line in result.wrong), result
 
 
 @pytest.mark.slow

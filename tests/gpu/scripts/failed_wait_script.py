@@ -54,7 +54,7 @@ def main(job: resilient.Job) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     group, ones = dist.new_group(timeout=timedelta(minutes=5)), torch.ones(2, device=job.device)
     dist.all_reduce(ones.clone(), group=group)  # all ranks must connect the group
-    job.mark_handled("wait_after_failure")
+    job.mark_handled("wait_after_failure", "tests.support.clock")
     job.protect(model=model, optimizer=optimizer)
     live, struck = job._call.context.protected.live, args.out / "struck"
     while job.generation == 0:

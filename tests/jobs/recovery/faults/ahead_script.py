@@ -29,6 +29,7 @@ def main(job):
     model = fully_shard(net) if args.layout == "fsdp" else nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     counts = resilient.State(of_streams=torch.zeros(4, device=job.device))
+    job.mark_handled("libc")  # it keeps each function that the steps look up
     job.protect(model=model, optimizer=optimizer, counts=counts)
     streams, usual = [torch.cuda.Stream() for _ in range(4)], torch.cuda.current_stream()
     is_faulty = args.with_faults and job.rank == 1

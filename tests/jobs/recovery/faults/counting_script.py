@@ -132,6 +132,7 @@ def main(job: resilient.Job) -> None:
     if "task" in ARGS.collectives:
         job.every(2, lambda: add_one("task"), name="task")
     job.mark_handled("optimizer.<hooks>")  # it only writes to the protected values
+    job.mark_handled("total.value", "total.num_terms")  # a fault may undo their first change
     job.protect(model=model, optimizer=optimizer, total=total, late=late)
     while job.step < (ARGS.steps or ENDLESS):
         step = job.step
