@@ -878,8 +878,9 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
     draft.know(point.step)
     was_young = state.is_young and point.kind is ResumeKind.MEMORY
     draft.set(
-        is_young=(point.kind is ResumeKind.INITIAL or was_young)
-        and not state.has_memory_checkpoint,
+        # A job that begins again has given up the checkpoints that its nodes still have.
+        is_young=point.kind is ResumeKind.INITIAL
+        or (was_young and not state.has_memory_checkpoint),
         stores={g: s for g, s in state.stores.items() if g > plan.generation},
         mismatch=point.mismatch or state.mismatch,
         generation=GenerationState(draft.now_s, draft.state.committed_step),
