@@ -65,6 +65,7 @@ from resilient.state.objects.walk import (
     is_of_runtime,
     variables_of,
 )
+from resilient.state.unsaved.variables import is_container_of_library
 
 _DATA = (list, dict, set, deque, tuple, Tensor, ndarray, SimpleNamespace, Namespace)
 
@@ -476,7 +477,7 @@ class CarriedVariables:
             mark = [glance_at(its) for its in buffers]
             if self._differs(name, loop, mark, ".buffers"):
                 self._findings.suspect(name, place, "changes its buffers", Correction.PROTECT)
-        if self._is_changed(name, value, loop):
+        if self._is_changed(name, value, loop) and not is_container_of_library(name, value):
             correction = Correction.CREATE_EARLY if name in self._made_late else Correction.PROTECT
             is_iterator = hasattr(type(value), "__next__")
             self._findings.note(

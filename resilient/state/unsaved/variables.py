@@ -83,8 +83,9 @@ class GlobalVariables:
             if value is None or id(value) in seen:
                 continue
             seen.add(id(value))
-            borrowed = frozenset[str]() if path else _containers_of_libraries(value)
-            self._roots.append((path, value, frozenset(_variables_in(value)) - borrowed))
+            found = _variables_in(value).items()
+            own = (name for name, its in found if path or not is_container_of_library(name, its))
+            self._roots.append((path, value, frozenset(own)))
             yield self._read(*self._roots[-1])
             while met:
                 code = met.pop()
@@ -103,17 +104,13 @@ class GlobalVariables:
         return path, {name: part for name, part in found if name in names or type(part) in ATOMS}
 
 
-def _containers_of_libraries(module: Any) -> frozenset[str]:
-    """Return the names of the containers that a module has imported from a library, such as the
-    counters of the compiler."""
-    found = _variables_in(module).items()
-    own = {name: part for name, part in found if isinstance(part, (dict, list, set))}
-    others = [its for its in list(sys.modules.values()) if own and type(its) is ModuleType]
-    return frozenset(
-        name
-        for other in others
-        for name in own.keys() & vars(other).keys()
-        if vars(other)[name] is own[name] and not is_of_script(other)
+def is_container_of_library(name: str, value: Any) -> bool:
+    """Return whether a variable is a container that the script has imported from a library, such as
+    the counters of the compiler."""
+    modules = list(sys.modules.values()) if isinstance(value, (dict, list, set)) else []
+    return any(
+        type(its) is ModuleType and vars(its).get(name) is value and not is_of_script(its)
+        for its in modules
     )
 
 

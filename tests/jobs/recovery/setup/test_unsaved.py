@@ -73,6 +73,7 @@ def loss_of(y):
 
 @resilient.train
 def main(job):
+    torch.manual_seed(0)
     inner, net = Net(4, 4), Net(4, 4)
     inner.compile(backend="aot_eager")
     model = nn.parallel.DistributedDataParallel(nn.Sequential(net, inner))
