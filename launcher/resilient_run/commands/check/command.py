@@ -164,6 +164,7 @@ class Checkup:
         self._notes: list[str] = []
         self._suspicions: set[Suspicion] = set()
         self._is_safe = True
+        self._has_kept_size = False  # in the run that was to lose a rank
 
     def run(self) -> int:
         """Print the table and the advice, and return the exit code."""
@@ -253,7 +254,7 @@ class Checkup:
         if options.fixed_size:
             return "--fixed-size"
         is_fixed = options.adapt or options.program or reference.headings[0].is_fixed
-        return "the job keeps its size" if is_fixed else ""
+        return "the job keeps its size" if is_fixed or self._has_kept_size else ""
 
     def _repeat(self) -> Recording:
         """Run the script twice without a fault, measure its noise, and return the first run."""
@@ -350,6 +351,7 @@ class Checkup:
             kind: a key of `ADVICE`.
             fault: the options of `resilient-run` that cause the fault.
         """
+        must_shrink = kind == "fewer"
         if {ADVICE["kill"], ADVICE["kill, samples"]} & set(self._notes):
             kind = "kill"  # what does not even survive a kill is the likely cause later, too
         otherwise = [NOT_ON_FEWER] if kind == "fewer" else []
@@ -358,6 +360,10 @@ class Checkup:
         except RunFailed as error:
             advice = ADVICE.get(f"{kind}, failure", "")
             self._refute(title, "FAILS", f"{title}:\n{error}", advice, *otherwise)
+            return
+        if must_shrink and run.steps and len(run.steps[-1]) == self._num_ranks:
+            self._has_kept_size = True
+            _print_row(title, "does not apply, because the job keeps its size")
             return
         gap, distance = first_gap(reference, run, demand)
         has_parameters = Role.PARAMETER in demand.roles

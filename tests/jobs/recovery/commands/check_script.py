@@ -86,6 +86,8 @@ def main(job):
     options = {"shuffle": "shuffles" in HABITS, "num_workers": int("workers" in HABITS)}
     if "sampler" in HABITS:
         options["sampler"] = torch.utils.data.WeightedRandomSampler(inputs[:, 0].abs(), 100)
+    if "says-batch" in HABITS:
+        options["normalization"] = "batch"
     loader = job.loader(data, 1 if "scales" in HABITS else 5, **options)
     stats = resilient.State(total=0.0, seconds=0.0, count=1)
     average = [param.detach().clone() for param in model.parameters() if "average" in HABITS]
