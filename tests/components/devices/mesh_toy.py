@@ -294,6 +294,7 @@ def main(job: resilient.Job) -> None:
     inject_into_state(job)
     if "NOISE" in os.environ:
         torch.manual_seed(mesh.get_local_rank("dp"))
+    job.mark_handled("ORIGINALS", "model.blocks.2.norm.<hooks>")  # they only cause faults
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
     tell("entries", f"{os.getpid()} {job.generation} {job.rank} {sizes} {job.step}")
     fault(job, "entered")
