@@ -292,6 +292,7 @@ def main(job: resilient.Job) -> None:
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, step_size=3, gamma=0.8)
     loader = job.loader(DATA, BATCH // mesh["dp"].size(), shuffle=True)
     inject_into_state(job)
+    job.mark_handled("ORIGINALS")
     if "NOISE" in os.environ:
         torch.manual_seed(mesh.get_local_rank("dp"))
     job.mark_handled("ORIGINALS", "model.blocks.2.norm.<hooks>")  # they only cause faults
