@@ -122,7 +122,7 @@ def test_a_job_that_is_killed_in_an_upload_continues_from_the_one_before(
     run = launch(*options, **keywords).wait()
     assert run.code == 0 and run.plans()[0].resume_point.step == 4, run.text()
     assert_same_state(run, unbroken(num_ranks=2))
-    assert len(place_of(s3.url).names()) == 1
+    assert len({*place_of(s3.url).names()} - {"results"}) == 1
 
 
 @pytest.mark.slow
@@ -203,4 +203,4 @@ def test_the_lock_is_on_a_file_and_leaves_nothing(launch, tmp_path):
     inode = os.stat(tmp_path / "c" / ".lock").st_ino
     assert any(f":{inode} " in line for line in Path("/proc/locks").read_text().splitlines())
     (job.out / "go").touch()
-    assert job.wait().code == 0 and os.listdir(tmp_path / "c") == ["step-00000020"]
+    assert job.wait().code == 0 and {*os.listdir(tmp_path / "c")} == {"results", "step-00000020"}

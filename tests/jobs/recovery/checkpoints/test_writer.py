@@ -99,7 +99,7 @@ def test_a_job_continues_from_a_checkpoint_that_is_not_on_disk_yet(launch, unbro
     assert run.code == 0, run.text()
     assert run.effects("PublishPlan")[1]["plan"]["resume_point"]["step"] == 12
     assert_same_state(run, unbroken(num_ranks=2))
-    assert sorted(os.listdir(directory)) == ["step-00000012", "step-00000020"]
+    assert sorted(os.listdir(directory)) == ["results", "step-00000012", "step-00000020"]
 
 
 @pytest.mark.slow

@@ -79,13 +79,13 @@ def test_a_hang_that_returns_ends_the_job_before_the_timeout_of_the_first_step(l
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("line", "code"), [("return", 0), ("sys.exit(99)", 99)])
+@pytest.mark.parametrize(("line", "code"), [("return job.stop()", 75), ("sys.exit(99)", 99)])
 def test_the_next_start_trains_on_the_batches_that_the_script_has_left(
     launch, shared_script, unbroken, tmp_path, line, code
 ):
     option = f"--checkpoint-dir={tmp_path / 'checkpoints'}"
     whole, leaving = shared_script(script_with()), shared_script(script_with(after=line))
-    more = ["--memory-checkpoint-every=1"] if code else []  # an exit commits no step
+    more = ["--memory-checkpoint-every=1"] if "exit" in line else []  # an exit commits no step
     first = launch(option, *more, script=leaving, num_ranks=2).wait()
     assert (first.code, first.stdout) == (code, ""), first.text()
     second = launch(option, script=whole, num_ranks=2).wait()

@@ -144,7 +144,9 @@ def wait_for_steps(agents, count: int, seen) -> None:
 
     def step() -> int:
         assert all(agent.status is None for agent in agents), seen()
-        return min(min(status_of(agent)["steps"].values(), default=-1) for agent in agents)
+        with suppress(ConnectionRefusedError):  # the socket exists before its agent listens
+            return min(min(status_of(agent)["steps"].values(), default=-1) for agent in agents)
+        return -1
 
     wait_until(
         lambda: all(list(agent.directory.glob("logs/*/status.sock")) for agent in agents),
