@@ -1,0 +1,21 @@
+"""The extensions of a training process. Each can be deleted, and the kernel imports none of them.
+Begin to read at __init__.py.
+"""
+
+ORDER = (
+    "inject",
+    "trainings",
+    "updates",
+    "storage",
+    "arena",
+    "rehearsal",
+    "exact",
+    "diloco",
+    "script_checks",
+    "verify",
+    "nan",
+    "services",
+    "outages",
+)
+"""The order in which the hooks of the extensions are called. Hooks run collectives, so all ranks
+must use the same order."""

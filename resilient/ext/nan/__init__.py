@@ -1,0 +1,3 @@
+"""Handles values that are not finite, skipped steps and rollbacks.
+Begin to read at __init__.py.
+"""

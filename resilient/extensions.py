@@ -1,0 +1,34 @@
+"""Finds the extensions, so that the kernel need not name any of them.
+
+An extension is a package in `resilient.ext`, in `resilient_run.ext`, or in both. Its `__init__.py`
+has a *factory* for each interface that it implements. A factory returns None if the extension is
+off, and imports the implementation only otherwise. So what is off costs nothing.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import importlib.util
+from types import ModuleType
+from typing import Any
+
+LIBRARY, LAUNCHER = "resilient.ext", "resilient_run.ext"
+
+
+@functools.cache
+def installed(package: str) -> dict[str, ModuleType]:
+    """Return the extensions of `LIBRARY` or `LAUNCHER` by name, in the order of their hooks.
+
+    The folder of an extension may have been deleted. It is then left out.
+    """
+    names = importlib.import_module(package).ORDER
+    found = [name for name in names if importlib.util.find_spec(f"{package}.{name}")]
+    return {name: importlib.import_module(f"{package}.{name}") for name in found}
+
+
+def create(package: str, factory: str, *arguments: Any) -> list[Any]:
+    """Call this factory of each extension that has it, and return the results that are not None."""
+    modules = [module for module in installed(package).values() if hasattr(module, factory)]
+    results = [getattr(module, factory)(*arguments) for module in modules]
+    return [result for result in results if result is not None]
