@@ -29,8 +29,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from resilient.ext.exact.averaging import DeterministicReducer
 from resilient.gradients.batches import GlobalBatch, Microbatch
-from resilient.gradients.exact import DeterministicReducer
 from resilient.process.heap import keep_freed_memory
 
 NUM_LAYERS = 8

@@ -33,12 +33,12 @@ from resilient.errors import (
 )
 
 if TYPE_CHECKING:
-    from resilient.loop.diloco import DiLoCo
-    from resilient.loop.job import Job
+    from resilient.api.job import Job
+    from resilient.ext.diloco.rounds import DiLoCo
+    from resilient.ext.services.orders import Service
+    from resilient.ext.services.versions import Versions, WeightVersion
     from resilient.process.train import train
     from resilient.protocol.mesh.parallel import Parallel
-    from resilient.services.orders import Service
-    from resilient.services.versions import Versions, WeightVersion
     from resilient.state.objects.plain import State
     from resilient.state.objects.protectable import Protectable
     from resilient_run.commands.launch.local import launch
@@ -76,14 +76,14 @@ __all__ = [
     "train",
 ]
 _MODULES = {
-    "DiLoCo": "resilient.loop.diloco",
-    "Job": "resilient.loop.job",
+    "DiLoCo": "resilient.ext.diloco.rounds",
+    "Job": "resilient.api.job",
     "Parallel": "resilient.protocol.mesh.parallel",
     "Protectable": "resilient.state.objects.protectable",
-    "Service": "resilient.services.orders",
+    "Service": "resilient.ext.services.orders",
     "State": "resilient.state.objects.plain",
-    "Versions": "resilient.services.versions",
-    "WeightVersion": "resilient.services.versions",
+    "Versions": "resilient.ext.services.versions",
+    "WeightVersion": "resilient.ext.services.versions",
     "launch": "resilient_run.commands.launch.local",
     "launch_on_ray": "resilient_run.commands.launch.on_ray",
     "train": "resilient.process.train",

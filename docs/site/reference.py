@@ -51,16 +51,16 @@ You need these names only to [write an adapter](../frameworks/adapters.md) for a
 
 API = (
     ("resilient/process/train.py", "train", "resilient.train"),
-    ("resilient/loop/job.py", "Job", "resilient.Job"),
+    ("resilient/api/job.py", "Job", "resilient.Job"),
     ("resilient/data/loader.py", "JobLoader", "The loader"),
     ("resilient/state/objects/plain.py", "State", "resilient.State"),
     ("resilient/state/objects/protectable.py", "Protectable", "resilient.Protectable"),
     ("resilient/protocol/mesh/parallel.py", "Parallel", "resilient.Parallel"),
     ("resilient/gradients/pipeline.py", "Pipeline", "The pipeline"),
-    ("resilient/services/versions.py", "Versions", "resilient.Versions"),
-    ("resilient/services/versions.py", "WeightVersion", "resilient.WeightVersion"),
-    ("resilient/services/orders.py", "Service", "resilient.Service"),
-    ("resilient/loop/diloco.py", "DiLoCo", "resilient.DiLoCo"),
+    ("resilient/ext/services/versions.py", "Versions", "resilient.Versions"),
+    ("resilient/ext/services/versions.py", "WeightVersion", "resilient.WeightVersion"),
+    ("resilient/ext/services/orders.py", "Service", "resilient.Service"),
+    ("resilient/ext/diloco/rounds.py", "DiLoCo", "resilient.DiLoCo"),
     ("launcher/resilient_run/commands/launch/local.py", "launch", "resilient.launch"),
     (
         "launcher/resilient_run/commands/launch/on_ray.py",

@@ -27,9 +27,9 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
+from resilient.checks.suspicions import suspect
 from resilient.code.shelf import Shelf, changed_inputs_of, inputs_of, set_up_ends_of
 from resilient.code.version import MAX_FILE_BYTES, Folders, checksum
-from resilient.evidence.suspicions import suspect
 from resilient.imports import is_library
 from resilient.patches import around, patch
 from resilient.system_calls import memfd_create

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 import msgspec
 from torch.utils.data import BatchSampler, DataLoader
 
+from resilient.checks.suspicions import suspect
 from resilient.data.beside.passes import NO_CYCLE
 from resilient.data.contents import BatchChecksum, describe_samples
 from resilient.data.interfaces import Division, Hooks, Position
@@ -37,7 +38,6 @@ from resilient.data.samples import checksum_of_samples
 from resilient.data.sampling import OR_KEEP, UNEQUAL_SHARDS, DrawStart, EpochSampler, Shuffler
 from resilient.data.variables import Values
 from resilient.errors import CheckpointCorrupt, ConfigError
-from resilient.evidence.suspicions import suspect
 from resilient.gradients.batches import (
     Dealer,
     GlobalBatch,

@@ -30,6 +30,7 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
+from resilient.checks.suspicions import suspect
 from resilient.data import libraries
 from resilient.data.beside.passes import NO_CYCLE
 from resilient.data.contents import describe_samples
@@ -40,7 +41,6 @@ from resilient.data.same_samples.probe import has_same_samples
 from resilient.data.splitting import is_stream, takes
 from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
-from resilient.evidence.suspicions import suspect
 from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.notices import warn
 from resilient.state.gather import broadcast, gather_words, maxima, reduce_words

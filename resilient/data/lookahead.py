@@ -23,12 +23,12 @@ from contextlib import nullcontext, suppress
 from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
+from resilient.checks.suspicions import suspect
 from resilient.data.contents import BatchChecksum, checksum_of, deep_copy
 from resilient.data.interfaces import Hooks
 from resilient.data.processes import LoadRequest, WorkerRandom
 from resilient.data.variables import Values
 from resilient.errors import ConfigError
-from resilient.evidence.suspicions import suspect
 from resilient.state.small_state.rng import Generators, RandomState
 from resilient.torch_private.data_loader import DataWorkerDied
 

@@ -36,10 +36,10 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
+from resilient.checks.suspicions import suspect
 from resilient.data.contents import BatchChecksum, checksum_of
 from resilient.data.variables import Values, VariableWatch, Writes
 from resilient.errors import ConfigError
-from resilient.evidence.suspicions import suspect
 from resilient.notices import warn
 from resilient.patches import around, patch
 from resilient.state.objects.plain import Fields

@@ -30,10 +30,10 @@ from typing import Any
 import numpy
 from torch import Tensor, nn
 
+from resilient.checks.suspicions import suspect
 from resilient.data.contents import Hasher, is_part
 from resilient.data.libraries import properties_of
 from resilient.errors import ConfigError
-from resilient.evidence.suspicions import suspect
 from resilient.state.objects.plain import Fields
 from resilient.state.objects.values import Converter, dump, fill, is_generator, load
 from resilient.state.objects.walk import is_of_runtime

@@ -33,12 +33,12 @@ from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import find_expert, is_averaged_by_fsdp
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
+from resilient.ext.exact.averaging import DeterministicReducer
+from resilient.ext.exact.checks import SelfCheck, check_arithmetic
 from resilient.gradients.allreduce import AllreduceReducer
 from resilient.gradients.backward import BackwardHooks, DdpWatch
 from resilient.gradients.batches import GlobalBatch, mix
 from resilient.gradients.bucket_order import BucketOrder
-from resilient.gradients.exact import DeterministicReducer
-from resilient.gradients.exact_checks import SelfCheck, check_arithmetic
 from resilient.gradients.weight_checks import WeightChecks
 from resilient.gradients.weights import LossWeights
 from resilient.notices import warn
@@ -51,7 +51,7 @@ class Gradients:
     """Averages the gradients of all data-parallel modules in one generation.
 
     Attributes:
-        group: the process group of DDP, if the ranks train in groups; see loop/diloco.py.
+        group: the process group of DDP, if the ranks train in groups; see ext/diloco/rounds.py.
         weights: applies the weight of the current microbatch.
         wrappers: the newest DDP module of each model that the script may wrap again.
         forms: the result of `describe_wrapper` for each of them. The tuple is replaced.

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from resilient.checks.reads import NUM_STEPS
+from resilient.checks.suspicions import is_covered
 from resilient.data.beside.consumers import IteratorCall, Place, is_in_body
 from resilient.data.beside.passes import Passes
 from resilient.data.kept import AnyLoader, KeptLoader, starts_over
@@ -27,7 +27,7 @@ from resilient.data.variables import REMAKE, Writes
 from resilient.devices.device import chain
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
-from resilient.evidence.suspicions import is_covered
+from resilient.ext.script_checks.reads import NUM_STEPS
 from resilient.gradients.batches import GlobalBatch
 from resilient.imports import is_script_module
 from resilient.loop.context import NoAgent, ProcessContext

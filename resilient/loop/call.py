@@ -28,8 +28,6 @@ from resilient import migration
 from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader
-from resilient.checks.reads import OtherReads
-from resilient.checks.script import ScriptChecks
 from resilient.code.loading import CODE
 from resilient.data import libraries, samples
 from resilient.data.kept import AnyLoader, KeptLoader
@@ -40,17 +38,23 @@ from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
-from resilient.evidence.recomputation import Evidence
+from resilient.ext.diloco.rounds import DiLoCo, Rounds
+from resilient.ext.nan.call import Anomalies
+from resilient.ext.script_checks.evidence.recomputation import Evidence
+from resilient.ext.script_checks.reads import OtherReads
+from resilient.ext.script_checks.script import ScriptChecks
+from resilient.ext.services.orders import Load, Loaded, Service
+from resilient.ext.services.publishing import VersionWriter
+from resilient.ext.services.versions import Versions
+from resilient.ext.services.waiting import ServiceWaits
+from resilient.ext.storage.final_weights import Result
 from resilient.gradients.pipeline import Pipeline
 from resilient.gradients.wrappers import GradientState, with_hook_states
 from resilient.loop import choices, epochs, sections
-from resilient.loop.anomalies import Anomalies
 from resilient.loop.batch_hooks import BatchHooks
 from resilient.loop.between_steps.monitors import Monitors
 from resilient.loop.context import NoAgent, ProcessContext
-from resilient.loop.diloco import DiLoCo, Rounds
 from resilient.loop.framework_loop import FrameworkLoop
-from resilient.loop.result import Result
 from resilient.loop.steps import Steps
 from resilient.notices import warn
 from resilient.protocol import events as ev
@@ -59,10 +63,6 @@ from resilient.protocol.activity import Activity
 from resilient.protocol.check_records import TRIAL_SEED
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import ResumeKind
-from resilient.services.orders import Load, Loaded, Service
-from resilient.services.publishing import VersionWriter
-from resilient.services.versions import Versions
-from resilient.services.waiting import ServiceWaits
 from resilient.setup import first_call, first_weights, roll_backs, starts
 from resilient.setup.build import modules_in
 from resilient.setup.first_values import FirstValues, restored_ids

@@ -14,10 +14,11 @@ from weakref import WeakKeyDictionary
 
 import torch
 
-from resilient.checks.repetition import Repetitions
 from resilient.data.sources import ShardCache
 from resilient.errors import Interrupted
-from resilient.loop.injector import Injector
+from resilient.ext.inject.injector import Injector
+from resilient.ext.services.orders import OrderBook
+from resilient.ext.verify.repetition import Repetitions
 from resilient.loop.metrics import MetricsLog
 from resilient.protocol import wire
 from resilient.protocol.check_records import TrialRun
@@ -25,7 +26,6 @@ from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.page import Page
 from resilient.protocol.startup import CheckpointOptions
-from resilient.services.orders import OrderBook
 from resilient.setup.build import BuildCache
 from resilient.setup.first_call import FirstCall
 from resilient.state.objects.fills import Record

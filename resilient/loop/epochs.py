@@ -43,11 +43,11 @@ from resilient.data.beside.passes import PassGroup
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
+from resilient.ext.storage.final_weights import Result
 from resilient.gradients.batches import batch_seed
 from resilient.imports import instruction_at
 from resilient.loop.context import ProcessContext
 from resilient.loop.new_loaders import NewLoaders
-from resilient.loop.result import Result
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol.model import ResumeKind
 from resilient.setup import repeated_saves

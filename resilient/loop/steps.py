@@ -73,6 +73,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from resilient import imports
+from resilient.checks.suspicions import suspect
 from resilient.devices import nccl, timeouts
 from resilient.devices.device import is_capturing
 from resilient.devices.gate import Gate, has_gate
@@ -80,12 +81,11 @@ from resilient.devices.generation import GenerationContext
 from resilient.devices.step_clock import StepClock
 from resilient.devices.streams import side_streams
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
-from resilient.evidence.suspicions import suspect
+from resilient.ext.diloco.rounds import Rounds
 from resilient.gradients.averaging import Gradients
 from resilient.loop.between_steps.body import LoopBody
 from resilient.loop.between_steps.call_sites import CallSite
 from resilient.loop.context import ProcessContext
-from resilient.loop.diloco import Rounds
 from resilient.loop.metrics import LineQueue
 from resilient.loop.sections import AFTER_BATCHES, Section, Sections
 from resilient.loop.votes import ABORT_WAIT_S, Votes

@@ -19,13 +19,13 @@ from msgspec.structs import replace
 from resilient.devices import groups, nccl
 from resilient.devices.device import chain
 from resilient.errors import CheckpointCorrupt, CheckpointError
+from resilient.ext.services.waiting import service_of
 from resilient.gradients import allreduce
 from resilient.imports import user_line
 from resilient.loop import votes
 from resilient.outages import outage_of
 from resilient.patches import around, patch
 from resilient.protocol.model import BadBatch, BadCheckpoint, ErrorInfo, Harm
-from resilient.services.waiting import service_of
 from resilient.state.moving import transfer
 from resilient.stderr import shortened
 from resilient.torch_private import gloo, waits

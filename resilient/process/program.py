@@ -15,7 +15,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from resilient.adapter import Program
 from resilient.adapter import registry as adapters
-from resilient.loop.job import call_of
+from resilient.api.job import call_of
 from resilient.notices import warn
 from resilient.process import failure
 from resilient.process.train import job_of_trainer, train

@@ -33,15 +33,15 @@ from resilient.devices.device import free_memory
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import watch_meshes
 from resilient.errors import ConfigError, Interrupted
+from resilient.ext.inject.injector import Injector
+from resilient.ext.services.orders import OrderBook
 from resilient.imports import user_line
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
-from resilient.loop.injector import Injector
 from resilient.patches import around, patch
 from resilient.protocol import wire
 from resilient.protocol.model import DEVICE_LOST_EXIT_CODE, ResumeKind, ResumePoint
 from resilient.protocol.page import Page
-from resilient.services.orders import OrderBook
 from resilient.state.protect import Protected
 from resilient.stderr import one_line, say
 from resilient.torch_private import ddp

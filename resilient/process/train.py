@@ -32,6 +32,8 @@ from msgspec.structs import replace
 
 from resilient import imports
 from resilient.adapter import registry as adapters
+from resilient.api.job import Job
+from resilient.checks import suspicions
 from resilient.code.loading import CODE
 from resilient.data import libraries
 from resilient.devices import groups, nccl, timeouts
@@ -46,17 +48,18 @@ from resilient.errors import (
     ResilientError,
     UnsupportedFormat,
 )
-from resilient.evidence import recomputation, suspicions
+from resilient.ext.diloco.rounds import DiLoCo
+from resilient.ext.inject.injector import Injector
+from resilient.ext.script_checks.evidence import recomputation
+from resilient.ext.services.orders import OrderBook
+from resilient.ext.services.waiting import service_of
 from resilient.host_memory import private_bytes
 from resilient.loop.batch_hooks import bad_batch_of
 from resilient.loop.between_steps.call_sites import site_of_error
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
-from resilient.loop.diloco import DiLoCo
 from resilient.loop.epochs import AlreadyReturned
 from resilient.loop.framework_loop import FrameworkLoop
-from resilient.loop.injector import Injector
-from resilient.loop.job import Job
 from resilient.loop.metrics import MetricsLog
 from resilient.notices import warn
 from resilient.outages import outage_of
@@ -99,8 +102,6 @@ from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
-from resilient.services.orders import OrderBook
-from resilient.services.waiting import service_of
 from resilient.setup import profilers, roll_backs, starts
 from resilient.setup.first_values import FirstValues
 from resilient.state.committed_step.live import FIRST_STEPS

@@ -1,7 +1,7 @@
 """The messages about numbers that are wrong, although no process has failed.
 
 A rank that finds an *anomaly* leaves its generation, and reports it. The leader answers with the
-*precautions* of the next generation. loop/anomalies.py tells the part of the ranks, and
+*precautions* of the next generation. ext/nan/call.py tells the part of the ranks, and
 decisions/job/anomalies.py that of the leader.
 """
 
@@ -105,7 +105,7 @@ class WrongStep(Struct, frozen=True, tag=True):
 
 
 class NextRun(enum.Enum):
-    """The runs of a step that follow its first one; see checks/repetition.py."""
+    """The runs of a step that follow its first one; see ext/verify/repetition.py."""
 
     FIRST_PARTNER = "first partner"
     SECOND_PARTNER = "second partner"
@@ -168,7 +168,7 @@ class Rereading(Struct, frozen=True, tag=True):
 
 
 class Suspicion(NamedTuple):
-    """A value that a recovery may not restore; see resilient/evidence/suspicions.py."""
+    """A value that a recovery may not restore; see resilient/checks/suspicions.py."""
 
     name: str
     why: str

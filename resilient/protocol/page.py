@@ -13,7 +13,7 @@ The page has five parts:
   it; see process/watcher.py.
 * The *times* of the newest steps say how long the rank has worked, and how long it has waited for
   the other ranks.
-* The *services* are the sums of `job.wait` for each name; see services/waiting.py.
+* The *services* are the sums of `job.wait` for each name; see ext/services/waiting.py.
 * The *records* and *areas* keep the small state of the rank at the last steps, such as its random
   number generators. No other rank could provide this state after a fault. The next node has a copy
   of this part; see peer_page.py.

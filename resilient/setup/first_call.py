@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.distributed import Store
 from torch.optim import Optimizer
 
+from resilient.checks.suspicions import suspect
 from resilient.errors import ConfigError
-from resilient.evidence.suspicions import suspect
 from resilient.state.objects.protectable import Replicated
 
 NAME = "job.first_call"

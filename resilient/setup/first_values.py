@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.optim import Optimizer
 
-from resilient.evidence.suspicions import suspect
+from resilient.checks.suspicions import suspect
 from resilient.packages import Packages
 from resilient.patches import around, patch
 from resilient.setup import switches

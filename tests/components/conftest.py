@@ -38,7 +38,7 @@ def nothing_left_of_data_workers() -> Iterator[None]:
 def loops_may_carry_observations(monkeypatch) -> None:
     """The loops of these tests collect what they see in lists, which a job would refuse. A module
     that tests this refusal overrides the fixture."""
-    monkeypatch.setattr("resilient.checks.carried.CarriedVariables.look", lambda *_: [])
+    monkeypatch.setattr("resilient.ext.script_checks.carried.CarriedVariables.look", lambda *_: [])
 
 
 @pytest.fixture

@@ -30,8 +30,8 @@ from typing import Any, NoReturn
 import torch
 
 from resilient import imports, notices
+from resilient.checks import suspicions
 from resilient.devices import nccl
-from resilient.evidence import suspicions
 from resilient.process import train
 from resilient.process.agent_client import AgentClient
 from resilient.process.trainings.sequence import Trainings

@@ -166,7 +166,7 @@ MUTANTS = {
         "test_a_checkpoint_stays_under_the_rule_by_which_it_was_written[disk]",
     ),
     "a load of the best weights is not noticed": Mutant(
-        "resilient/loop/result.py",
+        "resilient/ext/storage/final_weights.py",
         old="self._keep(is_sure=True)",
         new="pass",
         killer="tests/jobs/recovery/stopping/test_starts.py::"

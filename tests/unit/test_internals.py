@@ -48,8 +48,8 @@ def missing_in(text: str) -> list[str]:
 
 
 def test_a_wrong_file_or_name_is_found() -> None:
-    text = "`loop/job.py`: `Job.protect`, `Job.gone`, `job.protect()`. `gone.py`: `Job`."
-    assert missing_in(text) == ["Job.gone in loop/job.py", "gone.py", "Job in gone.py"]
+    text = "`api/job.py`: `Job.protect`, `Job.gone`, `job.protect()`. `gone.py`: `Job`."
+    assert missing_in(text) == ["Job.gone in api/job.py", "gone.py", "Job in gone.py"]
     assert [page.stem for page in PAGES] == ["batch", "sigkill", "tensor"]
 
 

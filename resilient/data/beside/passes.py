@@ -29,10 +29,10 @@ from typing import Any, NamedTuple, NoReturn, Protocol
 
 import msgspec
 
+from resilient.checks.suspicions import suspect
 from resilient.data.beside import consumers
 from resilient.data.beside.consumers import IteratorCall, Place
 from resilient.errors import ConfigError
-from resilient.evidence.suspicions import suspect
 from resilient.state.small_state.rng import RandomState
 
 NO_CYCLE = "write a generator with `while True: yield from loader` in place of itertools.cycle"

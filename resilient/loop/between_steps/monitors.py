@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from resilient.checks.verifier import Verifier
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
-from resilient.loop.between_steps.disk_trigger import DiskTrigger
+from resilient.ext.storage.disk_trigger import DiskTrigger
+from resilient.ext.verify.verifier import Verifier
 from resilient.loop.context import ProcessContext
 from resilient.loop.epochs import AlreadyReturned
 from resilient.loop.steps import StepPhase, Steps
@@ -20,7 +20,7 @@ from resilient.protocol.check_records import CUT
 from resilient.state.small_state.rank_state import is_comparison_due
 
 if TYPE_CHECKING:
-    from resilient.checks.recorder import Recorder
+    from resilient.ext.inject.recorder import Recorder
 
 
 class Monitors:
@@ -79,7 +79,7 @@ class Monitors:
         context, generation, steps = self._context, self._generation_context, self._steps
         if (trial := context.trial) is None:
             return
-        from resilient.checks.recorder import Recorder  # it imports the slow compiler of torch
+        from resilient.ext.inject.recorder import Recorder  # it imports the slow compiler of torch
 
         name = f"{generation.generation}-{generation.rank}"
         recorder = self._recorder = Recorder(trial, objects, name, lambda: steps.step)

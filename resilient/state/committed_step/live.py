@@ -126,7 +126,7 @@ class LiveState:
     @property
     def keeps_copy(self) -> bool:
         """Whether each commit copies the tensor state to host memory, because the script changes it
-        all through a step. See loop/diloco.py."""
+        all through a step. See ext/diloco/rounds.py."""
         return self._context.local_group is not None
 
     def has_step(self, step: int) -> bool:

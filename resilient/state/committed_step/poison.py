@@ -6,7 +6,7 @@ purpose, as masks, observers and best losses do. A batch that the script skips a
 
 **Each copy is scanned before it counts as a checkpoint,** in memory or on disk. The next node and
 the bucket get only such copies. So a healthy step pays nothing, and only the state with which the
-ranks train can be poisoned. loop/anomalies.py tells what the job does then.
+ranks train can be poisoned. ext/nan/call.py tells what the job does then.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from resilient.checks.suspicions import suspect
 from resilient.errors import CheckpointMissing, ConfigError
-from resilient.evidence.suspicions import suspect
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.disk import DiskSaver

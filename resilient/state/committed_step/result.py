@@ -2,7 +2,7 @@
 
 The *result* of a training is the state that its last step has left. A script may overwrite it, for
 example with its best weights. So a job with a checkpoint directory sets the result aside first.
-loop/result.py finds the moments for this.
+ext/storage/final_weights.py finds the moments for this.
 """
 
 from __future__ import annotations

@@ -13,8 +13,8 @@ from functools import partial
 import msgspec
 
 from resilient import migration
+from resilient.checks.suspicions import suspect
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
-from resilient.evidence.suspicions import suspect
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.protocol.ranks import describe, from_spans

@@ -27,8 +27,8 @@ from torch import Tensor, UntypedStorage
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from resilient.checks.suspicions import suspect
 from resilient.errors import ConfigError
-from resilient.evidence.suspicions import suspect
 from resilient.state.encoding import Node, Put, check_tensor, encode, pack
 from resilient.state.objects.optimizer_values import (
     TAG,

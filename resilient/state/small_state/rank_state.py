@@ -36,8 +36,8 @@ import torch.distributed as dist
 from msgspec.structs import replace
 from torch import Tensor, nn
 
+from resilient.checks.suspicions import suspect
 from resilient.errors import ConfigError, ResilientError
-from resilient.evidence.suspicions import suspect
 from resilient.protocol.anomalies import LostRecords
 from resilient.protocol.model import StateCopy
 from resilient.protocol.node_memory.loose import RECEIVED, LooseImages

@@ -37,8 +37,8 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from resilient.checks.suspicions import suspect
 from resilient.errors import ConfigError
-from resilient.evidence.suspicions import suspect
 from resilient.state.objects.attributes import MODELS, Attributes
 from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.plain import Fields, has_state_dict

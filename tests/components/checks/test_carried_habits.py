@@ -24,8 +24,8 @@ from torch import nn
 from tqdm import tqdm, trange
 
 import resilient
-from resilient.checks.carried import CarriedVariables, refusal_of
-from resilient.evidence import suspicions
+from resilient.checks import suspicions
+from resilient.ext.script_checks.carried import CarriedVariables, refusal_of
 
 log = logging.getLogger(__name__)
 DATA = list(torch.arange(24.0).view(6, 4))
@@ -60,7 +60,7 @@ class Batches:
 
 
 class FakeJob:
-    __module__ = "resilient.loop.job"
+    __module__ = "resilient.api.job"
     rank = step = 0
     epochs = staticmethod(range)
     section = staticmethod(nullcontext)

@@ -6,7 +6,7 @@ import sys
 import time
 from types import FunctionType, SimpleNamespace
 
-from resilient.checks.carried.late_reads import read_after_batches
+from resilient.ext.script_checks.carried.late_reads import read_after_batches
 
 HOOKED, DURATIONS, SHOWN, PREDICTIONS, RECENT = [], [], [], [], []
 trainer = SimpleNamespace(summed=0.0)

@@ -8,7 +8,7 @@ from collections import UserDict, namedtuple
 import numpy
 import torch
 
-from resilient.checks.loans import BorrowedInputs, OwnInputs, StepInput
+from resilient.ext.verify.loans import BorrowedInputs, OwnInputs, StepInput
 from resilient.state.encoding import decode, encode
 
 Pair = namedtuple("Pair", "tokens names")

@@ -10,10 +10,10 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from resilient.checks import repetition
-from resilient.checks.loans import BorrowedInputs
-from resilient.checks.repetition import CheckSite, Repetitions
 from resilient.devices.generation import GenerationContext
+from resilient.ext.verify import repetition
+from resilient.ext.verify.loans import BorrowedInputs
+from resilient.ext.verify.repetition import CheckSite, Repetitions
 from resilient.protocol.anomalies import FirstResult, NextRun, Partners, Precautions, WrongStep
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import ResumeKind, ResumePoint

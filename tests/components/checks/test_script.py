@@ -25,8 +25,8 @@ from torch.utils.data import (
 )
 
 import resilient
+from resilient.checks import suspicions
 from resilient.errors import ConfigError
-from resilient.evidence import suspicions
 
 DATA = TensorDataset(torch.randn(64, 4), torch.randint(0, 2, (64,)))
 

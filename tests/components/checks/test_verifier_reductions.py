@@ -9,9 +9,9 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 
-from resilient.checks.repetition import CheckSite, Repetitions
-from resilient.checks.verifier import Verifier
 from resilient.devices.generation import GenerationContext
+from resilient.ext.verify.repetition import CheckSite, Repetitions
+from resilient.ext.verify.verifier import Verifier
 from resilient.protocol.anomalies import Precautions
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state import gather

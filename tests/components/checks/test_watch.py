@@ -7,8 +7,8 @@ from contextlib import closing
 import torch
 from torch import nn
 
-from resilient.checks.watch import StepWatch
 from resilient.devices.generation import GenerationContext
+from resilient.ext.nan.watch import StepWatch
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumeKind, ResumePoint
 

@@ -14,7 +14,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 from resilient.errors import ConfigError
-from resilient.gradients import buckets
+from resilient.ext.exact import buckets
 from tests.components.gradients.stepping import BatchSchedule, Stepper, in_microbatches
 from tests.components.ranks import run_ranks
 from tests.support.forms import slow

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from resilient.errors import ConfigError
-from resilient.gradients.exact_checks import check_arithmetic
+from resilient.ext.exact.checks import check_arithmetic
 from resilient.torch_private.tensors import deterministic_kernels
 from tests.components.gradients.stepping import CPU, Stepper, in_microbatches
 from tests.components.ranks import run_ranks

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from resilient.errors import ConfigError
-from resilient.loop.injector import InjectedError, Injector
+from resilient.ext.inject.injector import InjectedError, Injector
 from resilient.protocol.injections import (
     KINDS,
     OF_GRADIENTS,
@@ -168,7 +168,7 @@ def start(text: str, ticks: str = "") -> subprocess.Popen[bytes]:
     code = f"""
         import sys, threading, time
         sys.path.insert(0, {str(Path(__file__).parents[3])!r})
-        from resilient.loop.injector import Injector
+        from resilient.ext.inject.injector import Injector
         def tick():
             if {ticks!r}:
                 with open({ticks!r}, "a") as file:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from resilient.errors import Interrupted
-from resilient.loop.injector import Injector
+from resilient.ext.inject.injector import Injector
 from resilient.protocol.model import LinkResult, Member, NodeResult, Slot, Worker
 from resilient.protocol.page import Page
 from resilient_run.workers.injected_faults import InjectedFaults

@@ -19,12 +19,12 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
+from resilient.checks import suspicions
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
-from resilient.evidence import suspicions
+from resilient.ext.inject.injector import Injector
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
-from resilient.loop.injector import Injector
 from resilient.loop.votes import VotePlace
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected

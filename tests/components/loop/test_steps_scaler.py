@@ -11,11 +11,11 @@ from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import TensorDataset
 
+from resilient.api.job import Job
 from resilient.devices.generation import GenerationContext
+from resilient.ext.inject.injector import Injector
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
-from resilient.loop.injector import Injector
-from resilient.loop.job import Job
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
 from tests.components.ranks import run_ranks

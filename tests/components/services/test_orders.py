@@ -18,8 +18,8 @@ import torch
 from safetensors.torch import save_file
 
 from resilient.errors import ConfigError
-from resilient.services.orders import KEPT_STEPS, OrderBook, Service
-from resilient.services.versions import WeightVersion
+from resilient.ext.services.orders import KEPT_STEPS, OrderBook, Service
+from resilient.ext.services.versions import WeightVersion
 from resilient_run.services import specs
 from resilient_run.services.desk import ServiceDesk
 from resilient_run.services.instance import InstanceLimits

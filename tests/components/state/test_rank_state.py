@@ -23,8 +23,8 @@ import torch
 from torch import nn
 
 import resilient
+from resilient.checks import suspicions
 from resilient.errors import ConfigError
-from resilient.evidence import suspicions
 from resilient.protocol.anomalies import LostRecords
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import AREA_BYTES, Page

@@ -1,6 +1,6 @@
 """The causes of NaN in a simulated job, and what the ranks find in a step.
 
-As in resilient/loop/anomalies.py, nobody looks at an ordinary step. Its NaN poisons the state, and
+As in resilient/ext/nan/call.py, nobody looks at an ordinary step. Its NaN poisons the state, and
 each state that is made from it. Only a copy or the end of the training shows the poison.
 """
 

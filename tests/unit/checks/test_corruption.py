@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from resilient.checks.corruption import MAX_SUSPECTS, find_mismatch, is_caused_by_script
+from resilient.ext.verify.corruption import MAX_SUSPECTS, find_mismatch, is_caused_by_script
 from resilient.protocol.model import Mismatch
 
 UNDECIDED = Mismatch(5, "w", checksums=(7, 8))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from resilient.checks.origin import Sighting, find_origin
+from resilient.ext.nan.origin import Sighting, find_origin
 
 RECEIVED = Sighting(in_state="weight")
 

@@ -22,8 +22,8 @@ from subprocess import DEVNULL
 
 import msgspec
 
+from resilient.checks.suspicions import describe, without
 from resilient.errors import ConfigError
-from resilient.evidence.suspicions import describe, without
 from resilient.protocol.anomalies import Suspicion
 from resilient.protocol.check_records import (
     VARIABLE,

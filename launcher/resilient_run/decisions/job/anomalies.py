@@ -4,11 +4,11 @@
 knows since when the other copies are wrong, so the job gives them all up.
 
 The ranks then repeat the steps, and name the wrong step and its ranks if it comes again (see
-loop/anomalies.py). From there on, it is a symptom like any other error. It counts for the record of
+ext/nan/call.py). From there on, it is a symptom like any other error. It counts for the record of
 its machine. If it comes twice, machines.py runs it on other hardware. Only if it follows the work,
 or if there is no other hardware, does the user's choice apply: the job ends, or skips the step.
 
-A rank that other devices have outvoted (checks/repetition.py) takes the same way. But if this
+A rank that other devices have outvoted (ext/verify/repetition.py) takes the same way. But if this
 symptom follows its rank, the step was right, and only the comparison was unfair. The job goes on.
 """
 

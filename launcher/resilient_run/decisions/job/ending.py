@@ -42,7 +42,7 @@ MAX_BACK_OFF_S = 30
 """The back-off after a failed write grows by one second with each failure, up to this time."""
 
 NUM_CHECKED_STEPS = 2
-"""The ranks check the script in this many steps; see resilient/checks/script.py."""
+"""The ranks check the script in this many steps; see resilient/ext/script_checks/script.py."""
 
 _CLAIM_THE_DISK = (Outcome.DONE, Outcome.DRAINED)
 """The outcomes whose exit codes say that the newest step is on disk."""

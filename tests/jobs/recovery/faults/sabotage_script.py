@@ -13,8 +13,8 @@ import torch
 from torch.distributed import distributed_c10d
 
 from resilient import Job
+from resilient.checks import suspicions
 from resilient.devices import groups, nccl
-from resilient.evidence import suspicions
 from resilient.torch_private.process_groups import backend_of
 from tests.support.waiting import wait_at_gate
 

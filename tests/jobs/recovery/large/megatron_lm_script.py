@@ -16,7 +16,7 @@ from megatron.core import parallel_state
 from megatron.training import checkpointing, get_train_state, losses, training
 from msgspec.structs import replace
 
-from resilient.evidence import suspicions
+from resilient.checks import suspicions
 from resilient.protocol import startup
 from tests.jobs.recovery.large import probe
 from tests.support.step_gate import wait_for_step

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, DistributedSampler
 
 import resilient
-from resilient.services import publishing
+from resilient.ext.services import publishing
 from tests.jobs.recovery.services import engine
 
 parser = argparse.ArgumentParser()

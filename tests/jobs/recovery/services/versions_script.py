@@ -13,7 +13,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.services import publishing
+from resilient.ext.services import publishing
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path)

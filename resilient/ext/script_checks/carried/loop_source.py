@@ -7,17 +7,6 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeGuard
 
-from resilient.checks.carried.source_writes import (
-    FORMS,
-    POSITION,
-    caches_in,
-    clocks_in,
-    places_in,
-    positions_in,
-    positions_of,
-    used_by,
-    written_in,
-)
 from resilient.checks.liveness import (
     FUNCTIONS,
     LiveVariables,
@@ -27,6 +16,17 @@ from resilient.checks.liveness import (
     read_by,
     remembered,
     stored,
+)
+from resilient.ext.script_checks.carried.source_writes import (
+    FORMS,
+    POSITION,
+    caches_in,
+    clocks_in,
+    places_in,
+    positions_in,
+    positions_of,
+    used_by,
+    written_in,
 )
 
 _HANDLE = re.compile(r"\.submit\(|(Thread|Process|Popen|async_save)\(|async_op=True")

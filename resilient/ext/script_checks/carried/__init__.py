@@ -4,7 +4,7 @@ positions.py looks at the position of the loop itself, and corrections.py words 
 other modules read the source.
 """
 
-from resilient.checks.carried.corrections import refusal_of
-from resilient.checks.carried.variables import CarriedVariables
+from resilient.ext.script_checks.carried.corrections import refusal_of
+from resilient.ext.script_checks.carried.variables import CarriedVariables
 
 __all__ = ["CarriedVariables", "refusal_of"]

@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from resilient.checks.carried.helpers import UNKNOWN, value_of
 from resilient.checks.liveness import FUNCTIONS, Loop, Names, forget_results
+from resilient.ext.script_checks.carried.helpers import UNKNOWN, value_of
 from resilient.state.objects.walk import ATOMS
 
 _SETTINGS = re.compile(r"(self\.)?(args|cfg|config|opts?|options|hparams)\b")

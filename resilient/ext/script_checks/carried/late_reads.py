@@ -16,9 +16,9 @@ from collections.abc import Collection, Iterable
 from types import FrameType
 
 from resilient import imports
-from resilient.checks.carried import source_writes
-from resilient.checks.carried.helpers import ParsedFiles
 from resilient.checks.liveness import loops_around
+from resilient.ext.script_checks.carried import source_writes
+from resilient.ext.script_checks.carried.helpers import ParsedFiles
 from resilient.protocol.startup import read_settings
 
 _WITHOUT_READING = ("append", "extend", "clear")

@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from resilient.checks import suspicions
 from resilient.data.kept import (
     AnyLoader,
     KeptIterator,
@@ -32,14 +33,13 @@ from resilient.data.kept import (
 from resilient.data.loader import JobLoader
 from resilient.data.reader import is_builtin_iterator
 from resilient.errors import ConfigError
-from resilient.evidence import suspicions
+from resilient.ext.services.orders import Service
+from resilient.ext.services.versions import Versions, WeightVersion
 from resilient.gradients.pipeline import Pipeline
 from resilient.loop.between_steps.call_sites import site_of
 from resilient.loop.call import TrainCall
 from resilient.loop.framework_loop import adapt
 from resilient.loop.sections import Task
-from resilient.services.orders import Service
-from resilient.services.versions import Versions, WeightVersion
 from resilient.setup.build import name_of
 
 Result = TypeVar("Result")

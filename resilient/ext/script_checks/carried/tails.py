@@ -13,8 +13,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from resilient.checks.carried.helpers import UNKNOWN, ParsedFiles, is_helper, value_of
 from resilient.checks.liveness import FUNCTIONS, stored
+from resilient.ext.script_checks.carried.helpers import UNKNOWN, ParsedFiles, is_helper, value_of
 from resilient.state.objects.walk import belongs_to, variables_of
 
 _BUILTINS = (

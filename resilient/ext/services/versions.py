@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from resilient.errors import ConfigError
-from resilient.services.publishing import Contents, VersionWriter
+from resilient.ext.services.publishing import Contents, VersionWriter
 from resilient.state.fingerprint import checksums_of, digest_of
 from resilient.state.finite import FINITE, grade_of
 from resilient.state.objects.protectable import Protectable

@@ -33,13 +33,6 @@ from typing import Any
 from numpy import ndarray
 from torch import Tensor, nn
 
-from resilient.checks.carried import loop_source, source_writes
-from resilient.checks.carried.corrections import Carried, Correction, LoopFindings
-from resilient.checks.carried.dead_code import DeadCode
-from resilient.checks.carried.helpers import UNKNOWN, ParsedFiles, helpers_in, is_helper, value_of
-from resilient.checks.carried.positions import LoopPositions
-from resilient.checks.carried.restored import RestoredObjects
-from resilient.checks.carried.tails import tail_after
 from resilient.checks.liveness import (
     LiveVariables,
     Loop,
@@ -51,6 +44,19 @@ from resilient.checks.liveness import (
     stored,
 )
 from resilient.data.variables import Writes
+from resilient.ext.script_checks.carried import loop_source, source_writes
+from resilient.ext.script_checks.carried.corrections import Carried, Correction, LoopFindings
+from resilient.ext.script_checks.carried.dead_code import DeadCode
+from resilient.ext.script_checks.carried.helpers import (
+    UNKNOWN,
+    ParsedFiles,
+    helpers_in,
+    is_helper,
+    value_of,
+)
+from resilient.ext.script_checks.carried.positions import LoopPositions
+from resilient.ext.script_checks.carried.restored import RestoredObjects
+from resilient.ext.script_checks.carried.tails import tail_after
 from resilient.imports import is_script_module, may_be_edited
 from resilient.protocol.startup import read_settings
 from resilient.state.objects.marks import MAX_COMPARED, glance_at, items_of, module_parts
@@ -127,7 +133,7 @@ class CarriedVariables:
         # A loop around the train function, as in a sweep, runs again from its beginning.
         frames = list(itertools.takewhile(_is_in_train_function, stack))
         calls = ((its.f_globals.get("__name__"), its.f_code.co_name) for its in frames)
-        self._is_at_commit = ("resilient.loop.job", "commit") in calls
+        self._is_at_commit = ("resilient.api.job", "commit") in calls
         self._loops.protected_ids, self._loops.num_looks = self._ids, len(self._steps)
         for its in reversed(frames):
             if may_be_edited(its, adapts=read_settings().adapts):

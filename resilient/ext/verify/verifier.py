@@ -4,7 +4,7 @@ All ranks apply the same averaged gradients, so their parameters and optimizer s
 bits. If one rank differs, its memory or its arithmetic is faulty. This rank has already sent wrong
 gradients to the others, so no rank may keep its state. The coordinator replaces all processes, and
 the job returns to a checkpoint. Checkpoints are only made at steps where the ranks have agreed.
-checks/corruption.py decides which rank is wrong. checks/repetition.py finds wrong gradients.
+ext/verify/corruption.py decides which rank is wrong. ext/verify/repetition.py finds wrong gradients.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from __future__ import annotations
 import torch.distributed as dist
 from msgspec.structs import replace
 
-from resilient.checks.corruption import find_mismatch, is_caused_by_script
 from resilient.errors import ConfigError
+from resilient.ext.verify.corruption import find_mismatch, is_caused_by_script
 from resilient.protocol.model import Mismatch, ResumePoint
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksums_of, digest_of

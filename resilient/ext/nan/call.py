@@ -8,7 +8,7 @@ state/committed_step/poison.py), when the ranks compare it, before code that may
 and at the end. A rank that finds poison leaves the generation. The job then returns to its newest
 checkpoint.
 
-The ranks *watch* the steps that they repeat; see checks/watch.py. **No rank commits a watched step
+The ranks *watch* the steps that they repeat; see ext/nan/watch.py. **No rank commits a watched step
 before all ranks have found their states finite.** If the poison does not come again, the job has
 the bits of a run without faults. Otherwise the ranks report a `WrongStep`. The next generation
 makes a checkpoint just before this step. So each further attempt costs only one step, and the last
@@ -17,7 +17,7 @@ good step can be written to disk.
 Only the state decides whether a step is wrong. A loss or a gradient that is not finite is no fault,
 because a gradient scaler, the script or the optimizer may deal with it.
 
-`--verify-every` also finds wrong steps with finite results; see checks/repetition.py. The leader
+`--verify-every` also finds wrong steps with finite results; see ext/verify/repetition.py. The leader
 treats both kinds alike; see decisions/job/anomalies.py.
 
 Only the user knows what a spike is, and asks for a roll-back; see setup/roll_backs.py.
@@ -34,11 +34,11 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from resilient.checks.repetition import NO_LOADER, CheckSite
-from resilient.checks.watch import StepWatch
 from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
+from resilient.ext.nan.watch import StepWatch
+from resilient.ext.verify.repetition import NO_LOADER, CheckSite
 from resilient.gradients.local import LocalGradients
 from resilient.loop.batch_hooks import describe_batches
 from resilient.loop.context import NoAgent, ProcessContext

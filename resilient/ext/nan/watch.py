@@ -14,9 +14,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook
 
-from resilient.checks.origin import Sighting, find_origin
 from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
+from resilient.ext.nan.origin import Sighting, find_origin
 from resilient.protocol.anomalies import Poison, WrongStep
 from resilient.state.encoding import decode, encode
 from resilient.state.finite import FINITE, INFINITE, grade_of

@@ -16,11 +16,16 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from resilient.checks.carried.corrections import Correction, LoopFindings
-from resilient.checks.carried.helpers import UNKNOWN, ParsedFiles, value_of
-from resilient.checks.carried.source_writes import POSITION, places_in, positions_of, written_in
-from resilient.checks.carried.tails import calls_with_effects, outside_of_sections
 from resilient.checks.liveness import Names, read_by, stored
+from resilient.ext.script_checks.carried.corrections import Correction, LoopFindings
+from resilient.ext.script_checks.carried.helpers import UNKNOWN, ParsedFiles, value_of
+from resilient.ext.script_checks.carried.source_writes import (
+    POSITION,
+    places_in,
+    positions_of,
+    written_in,
+)
+from resilient.ext.script_checks.carried.tails import calls_with_effects, outside_of_sections
 from resilient.state.objects.marks import MAX_COMPARED, glance_at
 from resilient.state.objects.walk import CODE, is_of_runtime
 

@@ -36,13 +36,14 @@ from typing import Any, NamedTuple
 import torch
 from msgspec.structs import replace
 
-from resilient.checks.carried.late_reads import read_after_batches
+from resilient.checks import suspicions
 from resilient.code.loading import CODE
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
-from resilient.evidence import checksums, files, suspicions
-from resilient.evidence.files import StoredSuspicions
-from resilient.evidence.history import TrainingHistory
+from resilient.ext.script_checks.carried.late_reads import read_after_batches
+from resilient.ext.script_checks.evidence import checksums, files
+from resilient.ext.script_checks.evidence.files import StoredSuspicions
+from resilient.ext.script_checks.evidence.history import TrainingHistory
 from resilient.loop.context import ProcessContext
 from resilient.loop.steps import Steps
 from resilient.notices import warn

@@ -32,10 +32,10 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from resilient.checks.corruption import judge_partners
-from resilient.checks.loans import BorrowedInputs, OwnInputs, StepInput, read_generators
 from resilient.devices.generation import GenerationContext
 from resilient.errors import CheckpointCorrupt
+from resilient.ext.verify.corruption import judge_partners
+from resilient.ext.verify.loans import BorrowedInputs, OwnInputs, StepInput, read_generators
 from resilient.protocol.anomalies import FirstResult, NextRun, Partners, WrongStep
 from resilient.protocol.ranks import describe, from_ranks, spans
 from resilient.state.encoding import decode, encode

@@ -18,10 +18,10 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.optim.swa_utils import AveragedModel
 
-from resilient.checks.carried import CarriedVariables, refusal_of
+from resilient.checks.suspicions import suspect
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
-from resilient.evidence.suspicions import suspect
+from resilient.ext.script_checks.carried import CarriedVariables, refusal_of
 from resilient.state.objects.marks import items_of
 from resilient.state.objects.optimizers import keeper_of
 from resilient.state.objects.plain import Fields, State

@@ -31,9 +31,9 @@ from torch import Tensor
 
 from resilient.data.contents import deep_copy
 from resilient.errors import ConfigError
+from resilient.ext.services.versions import WeightVersion
 from resilient.protocol import desk as talk
 from resilient.protocol.model import BUGS
-from resilient.services.versions import WeightVersion
 from resilient.state.encoding import encode, pack
 from resilient.state.fingerprint import hash_of
 from resilient.state.threads import start_thread

@@ -17,8 +17,8 @@ from typing import Any
 import torch
 
 from resilient.errors import ConfigError
-from resilient.gradients.buckets import Buffers
-from resilient.gradients.exact import DeterministicReducer
+from resilient.ext.exact.averaging import DeterministicReducer
+from resilient.ext.exact.buckets import Buffers
 from resilient.state.gather import broadcast
 from resilient.state.small_state.rng import set_seed
 from resilient.state.snapshot import same_bits

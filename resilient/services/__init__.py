@@ -1,1 +1,0 @@
-"""Lets a rank use things outside the job. Begin to read at orders.py."""
