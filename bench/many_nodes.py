@@ -56,13 +56,13 @@ from resilient.system_calls import pidfd_open
 from resilient_run.agent.loop import Agent
 from resilient_run.commands import run as run_command
 from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.ext.inject.injected_faults import InjectedFaults
+from resilient_run.ext.services.instance import InstanceLimits
+from resilient_run.ext.services.supervisor import ServiceDesk
 from resilient_run.rendezvous.etcd import client
 from resilient_run.report.journal import FILE_NAME, read_journal
 from resilient_run.report.summary import summarize
-from resilient_run.services.desk import ServiceDesk
-from resilient_run.services.instance import InstanceLimits
 from resilient_run.workers.inheritance import Inheritance
-from resilient_run.workers.injected_faults import InjectedFaults
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote import zygote as zg
 from tests.components.rendezvous.etcd.etcd_server import etcd_cluster

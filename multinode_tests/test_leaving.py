@@ -8,7 +8,7 @@ import pytest
 
 from multinode_tests.jobs import RUN, STEPS, WITH_STATE, on_standby, sizes, start
 from resilient.protocol.events import CountFault
-from resilient_run.health import machine_file
+from resilient_run.ext.machines.health import machine_file
 
 
 @pytest.mark.parametrize("who", [0, pytest.param(1, marks=pytest.mark.slow)])

@@ -37,12 +37,12 @@ from resilient_run import rendezvous_options, values
 from resilient_run.decisions.cluster.hang_detector import Limits
 from resilient_run.decisions.cluster.node_state import NodeConfig
 from resilient_run.durations import EXAMPLES, seconds_in
-from resilient_run.health import custom_checks
-from resilient_run.health.custom_checks import LONG_TIMEOUT_S
+from resilient_run.ext.machines.health import custom_checks
+from resilient_run.ext.machines.health.custom_checks import LONG_TIMEOUT_S
+from resilient_run.ext.services.specs import InstanceSpec
 from resilient_run.network import addresses
 from resilient_run.network.endpoints import split_host_port
 from resilient_run.network.names import NodeName
-from resilient_run.services.specs import InstanceSpec
 from resilient_run.values import positive_time_s, time_s
 from resilient_run.zygote.zygote import Launch, die_with_parent
 

@@ -26,7 +26,7 @@ from resilient.errors import ConfigError
 from resilient.protocol.model import Outcome
 from resilient.stderr import one_line, write
 from resilient_run.exit_codes import EXIT_CODES, of_status
-from resilient_run.health import machine_file
+from resilient_run.ext.machines.health import machine_file
 
 FIRST_PORT, NUM_PORTS = 20000, 9000
 """The job id selects one of these ports, because two jobs may share a node. They lie below the

@@ -22,7 +22,7 @@ OF_GRADIENTS = ("nan-gradient", "wrong-gradient", "nan-device", "wrong-device", 
 OF_DEVICES = ("bad-device", "nan-device", "wrong-device", "biased-device")
 OF_MACHINES = ("bad-mount", "bad-link", *OF_DEVICES)
 """These faults stay with the node on which they begin, and OF_DEVICES with their slot. The agent
-remembers them (`resilient_run.workers.injected_faults`)."""
+remembers them (`resilient_run.ext.inject.injected_faults`)."""
 
 KINDS = (
     "kill",

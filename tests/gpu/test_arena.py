@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from resilient_run.workers import gpu_keeper
+from resilient_run.ext.arena import gpu_keeper
 from tests.gpu.conftest import needs_gpus, only_emulated
 from tests.jobs.recovery.cluster.test_health import Probe
 from tests.jobs.recovery.harness import assert_same_state
@@ -23,7 +23,7 @@ SET_UP = """
         from resilient.errors import CheckpointError, CheckpointMissing
         from resilient.protocol.node_memory.arenas import NodeArenas
         from resilient.state.copies import arena as module
-        from resilient_run.workers.gpu_keeper import GpuKeeper
+        from resilient_run.ext.arena.gpu_keeper import GpuKeeper
         from tests.components.state.copies.test_arena import LABEL, in_killed_process, sealed
         node, gpu, MIB = NodeArenas.create(), torch.device("cuda", 0), 1 << 20
         node.keeper_path = GpuKeeper().path

@@ -42,16 +42,10 @@ from resilient_run import slurm
 from resilient_run.agent import backends, copy_survey, init_reaper, next_node
 from resilient_run.agent.compiler_cache import sharing
 from resilient_run.agent.control import ControlSocket, DrainCommand, DrainRequests, UpdateCommand
-from resilient_run.agent.health import Health
 from resilient_run.agent.leading import Leading
-from resilient_run.agent.machine_records import MachineRecords
 from resilient_run.agent.new_zygote import keep_starting
-from resilient_run.agent.node_test import NodeTests
 from resilient_run.agent.session import Presence, RendezvousSession
 from resilient_run.agent.stores import Stores
-from resilient_run.agent.updates import UpdateRequests
-from resilient_run.checkpoints import access
-from resilient_run.checkpoints.copies import CheckpointCopies
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node
 from resilient_run.decisions.cluster import node_messages as nm
@@ -62,7 +56,13 @@ from resilient_run.decisions.job import failover, late_workers
 from resilient_run.decisions.members.standby import readiness
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import EXIT_CODES, CannotBegin, exit_code
-from resilient_run.health.threads import in_thread
+from resilient_run.ext.machines.health.monitor import Health
+from resilient_run.ext.machines.node_testing.runner import NodeTests
+from resilient_run.ext.machines.record_access import MachineRecords
+from resilient_run.ext.storage import access
+from resilient_run.ext.storage.copies import CheckpointCopies
+from resilient_run.ext.updates import code_versions
+from resilient_run.ext.updates.requests import UpdateRequests
 from resilient_run.network import addresses, names, peers
 from resilient_run.network.neighbours import Neighbours
 from resilient_run.options import Options
@@ -76,8 +76,9 @@ from resilient_run.rendezvous.tcp.handshake import job_key
 from resilient_run.report.copies import NodeCopies
 from resilient_run.report.journal import StepSeen
 from resilient_run.report.text import fault_text, place_text, update_text
+from resilient_run.threads import in_thread
 from resilient_run.waits import Reminder, wait_until_stuck
-from resilient_run.workers import code_versions, environment
+from resilient_run.workers import environment
 from resilient_run.workers.diagnostics import write_error_file
 from resilient_run.workers.inheritance import Inheritance
 from resilient_run.workers.logs import Logs

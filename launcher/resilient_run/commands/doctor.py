@@ -20,13 +20,13 @@ from rich.text import Text
 from resilient.storage import is_url, place_of
 from resilient.storage.place import try_out
 from resilient_run import values
-from resilient_run.health import custom_checks
-from resilient_run.health.checks import Check, HealthVerdict, is_fit
-from resilient_run.health.gpu import gpu_checks
-from resilient_run.health.host import TIMEOUT_S, read_host
-from resilient_run.health.host_verdicts import judge
-from resilient_run.health.links import Links, read_links
-from resilient_run.health.threads import in_thread
+from resilient_run.ext.machines.health import custom_checks
+from resilient_run.ext.machines.health.checks import Check, HealthVerdict, is_fit
+from resilient_run.ext.machines.health.gpu import gpu_checks
+from resilient_run.ext.machines.health.host import TIMEOUT_S, read_host
+from resilient_run.ext.machines.health.host_verdicts import judge
+from resilient_run.ext.machines.health.links import Links, read_links
+from resilient_run.threads import in_thread
 
 _STORAGE_TIMEOUT_S = 120.0
 _DAY_S = 86_400.0

@@ -31,12 +31,12 @@ from resilient.resolver import without_name_servers
 from resilient.stderr import one_line, say
 from resilient_run.commands import doctor, run
 from resilient_run.decisions.faults import node_test
-from resilient_run.health.checks import Check, HealthVerdict, text_of
-from resilient_run.health.threads import in_thread
+from resilient_run.ext.machines.health.checks import Check, HealthVerdict, text_of
 from resilient_run.network.addresses import listen
 from resilient_run.network.endpoints import join_host_port, split_host_port
 from resilient_run.rendezvous import NodeArrived
 from resilient_run.rendezvous.tcp.served import open_served
+from resilient_run.threads import in_thread
 from resilient_run.zygote import zygote
 
 if TYPE_CHECKING:
@@ -218,7 +218,7 @@ async def _meet(options: Options, found: Future[tuple[str, int | None]]) -> None
 async def _test(
     options: Options, channel: ZygoteChannel, order: ev.RunNodeTest, unfit: Sequence[Check]
 ) -> NodeResult:
-    from resilient_run.agent.node_test import NodeTests
+    from resilient_run.ext.machines.node_testing.runner import NodeTests
     from resilient_run.workers.logs import Logs
 
     answer: asyncio.Future[ev.Event] = asyncio.get_running_loop().create_future()

@@ -45,12 +45,12 @@ from resilient_run.commands.adapt.link import JOB_VARIABLE, Farewell
 from resilient_run.decisions.cluster.hang_detector import Limits
 from resilient_run.durations import EXAMPLES, seconds_in
 from resilient_run.exit_codes import EXIT_CODES, CannotBegin
-from resilient_run.health import custom_checks, host_lists, machine_file
-from resilient_run.health.link_verdicts import retry_s
+from resilient_run.ext.machines.health import custom_checks, host_lists, machine_file
+from resilient_run.ext.machines.health.link_verdicts import retry_s
+from resilient_run.ext.services import specs
 from resilient_run.network import addresses, nccl_files
 from resilient_run.network.names import NodeName
 from resilient_run.rendezvous import secret
-from resilient_run.services import specs
 from resilient_run.waits import Reminder
 from resilient_run.workers.diagnostics import write_error_file
 from resilient_run.zygote import affinity, scratch, zygote
@@ -112,7 +112,7 @@ def _open_missing_streams() -> None:
 
 
 def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int:
-    from resilient_run.agent import trainings
+    from resilient_run.ext.trainings import sequence as trainings
     from resilient_run.workers.process import ZygoteChannel
 
     gc.freeze()  # a collection of all imported objects would delay a recovery by 0.1 s

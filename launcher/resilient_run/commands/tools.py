@@ -39,7 +39,7 @@ from resilient_run import values
 from resilient_run.commands import control, doctor, plan, report
 from resilient_run.commands.adapt import command as adapt_command
 from resilient_run.commands.check import command as check_command
-from resilient_run.health import machine_file
+from resilient_run.ext.machines.health import machine_file
 
 INTERRUPTED = 130  # the exit code of shells after Ctrl-C
 _CHECKPOINT_ROW = "{:>10}  {:>8}  {:>10}  {:>5}  {}"

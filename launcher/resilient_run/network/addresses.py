@@ -17,8 +17,8 @@ from collections.abc import Iterable, Mapping, Sequence
 import psutil
 
 from resilient.errors import ConfigError
-from resilient_run.health.link_verdicts import allows
-from resilient_run.health.links import is_reachable
+from resilient_run.ext.machines.health.link_verdicts import allows
+from resilient_run.ext.machines.health.links import is_reachable
 from resilient_run.network.endpoints import join_host_port, split_host_port
 
 LOOPBACK = "127.0.0.1"

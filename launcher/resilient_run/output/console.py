@@ -42,7 +42,6 @@ from resilient_run.decisions.members.placement import advice
 from resilient_run.decisions.outages.origin import SCOUTED
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.decisions.updates import OTHER_CODE
-from resilient_run.health.threads import in_thread
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.nonblocking_stderr import NonblockingStream
 from resilient_run.report.history import History
@@ -56,6 +55,7 @@ from resilient_run.report.text import (
     summary_text,
     update_text,
 )
+from resilient_run.threads import in_thread
 
 PROGRAM = "resilient-run"
 _TOLD_EFFECTS = (ev.ExcludeSlot, ev.JudgeNode, ev.MoveRanks, ev.NameLinks, ev.SkipSteps)

@@ -26,7 +26,6 @@ from resilient.protocol.model import Config, Outcome
 from resilient.storage import place_of
 from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.health.threads import in_thread
 from resilient_run.rendezvous.codec import serialize
 from resilient_run.report.journal import (
     FILE_NAME,
@@ -38,6 +37,7 @@ from resilient_run.report.journal import (
     StepSeen,
     TookOver,
 )
+from resilient_run.threads import in_thread
 
 MAX_UNWRITTEN_BYTES = 16 << 20
 MIN_STEP_PAUSE_S, MAX_STEP_PAUSE_S, STEP_PAUSE_SHARE = 2.0, 60.0, 0.01

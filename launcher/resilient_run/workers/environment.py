@@ -10,10 +10,10 @@ from resilient.protocol import startup
 from resilient.protocol.model import Member, Slot
 from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient_run.decisions.cluster.parts import NodePlan, NodeRanks
+from resilient_run.ext.services.supervisor import ServiceDesk
 from resilient_run.network import addresses
 from resilient_run.options import Options
 from resilient_run.report import metrics
-from resilient_run.services.desk import ServiceDesk
 
 OF_A_RANK = (
     "RANK",

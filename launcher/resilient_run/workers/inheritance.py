@@ -1,4 +1,4 @@
-"""Holds the resources that a node keeps from one training to the next; see agent/trainings.py."""
+"""Holds the resources that a node keeps from one training to the next; see ext/trainings/sequence.py."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 from resilient.code.shelf import Shelf
-from resilient_run.services.desk import ServiceDesk
-from resilient_run.workers.gpu_keeper import GpuKeeper
-from resilient_run.workers.injected_faults import InjectedFaults
+from resilient_run.ext.arena.gpu_keeper import GpuKeeper
+from resilient_run.ext.inject.injected_faults import InjectedFaults
+from resilient_run.ext.services.supervisor import ServiceDesk
 from resilient_run.workers.process import WorkerProcess, ZygoteChannel
 
 

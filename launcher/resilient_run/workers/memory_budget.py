@@ -15,8 +15,8 @@ from resilient.protocol.model import Worker
 from resilient.protocol.node_memory.budget import Use, shortage
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.node_memory.loose import LooseImages
-from resilient_run.health.threads import in_thread
 from resilient_run.options import Options
+from resilient_run.threads import in_thread
 from resilient_run.workers.process import WorkerProcess, ZygoteChannel
 
 

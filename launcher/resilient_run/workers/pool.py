@@ -46,28 +46,29 @@ from resilient.protocol.page import Reading
 from resilient.protocol.ranks import describe, from_ranks
 from resilient.protocol.resume_point import in_runs
 from resilient.protocol.startup import CODE_VERSION
-from resilient_run.checkpoints.writer import WriterProcess
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.hang_detector import Detector, LongWork
 from resilient_run.decisions.cluster.parts import NodePlan
 from resilient_run.decisions.faults import hangs
 from resilient_run.decisions.faults.slow_ranks import WorkSummary
 from resilient_run.exit_codes import exit_code
-from resilient_run.health.threads import in_thread
+from resilient_run.ext.arena import gpu_keeper
+from resilient_run.ext.rehearsal.rehearsals import Rehearsals
+from resilient_run.ext.services.usage import NodeServices
+from resilient_run.ext.updates.code_versions import CodeVersions
 from resilient_run.network.addresses import allow_many_files
 from resilient_run.network.peers import Connection
 from resilient_run.options import Options
 from resilient_run.report.copies import NodeCopies
-from resilient_run.workers import diagnostics, environment, gpu_keeper, probe, stacks
-from resilient_run.workers.code_versions import CodeVersions
+from resilient_run.threads import in_thread
+from resilient_run.workers import diagnostics, environment, probe, stacks
 from resilient_run.workers.inheritance import Inheritance
 from resilient_run.workers.logs import Logs, WorkerLogs
 from resilient_run.workers.memory_budget import MemoryBudget
 from resilient_run.workers.peer_pages import PeerPages
 from resilient_run.workers.process import WorkerProcess
 from resilient_run.workers.rank_pages import RankPages
-from resilient_run.workers.rehearsals import Rehearsals
-from resilient_run.workers.services import NodeServices
+from resilient_run.workers.writer import WriterProcess
 from resilient_run.zygote import affinity, scratch
 from resilient_run.zygote import zygote as zg
 

@@ -29,7 +29,7 @@ from resilient.protocol.model import Slot, Worker
 from resilient.protocol.page import Page
 from resilient.stderr import write
 from resilient.system_calls import pidfd_open, pidfd_send_signal
-from resilient_run.health.threads import in_thread
+from resilient_run.threads import in_thread
 from resilient_run.workers.logs import WorkerLogs
 from resilient_run.zygote import zygote as zg
 

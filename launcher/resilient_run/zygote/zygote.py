@@ -75,7 +75,7 @@ DEFAULT_PRELOAD = (
     "resilient.frameworks.fabric",
 )
 WRITER_MODULE = "resilient_run.helpers.writer_process"
-NODE_TEST_MODULE = "resilient_run.helpers.node_test"
+NODE_TEST_MODULE = "resilient_run.ext.machines.node_testing.program"
 MAX_DATAGRAM_BYTES = 200_000
 _PR_SET_PDEATHSIG = 1
 _SPAWN_CODE = (

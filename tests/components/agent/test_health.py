@@ -11,10 +11,10 @@ import pytest
 
 from resilient.errors import ConfigError
 from resilient.protocol.events import HealthCheckFailed, HealthRestored
-from resilient_run.agent import health as rounds
-from resilient_run.agent.health import Health
 from resilient_run.commands import run
-from resilient_run.health.host_verdicts import Host
+from resilient_run.ext.machines.health import monitor as rounds
+from resilient_run.ext.machines.health.host_verdicts import Host
+from resilient_run.ext.machines.health.monitor import Health
 from resilient_run.options import Options
 from tests.components.health.conftest import H100, PLAIN, endless_timers  # noqa: F401 (autouse)
 from tests.support.waiting import ENDLESS_S, wait_until

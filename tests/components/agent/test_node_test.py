@@ -14,8 +14,8 @@ import pytest
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Slot
-from resilient_run.agent.node_test import NodeTests
 from resilient_run.commands import run
+from resilient_run.ext.machines.node_testing.runner import NodeTests
 from resilient_run.network.addresses import interface_of_nccl
 from resilient_run.options import Options
 from resilient_run.workers import environment

@@ -6,8 +6,8 @@ import asyncio
 from unittest.mock import Mock
 
 from resilient.protocol.model import Update
-from resilient_run.agent.updates import UpdateRequests
 from resilient_run.decisions.cluster.node_messages import FollowUpdate
+from resilient_run.ext.updates.requests import UpdateRequests
 
 
 def test_a_node_whose_disk_hangs_answers_at_the_time_limit():

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from resilient_run.health import custom_checks, gpu, host
-from resilient_run.health.gpu import Gpus
+from resilient_run.ext.machines.health import custom_checks, gpu, host
+from resilient_run.ext.machines.health.gpu import Gpus
 from tests.components.timeouts import lift_timeouts
 from tests.support.waiting import ENDLESS_S
 

@@ -14,15 +14,15 @@ import pytest
 
 from resilient.errors import ConfigError
 from resilient_run.commands import tools as tools_command
-from resilient_run.health import custom_checks
-from resilient_run.health.checks import Check, HealthVerdict
+from resilient_run.ext.machines.health import custom_checks
+from resilient_run.ext.machines.health.checks import Check, HealthVerdict
 from tests.support import commands
 from tests.support.calls import wait_result
 from tests.support.waiting import ENDLESS_S, wait_until
 
 FUNCTIONS = """
 import os, sys, time
-from resilient_run.health.checks import Check, HealthVerdict
+from resilient_run.ext.machines.health.checks import Check, HealthVerdict
 
 def fit(): return None
 def yes(): return True
@@ -125,7 +125,7 @@ def test_what_hangs_is_killed_with_all_that_it_started(tmp_path: Path, monkeypat
 def test_an_exit_code_counts_whoever_buries_the_process(tmp_path: Path) -> None:
     """As process 1 of a container does with all of them; here the kernel, at once."""
     ask = (
-        "import signal, sys; from resilient_run.health import custom_checks\n"
+        "import signal, sys; from resilient_run.ext.machines.health import custom_checks\n"
         "signal.signal(signal.SIGCHLD, signal.SIG_IGN)\n"
         f"print(custom_checks.start(sys.argv[1], {ENDLESS_S}).result()[0].verdict.value)"
     )
@@ -184,7 +184,7 @@ exit 1
 
 ASK = f"""
 import resource, sys
-from resilient_run.health import custom_checks
+from resilient_run.ext.machines.health import custom_checks
 custom_checks.start("./quiet.sh", {ENDLESS_S}).result()
 before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 checks = custom_checks.start("./chatty.sh", {ENDLESS_S}).result()

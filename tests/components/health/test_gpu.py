@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from resilient_run.commands import tools
-from resilient_run.health import gpu
-from resilient_run.health.checks import Check, HealthVerdict
-from resilient_run.health.gpu import ProbeStatus
+from resilient_run.ext.machines.health import gpu
+from resilient_run.ext.machines.health.checks import Check, HealthVerdict
+from resilient_run.ext.machines.health.gpu import ProbeStatus
 from resilient_run.workers.diagnostics import process_state
 from tests.components.health.conftest import H100, PLAIN
 from tests.support import commands
@@ -184,7 +184,7 @@ def test_the_process_that_asks_is_killed(nvml, gpus) -> None:
 def test_the_process_that_asks_does_not_outlive_a_killed_agent(nvml) -> None:
     """It is stopped, so it cannot see the end of its input, as in a driver that hangs."""
     program = (
-        "import os, signal, sys; from resilient_run.health.gpu import Gpus\n"
+        "import os, signal, sys; from resilient_run.ext.machines.health.gpu import Gpus\n"
         "sys.path.insert(0, sys.argv[1]); gpus = Gpus(); gpus.ask(); pid = gpus._process.pid\n"
         "os.kill(pid, signal.SIGSTOP); os.waitpid(pid, os.WUNTRACED)\n"
         "print(pid, flush=True); os.kill(os.getpid(), signal.SIGKILL)"

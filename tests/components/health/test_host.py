@@ -12,10 +12,10 @@ import pytest
 
 from resilient import host_memory
 from resilient.host_memory import memory_cgroups
-from resilient_run.health import host as reader
-from resilient_run.health.checks import is_fit
-from resilient_run.health.host import read_host
-from resilient_run.health.host_verdicts import Host, judge
+from resilient_run.ext.machines.health import host as reader
+from resilient_run.ext.machines.health.checks import is_fit
+from resilient_run.ext.machines.health.host import read_host
+from resilient_run.ext.machines.health.host_verdicts import Host, judge
 from tests.support.waiting import wait_until
 
 

@@ -19,7 +19,8 @@ from resilient.protocol.events import RunNodeTest
 from resilient.protocol.model import NodeResult
 from resilient.resolver import without_name_servers
 from resilient_run.decisions.faults.node_test import rounds
-from resilient_run.helpers import node_test, workloads
+from resilient_run.ext.machines.node_testing import program as node_test
+from resilient_run.ext.machines.node_testing import workloads
 from tests.support.waiting import ENDLESS_S, wait_until
 from tests.support.warm import WarmServer
 

@@ -12,7 +12,7 @@ from resilient.errors import Interrupted
 from resilient.ext.inject.injector import Injector
 from resilient.protocol.model import LinkResult, Member, NodeResult, Slot, Worker
 from resilient.protocol.page import Page
-from resilient_run.workers.injected_faults import InjectedFaults
+from resilient_run.ext.inject.injected_faults import InjectedFaults
 
 PASSED = NodeResult((LinkResult("other"),))
 RAISED = {"bad-mount": OSError, "bad-device": torch.AcceleratorError, "bad-link": Interrupted}

@@ -20,9 +20,9 @@ from safetensors.torch import save_file
 from resilient.errors import ConfigError
 from resilient.ext.services.orders import KEPT_STEPS, OrderBook, Service
 from resilient.ext.services.versions import WeightVersion
-from resilient_run.services import specs
-from resilient_run.services.desk import ServiceDesk
-from resilient_run.services.instance import InstanceLimits
+from resilient_run.ext.services import specs
+from resilient_run.ext.services.instance import InstanceLimits
+from resilient_run.ext.services.supervisor import ServiceDesk
 from tests.jobs.launcher.harness import is_alive
 from tests.jobs.recovery.services import engine
 from tests.support.waiting import wait_until

@@ -12,8 +12,8 @@ from resilient.code.shelf import LOST, SOURCES, VERSIONS
 from resilient.errors import ConfigError
 from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint
 from resilient_run.decisions.cluster.parts import NodePlans
-from resilient_run.workers import code_versions
-from resilient_run.workers.code_versions import CodeVersions, OtherAgents
+from resilient_run.ext.updates import code_versions
+from resilient_run.ext.updates.code_versions import CodeVersions, OtherAgents
 from resilient_run.zygote.zygote import Launch
 from tests.components.code.processes import Node
 from tests.support.waiting import wait_until_async

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from resilient_run.health.checks import (
+from resilient_run.ext.machines.health.checks import (
     Check,
     HealthVerdict,
     Standing,
@@ -18,7 +18,7 @@ from resilient_run.health.checks import (
     unread,
     worst,
 )
-from resilient_run.health.host_verdicts import Host, judge
+from resilient_run.ext.machines.health.host_verdicts import Host, judge
 
 READINGS = json.loads(
     (Path(__file__).parents[2] / "components/health/data" / "host.json").read_text()

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from resilient_run.health.checks import HealthVerdict, is_fit
-from resilient_run.health.gpu_verdicts import (
+from resilient_run.ext.machines.health.checks import HealthVerdict, is_fit
+from resilient_run.ext.machines.health.gpu_verdicts import (
     Device,
     complete,
     judge,
@@ -20,7 +20,7 @@ from resilient_run.health.gpu_verdicts import (
     slots_on,
     visible,
 )
-from resilient_run.health.xid import XIDS, xid
+from resilient_run.ext.machines.health.xid import XIDS, xid
 
 READINGS = json.loads(
     (Path(__file__).parents[2] / "components/health/data" / "gpu.json").read_text()

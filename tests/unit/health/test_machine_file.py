@@ -13,9 +13,9 @@ import pytest
 from resilient.errors import UnsupportedFormat
 from resilient.protocol import events as ev
 from resilient.protocol.model import Machine
-from resilient_run.agent.machine_records import MachineRecords
 from resilient_run.commands.tools import main
-from resilient_run.health import machine_file
+from resilient_run.ext.machines.health import machine_file
+from resilient_run.ext.machines.record_access import MachineRecords
 
 
 @pytest.fixture

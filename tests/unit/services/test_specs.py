@@ -8,7 +8,7 @@ from argparse import Namespace
 import pytest
 
 from resilient.errors import ConfigError
-from resilient_run.services import specs
+from resilient_run.ext.services import specs
 
 
 def read(*service: str, **options):

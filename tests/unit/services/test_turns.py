@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from resilient_run.services.turns import Turn, Turns
+from resilient_run.ext.services.leases import Turn, Turns
 from tests.support.seeds import SEED
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from resilient.protocol.activity import ServiceUse, ServiceWait
 from resilient.protocol.model import Config, Phase, Plan, RankRun, ResumeKind, ResumePoint, Worker
+from resilient_run.ext.services.usage import REPORT_S, NodeServices
 from resilient_run.report.journal import VERSION, Header, Journal, Record
 from resilient_run.report.summary import summarize
-from resilient_run.workers.services import REPORT_S, NodeServices
 
 
 def test_the_sums_outlive_workers_and_count_each_wait_once() -> None:

@@ -28,8 +28,8 @@ import msgspec
 
 from resilient_run.agent.compiler_cache import files
 from resilient_run.decisions.cluster.parts import NUM_SOURCES, NodePlan
-from resilient_run.health.threads import in_thread
-from resilient_run.workers.code_versions import OtherAgents
+from resilient_run.ext.updates.code_versions import OtherAgents
+from resilient_run.threads import in_thread
 
 QUESTION = "compiled"
 BATCH_BYTES, BATCH_FILES = 4 << 20, 250

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from resilient.errors import ConfigError
 from resilient.storage import place_of
-from resilient_run.checkpoints.access import naming_errors
+from resilient_run.ext.storage.access import naming_errors
 
 _OF_ONE_TRAINING = {"resume_from": 0, "roll_back": 0, "skip_steps": ()}
 

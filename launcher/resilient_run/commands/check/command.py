@@ -43,7 +43,7 @@ from resilient_run.commands.check.compare import (
     noise_of,
     samples_of,
 )
-from resilient_run.services.specs import is_list
+from resilient_run.ext.services.specs import is_list
 from resilient_run.values import positive_time_s
 
 MIN_STEPS = 4

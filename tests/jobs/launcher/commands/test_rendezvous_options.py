@@ -246,7 +246,7 @@ def test_nodes_compare_the_options_of_the_job_and_no_others(
 ) -> None:
     """An option that changes what a leader decides by must not have the scope of a node."""
     monkeypatch.setattr(run, "_make_launch", lambda args: None)  # train.py is no module or command
-    monkeypatch.setattr("resilient_run.services.specs._reserve", lambda port: True)
+    monkeypatch.setattr("resilient_run.ext.services.specs._reserve", lambda port: True)
     placeholder = option.usage.partition(" ")[2]
     value = placeholder and OTHER_VALUES.get(option.name, OTHER_VALUES.get(placeholder, "1"))
     theirs, mine = parse(BASE), parse(f"{BASE} {option.name} {value}")

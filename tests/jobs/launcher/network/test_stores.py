@@ -21,8 +21,8 @@ import torch.distributed as dist
 from resilient.errors import ConfigError
 from resilient_run.agent import stores as stores_module
 from resilient_run.agent.stores import Stores
-from resilient_run.health.threads import in_thread
 from resilient_run.network.addresses import listen
+from resilient_run.threads import in_thread
 from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.jobs.launcher.harness import is_alive
 from tests.support.calls import wait_result

@@ -23,8 +23,8 @@ from resilient.state.copies import checkpoint_reader, checkpoint_retention
 from resilient.state.copies.checkpoint_catalog import find, folders_in, steps_in
 from resilient.state.copies.checkpoint_files import INDEX, tensors_name
 from resilient.storage import Place, place_of
-from resilient_run.checkpoints import transfer
 from resilient_run.commands import tools
+from resilient_run.ext.storage import transfer
 from resilient_run.report.journal import find_journal, read_journal
 from tests.components.state.copies.test_frozen import Tuning, num_written
 from tests.components.storage.places import KINDS, content_of, flip_byte, make_place, save, value_in

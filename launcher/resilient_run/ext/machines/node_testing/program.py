@@ -44,7 +44,7 @@ from resilient.protocol import node_test as messages
 from resilient.protocol.model import Harm, LinkResult, NodeResult
 from resilient.stderr import one_line, write
 from resilient_run.decisions.faults.node_test import SLOW_S
-from resilient_run.helpers import workloads
+from resilient_run.ext.machines.node_testing import workloads
 
 TITLE = "node test"
 PREFIX = "node-test"

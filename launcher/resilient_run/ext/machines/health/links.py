@@ -14,8 +14,14 @@ from pathlib import Path
 
 import psutil
 
-from resilient_run.health.checks import Check
-from resilient_run.health.link_verdicts import LinkHistory, LinkReading, judge, retry_s, used_links
+from resilient_run.ext.machines.health.checks import Check
+from resilient_run.ext.machines.health.link_verdicts import (
+    LinkHistory,
+    LinkReading,
+    judge,
+    retry_s,
+    used_links,
+)
 from resilient_run.network import nccl_files
 
 _INFINIBAND = Path("/sys/class/infiniband")

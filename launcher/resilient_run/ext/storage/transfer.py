@@ -28,8 +28,8 @@ from resilient.state.copies.checkpoint_folder import NewFolder
 from resilient.stderr import one_line
 from resilient.storage import DiskPlace, Place, place_of
 from resilient.storage.place import try_out
-from resilient_run.checkpoints.access import locked
-from resilient_run.checkpoints.copies import DONE, FAILED, OUTAGE, STORED, read_returns
+from resilient_run.ext.storage.access import locked
+from resilient_run.ext.storage.copies import DONE, FAILED, OUTAGE, STORED, read_returns
 
 _MAX_FILES = 4
 """The files that travel at the same time. The client of S3 keeps up to 500 MB of each in memory."""

@@ -1,6 +1,6 @@
 """Carries out `RunNodeTest`, and answers in time whatever becomes of the test.
 
-The zygote forks a process for the test (helpers/node_test.py), and ends it together with
+The zygote forks a process for the test (ext/machines/node_testing/program.py), and ends it together with
 the agent. The process sends its result after each round. The agent answers with the newest result
 when the process has ended, or when the time is over.
 """

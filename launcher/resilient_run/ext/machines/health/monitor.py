@@ -27,8 +27,8 @@ import msgspec
 from resilient.protocol import events as ev
 from resilient.protocol.model import Slot
 from resilient.storage import is_url
-from resilient_run.health import custom_checks, gpu
-from resilient_run.health.checks import (
+from resilient_run.ext.machines.health import custom_checks, gpu
+from resilient_run.ext.machines.health.checks import (
     NUM_BAD,
     Check,
     HealthVerdict,
@@ -38,11 +38,11 @@ from resilient_run.health.checks import (
     text_of,
     unread,
 )
-from resilient_run.health.host import read_host
-from resilient_run.health.host_verdicts import Host, judge
-from resilient_run.health.links import Links, read_links
-from resilient_run.health.threads import in_thread
+from resilient_run.ext.machines.health.host import read_host
+from resilient_run.ext.machines.health.host_verdicts import Host, judge
+from resilient_run.ext.machines.health.links import Links, read_links
 from resilient_run.options import Options
+from resilient_run.threads import in_thread
 
 _LOGGED = (HealthVerdict.WARN, HealthVerdict.EXCLUDE)
 LINKS_EVERY_S = 2.0

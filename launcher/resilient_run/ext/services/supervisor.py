@@ -43,9 +43,9 @@ import msgspec
 
 from resilient.protocol import desk as talk
 from resilient.protocol import injections
-from resilient_run.services.instance import InstanceHooks, InstanceLimits, ServiceInstance
-from resilient_run.services.specs import InstanceSpec
-from resilient_run.services.turns import Turn, Turns
+from resilient_run.ext.services.instance import InstanceHooks, InstanceLimits, ServiceInstance
+from resilient_run.ext.services.leases import Turn, Turns
+from resilient_run.ext.services.specs import InstanceSpec
 
 _SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
 _decode = msgspec.json.Decoder(talk.ToDesk).decode

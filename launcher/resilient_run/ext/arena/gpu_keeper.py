@@ -15,10 +15,10 @@ import threading
 from contextlib import suppress
 
 from resilient.protocol.node_memory.arenas import DONE, FETCH, FREE, KEEP, REQUEST
-from resilient_run.health.custom_checks import run_guarded
+from resilient_run.ext.machines.health.custom_checks import run_guarded
 from resilient_run.network.addresses import allow_many_files
 
-PROBE_MODULE = "resilient_run.helpers.arena_probe"
+PROBE_MODULE = "resilient_run.ext.arena.probe"
 PROBE_TIMEOUT_S = 120
 
 

@@ -22,8 +22,8 @@ from resilient.protocol.model import Outcome
 from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
 from resilient.storage import Place, place_of
 from resilient_run.exit_codes import CannotBegin
-from resilient_run.health.threads import in_thread
 from resilient_run.lifeline import Lifeline
+from resilient_run.threads import in_thread
 from resilient_run.waits import wait_until_stuck
 
 POLL_S = 0.25
@@ -194,7 +194,7 @@ class CheckpointCopies:
         arguments = (action, url, json.dumps(msgspec.to_builtins(checkpoints)))
         try:
             process = subprocess.Popen(
-                [sys.executable, "-u", "-m", "resilient_run.checkpoints.transfer", *arguments],
+                [sys.executable, "-u", "-m", "resilient_run.ext.storage.transfer", *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.DEVNULL,

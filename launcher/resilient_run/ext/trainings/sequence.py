@@ -26,13 +26,13 @@ from resilient.stderr import write
 from resilient.storage import Place, place_of
 from resilient_run import slurm
 from resilient_run.agent.loop import Agent
-from resilient_run.checkpoints.access import naming_errors
-from resilient_run.checkpoints.copies import LAST_UPLOAD_S
+from resilient_run.ext.inject.injected_faults import InjectedFaults
+from resilient_run.ext.services.instance import InstanceLimits
+from resilient_run.ext.services.supervisor import ServiceDesk
+from resilient_run.ext.storage.access import naming_errors
+from resilient_run.ext.storage.copies import LAST_UPLOAD_S
 from resilient_run.options import Options
-from resilient_run.services.desk import ServiceDesk
-from resilient_run.services.instance import InstanceLimits
 from resilient_run.workers.inheritance import Inheritance
-from resilient_run.workers.injected_faults import InjectedFaults
 from resilient_run.workers.process import ZygoteChannel
 
 CURRENT = ".current-training"

@@ -29,7 +29,7 @@ from resilient.code.shelf import GENERATED, IMPORTED, SOURCES, VERSIONS, Shelf, 
 from resilient.code.version import CodeVersion, Folders, checksum, read_file, version_on
 from resilient.errors import ConfigError
 from resilient_run.decisions.cluster.parts import NodePlan
-from resilient_run.health.threads import in_thread
+from resilient_run.threads import in_thread
 from resilient_run.zygote.zygote import Launch, first_path
 
 QUESTION = "code"

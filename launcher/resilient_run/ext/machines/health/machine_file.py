@@ -32,7 +32,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import Machine
 from resilient.stderr import one_line, say
 from resilient_run import values
-from resilient_run.health.host_lists import NAME, names_in
+from resilient_run.ext.machines.health.host_lists import NAME, names_in
 
 FILE_NAME = "machines.txt"
 KEEP_DAYS = 14

@@ -8,7 +8,7 @@
 
 Each check runs in a process of its own, with a time limit. So it cannot block or harm the caller.
 `subprocess_guard` kills everything that the check has started. For a function, the process is
-`python -m resilient_run.health.custom_checks WHAT`.
+`python -m resilient_run.ext.machines.health.custom_checks WHAT`.
 
 A check that crashes or cannot be started returns a `FailedRun`. At the start of a job this is an
 error, because the user relies on a check that would never exclude anything.
@@ -38,10 +38,10 @@ import msgspec
 
 from resilient.errors import ConfigError
 from resilient_run import values
-from resilient_run.health.checks import Check, HealthVerdict
-from resilient_run.health.probes import subprocess_guard
-from resilient_run.health.threads import in_thread
+from resilient_run.ext.machines.health.checks import Check, HealthVerdict
+from resilient_run.ext.machines.health.probes import subprocess_guard
 from resilient_run.lifeline import Lifeline
+from resilient_run.threads import in_thread
 
 GROUP = "resilient.health"
 TIMEOUT_S = 10.0

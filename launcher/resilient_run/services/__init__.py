@@ -1,1 +1,0 @@
-"""Runs the services of `--service`, such as inference engines. Begin to read at desk.py."""
