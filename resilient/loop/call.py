@@ -28,7 +28,6 @@ from resilient import migration
 from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader
-from resilient.code.loading import CODE
 from resilient.data import libraries, samples
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.data.loader import SAME_DATA, JobLoader, LoaderContext
@@ -39,6 +38,7 @@ from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
 from resilient.ext.diloco.rounds import DiLoCo, Rounds
+from resilient.ext.nan import roll_backs
 from resilient.ext.nan.call import Anomalies
 from resilient.ext.script_checks.evidence.recomputation import Evidence
 from resilient.ext.script_checks.reads import OtherReads
@@ -47,7 +47,9 @@ from resilient.ext.services.orders import Load, Loaded, Service
 from resilient.ext.services.publishing import VersionWriter
 from resilient.ext.services.versions import Versions
 from resilient.ext.services.waiting import ServiceWaits
+from resilient.ext.storage import starts
 from resilient.ext.storage.final_weights import Result
+from resilient.ext.updates.loading import CODE
 from resilient.gradients.pipeline import Pipeline
 from resilient.gradients.wrappers import GradientState, with_hook_states
 from resilient.loop import choices, epochs, sections
@@ -63,7 +65,7 @@ from resilient.protocol.activity import Activity
 from resilient.protocol.check_records import TRIAL_SEED
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import ResumeKind
-from resilient.setup import first_call, first_weights, roll_backs, starts
+from resilient.setup import first_call, first_weights
 from resilient.setup.build import modules_in
 from resilient.setup.first_values import FirstValues, restored_ids
 from resilient.state.copies.checkpoint_reader import newest_objects

@@ -8,7 +8,7 @@ worker. So they get these things with the data that `multiprocessing` sends to e
 * the signal on which they write their stacks;
 * the place at which they note their pids, so that the agent can free their shared memory.
 
-They get the code version in the same way (code/loading.py). They stay in the process group of the
+They get the code version in the same way (ext/updates/loading.py). They stay in the process group of the
 worker, which is killed when the worker ends.
 
 The module imports no torch, because each of these processes imports it.
@@ -26,8 +26,8 @@ from multiprocessing import spawn
 from multiprocessing.process import BaseProcess
 from typing import Any
 
-from resilient.code.loading import ChildStart
 from resilient.errors import ConfigError
+from resilient.ext.updates.loading import ChildStart
 from resilient.patches import around, patch
 from resilient.protocol.startup import PID_MARK
 from resilient.stderr import say_directly

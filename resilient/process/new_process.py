@@ -30,8 +30,8 @@ from typing import Any
 
 import msgspec
 
-from resilient.code.loading import CODE
 from resilient.errors import Interrupted
+from resilient.ext.updates.loading import CODE
 from resilient.loop.context import ProcessContext
 from resilient.notices import warn
 from resilient.process import preamble

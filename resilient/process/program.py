@@ -16,10 +16,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from resilient.adapter import Program
 from resilient.adapter import registry as adapters
 from resilient.api.job import call_of
+from resilient.ext.trainings.calls import Call
 from resilient.notices import warn
 from resilient.process import failure
 from resilient.process.train import job_of_trainer, train
-from resilient.process.trainings.calls import Call
 
 
 def run(execute: Callable[[], object]) -> None:

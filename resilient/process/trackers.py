@@ -12,7 +12,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from resilient.code.shelf import Shelf
+from resilient.ext.updates.shelf import Shelf
 from resilient.loop.call import TrainCall
 from resilient.protocol import startup
 

@@ -34,7 +34,6 @@ from resilient import imports
 from resilient.adapter import registry as adapters
 from resilient.api.job import Job
 from resilient.checks import suspicions
-from resilient.code.loading import CODE
 from resilient.data import libraries
 from resilient.devices import groups, nccl, timeouts
 from resilient.devices.device import free_memory, harm_of, needed_bytes, wait_for_memory
@@ -50,9 +49,16 @@ from resilient.errors import (
 )
 from resilient.ext.diloco.rounds import DiLoCo
 from resilient.ext.inject.injector import Injector
+from resilient.ext.nan import roll_backs
+from resilient.ext.rehearsal.rehearsal import Rehearsed, rehearse
 from resilient.ext.script_checks.evidence import recomputation
 from resilient.ext.services.orders import OrderBook
 from resilient.ext.services.waiting import service_of
+from resilient.ext.storage import starts
+from resilient.ext.trainings.calls import Call
+from resilient.ext.trainings.early_return import EarlyReturn
+from resilient.ext.trainings.sequence import IN_TRAINER, Behind, Trainings, note_finish
+from resilient.ext.updates.loading import CODE
 from resilient.host_memory import private_bytes
 from resilient.loop.batch_hooks import bad_batch_of
 from resilient.loop.between_steps.call_sites import site_of_error
@@ -74,10 +80,6 @@ from resilient.process import (
     unseeded,
 )
 from resilient.process.agent_client import AgentClient
-from resilient.process.rehearsal import Rehearsed, rehearse
-from resilient.process.trainings.calls import Call
-from resilient.process.trainings.early_return import EarlyReturn
-from resilient.process.trainings.sequence import IN_TRAINER, Behind, Trainings, note_finish
 from resilient.process.watcher import Watcher
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import events as ev
@@ -102,7 +104,7 @@ from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
-from resilient.setup import profilers, roll_backs, starts
+from resilient.setup import profilers
 from resilient.setup.first_values import FirstValues
 from resilient.state.committed_step.live import FIRST_STEPS
 from resilient.state.copies import checkpoint_writer
@@ -208,7 +210,7 @@ def train(
         CODE.reach_train_function()
         imports.script_packages.update({fn.__module__.partition(".")[0]} - {"resilient"})
         if (trial := read_trial()) is not None and diloco is None:
-            from resilient.process import plain_job  # it imports the slow compiler of torch
+            from resilient.ext.inject import plain_job  # it imports the slow compiler of torch
 
             plain_job.divert(trial, lambda job: fn(job, *args, **kwargs), init_process_group)
         result = None

@@ -936,7 +936,7 @@ def stop_reason(signum: int) -> str:
 
 
 class Training(Struct, frozen=True):
-    """A training of a script, which runs as a job of its own; see process/trainings/.
+    """A training of a script, which runs as a job of its own; see ext/trainings/.
 
     Attributes:
         number: counts the calls of train functions, from 1.

@@ -32,9 +32,9 @@ import torch
 from resilient import imports, notices
 from resilient.checks import suspicions
 from resilient.devices import nccl
+from resilient.ext.trainings.sequence import Trainings
 from resilient.process import train
 from resilient.process.agent_client import AgentClient
-from resilient.process.trainings.sequence import Trainings
 from resilient.process.watcher import Watcher
 from resilient.protocol import startup
 from resilient.protocol.node_memory.arenas import NodeArenas

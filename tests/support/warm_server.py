@@ -27,7 +27,7 @@ import threading
 import weakref
 from typing import Any, NamedTuple, NoReturn
 
-from resilient.code import version
+from resilient.ext.updates import version
 from resilient.system_calls import pidfd_open
 from resilient_run.zygote import forkable
 from resilient_run.zygote.hugepages import collapse_heap

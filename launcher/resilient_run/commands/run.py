@@ -27,8 +27,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from resilient.code.loading import CODE
 from resilient.errors import ConfigError
+from resilient.ext.updates.loading import CODE
 from resilient.host_memory import save_addresses
 from resilient.imports import find_main_spec, imports_resilient
 from resilient.patches import around, patch

@@ -1,6 +1,6 @@
 """Decides which job follows this one, if the script has several trainings.
 
-Each training is a job; see resilient/process/trainings/. There are three ways to another one:
+Each training is a job; see resilient/ext/trainings/. There are three ways to another one:
 
 * **Forward.** This training has finished, and the ranks call a train function again. Their
   processes count as ended for this job, and belong to the next one.

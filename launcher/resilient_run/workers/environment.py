@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from resilient.code.shelf import Shelf
+from resilient.ext.updates.shelf import Shelf
 from resilient.protocol import startup
 from resilient.protocol.model import Member, Slot
 from resilient.protocol.node_memory.arenas import NodeArenas

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 
-from resilient.code.shelf import Shelf
+from resilient.ext.updates.shelf import Shelf
 from resilient_run.ext.arena.gpu_keeper import GpuKeeper
 from resilient_run.ext.inject.injected_faults import InjectedFaults
 from resilient_run.ext.services.supervisor import ServiceDesk

@@ -34,8 +34,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from resilient import imports
-from resilient.code import loading
-from resilient.code.loading import CODE
+from resilient.ext.updates import loading
+from resilient.ext.updates.loading import CODE
 from resilient.outages import outage_of
 from resilient.patches import patch
 from resilient.process_title import set_process_title, title_of_rank

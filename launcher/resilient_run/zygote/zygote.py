@@ -51,8 +51,8 @@ from typing import NoReturn, Union
 import msgspec
 import psutil
 
-from resilient.code.loading import CODE
 from resilient.errors import ConfigError
+from resilient.ext.updates.loading import CODE
 from resilient.host_memory import save_addresses
 from resilient.imports import with_group_functions
 from resilient.protocol.startup import Handover, as_variable

@@ -20,7 +20,7 @@ because a gradient scaler, the script or the optimizer may deal with it.
 `--verify-every` also finds wrong steps with finite results; see ext/verify/repetition.py. The leader
 treats both kinds alike; see decisions/job/anomalies.py.
 
-Only the user knows what a spike is, and asks for a roll-back; see setup/roll_backs.py.
+Only the user knows what a spike is, and asks for a roll-back; see ext/nan/roll_backs.py.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from torch.optim import Optimizer
 from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
+from resilient.ext.nan.roll_backs import RollBacks
 from resilient.ext.nan.watch import StepWatch
 from resilient.ext.verify.repetition import NO_LOADER, CheckSite
 from resilient.gradients.local import LocalGradients
@@ -44,7 +45,6 @@ from resilient.loop.batch_hooks import describe_batches
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.steps import Steps
 from resilient.protocol.anomalies import Spike, describe_steps
-from resilient.setup.roll_backs import RollBacks
 from resilient.stderr import say
 
 

@@ -1,3 +1,3 @@
 """Lets a script run several trainings, one after another.
-Begin to read at __init__.py.
+Begin to read at sequence.py.
 """

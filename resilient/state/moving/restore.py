@@ -28,8 +28,8 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 
 from resilient import migration
-from resilient.code import comparison
 from resilient.errors import CheckpointMissing, ConfigError
+from resilient.ext.updates import comparison
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import DISTANCES, Copies, Group, StateCopy
 from resilient.protocol.resume_point import choose_copies, groups_of, lost_shards, lost_text

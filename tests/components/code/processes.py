@@ -8,15 +8,15 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from resilient.code.shelf import FIRST, Shelf
+from resilient.ext.updates.shelf import FIRST, Shelf
 from tests.support.commands import communicate
 
 ROOT = Path(__file__).resolve().parents[3]
 PROGRAM = """
 import importlib, os, sys
 from pathlib import Path
-from resilient.code import comparison
-from resilient.code.loading import CODE
+from resilient.ext.updates import comparison
+from resilient.ext.updates.loading import CODE
 sys.path[:] = [os.getcwd(), *(entry for entry in sys.path if entry not in ("", {root!r}))]
 sys.dont_write_bytecode = False
 CODE.begin({paths!r}, os.getcwd(), {digest!r})

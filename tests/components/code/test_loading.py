@@ -7,11 +7,11 @@ import shutil
 
 import pytest
 
-from resilient.code import version
-from resilient.code.comparison import compare
-from resilient.code.loading import NOT_KEPT
-from resilient.code.shelf import Shelf
 from resilient.errors import ConfigError
+from resilient.ext.updates import version
+from resilient.ext.updates.comparison import compare
+from resilient.ext.updates.loading import NOT_KEPT
+from resilient.ext.updates.shelf import Shelf
 from tests.components.code.processes import Node
 
 OLD, NEW = "def f(): return 'old'\n", "def f(): return 'new'\n"
@@ -54,7 +54,8 @@ def test_a_process_outwaits_the_search_of_another_and_names_a_cut_one(tmp_path):
     node.shelf.claim("search ")
     preamble = """
 import threading, types
-from resilient.code import loading, version
+from resilient.ext.updates import loading
+from resilient.ext.updates import version
 version.SEARCH_S, polls = 0.01, []
 loading.time = types.SimpleNamespace(monotonic=lambda: len(polls) / 1000, sleep=polls.append)
 os.scandir = lambda folder: threading.Event().wait()"""
@@ -117,7 +118,7 @@ def test_a_file_that_has_changed_since_the_first_set_up_is_suspected(tmp_path):
     node = Node(tmp_path)
     node.write({"teacher.pt": "old", "data.bin": "old"})
     training = """
-import time; from pathlib import Path; from resilient.code import inputs
+import time; from pathlib import Path; from resilient.ext.updates import inputs
 inputs.suspect = lambda name, *_: print(name)
 time.sleep(0.02); CODE.begin_set_up(1, is_repeated={0}); time.sleep(0.02)
 {0} or Path('download.bin').write_text('new')
@@ -133,7 +134,7 @@ def test_a_later_node_suspects_only_what_has_changed_since_the_first_set_up(tmp_
     first, later = Node(tmp_path), Node(tmp_path)
     first.write({"teacher.pt": "old", "params.json": "same"})
     training = """
-import time; from resilient.code import inputs
+import time; from resilient.ext.updates import inputs
 inputs.suspect = lambda name, *_: print(name)
 time.sleep(0.02); CODE.begin_set_up(1, is_repeated={0}); time.sleep(0.02)
 {0} or Path('cache.bin').write_text('new')

@@ -18,7 +18,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from resilient.data.kept import KeptLoader
 from resilient.data.loader import LoaderContext
 from resilient.errors import ConfigError
-from resilient.process.plain_job import PlainKeptLoader, PlainLoader
+from resilient.ext.inject.plain_job import PlainKeptLoader, PlainLoader
 from resilient.state.small_state.rng import set_seed
 from tests.components.data.loaders import (
     Hooks,

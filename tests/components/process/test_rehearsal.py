@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from resilient.process.rehearsal import Rehearsed
+from resilient.ext.rehearsal.rehearsal import Rehearsed
 from resilient.protocol import wire
 from resilient.protocol.model import ResumeKind, ResumePoint
 

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from resilient.errors import ConfigError, Interrupted
+from resilient.ext.inject.plain_job import PlainJob
 from resilient.process import failure
-from resilient.process.plain_job import PlainJob
 from resilient.protocol.page import MAX_SERVICES, OTHER_SERVICES
 from tests.components.loop.test_steps import DATA, Process, begin_training, train_on
 from tests.support.waiting import wait_until

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from resilient.ext.nan.roll_backs import RollBacks
 from resilient.protocol.anomalies import Precautions, Spike, joined_steps
 from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.setup.roll_backs import RollBacks
 
 
 def restored(loaded, oldest_step: int, directory: str = "") -> RollBacks:

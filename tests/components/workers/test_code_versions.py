@@ -6,10 +6,10 @@ import os
 
 import pytest
 
-from resilient.code import version
-from resilient.code.loading import NOT_KEPT
-from resilient.code.shelf import LOST, SOURCES, VERSIONS
 from resilient.errors import ConfigError
+from resilient.ext.updates import version
+from resilient.ext.updates.loading import NOT_KEPT
+from resilient.ext.updates.shelf import LOST, SOURCES, VERSIONS
 from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint
 from resilient_run.decisions.cluster.parts import NodePlans
 from resilient_run.ext.updates import code_versions

@@ -1,4 +1,4 @@
-"""The part of the ranks in a roll-back, after resilient/setup/roll_backs.py and starts.py.
+"""The part of the ranks in a roll-back, after resilient/ext/nan/roll_backs.py and starts.py.
 
 A state says which steps it skips, and the ranks act on this. The checks do not believe it. They
 follow the history of a state, and so know on which steps it has really trained.

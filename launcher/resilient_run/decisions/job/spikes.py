@@ -1,4 +1,4 @@
-"""The roll-back, with which a user takes back a spike. setup/roll_backs.py has the ranks' part.
+"""The roll-back, with which a user takes back a spike. ext/nan/roll_backs.py has the ranks' part.
 
 A roll-back begins when all ranks have left the generation, so it joins all their requests. From
 then on, the checkpoints after its target are hidden, and the usual recovery finds the newest other

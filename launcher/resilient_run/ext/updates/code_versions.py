@@ -4,7 +4,7 @@ A node asks other agents for the checksums of a version, and takes each file fro
 has this checksum. Only the remaining files travel, and only with a secret outside of etcd.
 A file or a library that differs counts only if the job has imported it.
 
-A worker waits by itself until its version is on the shelf (resilient/code/loading.py). All files
+A worker waits by itself until its version is on the shelf (resilient/ext/updates/loading.py). All files
 are read in threads, so a slow file system never blocks the event loop.
 """
 
@@ -23,11 +23,11 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from resilient.code import shelf as tables
-from resilient.code import version as versions
-from resilient.code.shelf import GENERATED, IMPORTED, SOURCES, VERSIONS, Shelf, source_key
-from resilient.code.version import CodeVersion, Folders, checksum, read_file, version_on
 from resilient.errors import ConfigError
+from resilient.ext.updates import shelf as tables
+from resilient.ext.updates import version as versions
+from resilient.ext.updates.shelf import GENERATED, IMPORTED, SOURCES, VERSIONS, Shelf, source_key
+from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_file, version_on
 from resilient_run.decisions.cluster.parts import NodePlan
 from resilient_run.threads import in_thread
 from resilient_run.zygote.zygote import Launch, first_path

@@ -11,8 +11,8 @@ import sys
 import time
 from typing import Any
 
-from resilient.code.loading import CODE
 from resilient.devices.generation import GenerationContext
+from resilient.ext.updates.loading import CODE
 from resilient.state.encoding import encode
 from resilient.state.fingerprint import digest_of
 from resilient.state.objects.protectable import Replicated

@@ -37,13 +37,13 @@ import torch
 from msgspec.structs import replace
 
 from resilient.checks import suspicions
-from resilient.code.loading import CODE
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.ext.script_checks.carried.late_reads import read_after_batches
 from resilient.ext.script_checks.evidence import checksums, files
 from resilient.ext.script_checks.evidence.files import StoredSuspicions
 from resilient.ext.script_checks.evidence.history import TrainingHistory
+from resilient.ext.updates.loading import CODE
 from resilient.loop.context import ProcessContext
 from resilient.loop.steps import Steps
 from resilient.notices import warn

@@ -10,7 +10,7 @@ import numpy
 import pytest
 import torch
 
-from resilient.process.trainings.calls import Call
+from resilient.ext.trainings.calls import Call
 
 
 @dataclasses.dataclass(slots=True)

@@ -26,8 +26,8 @@ STORED_TYPES = {
     "data.sampling": ["DrawStart"],
     "data.stream": ["_Record"],
     "data.reader": ["PassLog", "_Bookmark"],
-    "process.trainings.sequence": ["_ResultFile", "_LastCall"],
-    "process.trainings.early_return": ["_Returned"],
+    "ext.trainings.sequence": ["_ResultFile", "_LastCall"],
+    "ext.trainings.early_return": ["_Returned"],
     "protocol.anomalies": ["Spike"],
 }
 """The types that are encoded as a whole, by their modules. The types inside them count, too."""

@@ -28,8 +28,8 @@ from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
 from resilient.checks.suspicions import suspect
-from resilient.code.shelf import Shelf, changed_inputs_of, inputs_of, set_up_ends_of
-from resilient.code.version import MAX_FILE_BYTES, Folders, checksum
+from resilient.ext.updates.shelf import Shelf, changed_inputs_of, inputs_of, set_up_ends_of
+from resilient.ext.updates.version import MAX_FILE_BYTES, Folders, checksum
 from resilient.imports import is_library
 from resilient.patches import around, patch
 from resilient.system_calls import memfd_create

@@ -32,12 +32,19 @@ from multiprocessing import spawn, util
 from typing import Any
 
 from resilient.checks.suspicions import suspect
-from resilient.code import shelf as tables
-from resilient.code import version as versions
-from resilient.code.inputs import Keeping, SetUpFiles
-from resilient.code.shelf import GENERATED, IMPORTED, SOURCES, Shelf, additions_to, source_key
-from resilient.code.version import CodeVersion, Folders, checksum, read_file, version_on
 from resilient.errors import ConfigError
+from resilient.ext.updates import shelf as tables
+from resilient.ext.updates import version as versions
+from resilient.ext.updates.inputs import Keeping, SetUpFiles
+from resilient.ext.updates.shelf import (
+    GENERATED,
+    IMPORTED,
+    SOURCES,
+    Shelf,
+    additions_to,
+    source_key,
+)
+from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_file, version_on
 from resilient.imports import is_library
 from resilient.notices import warn
 from resilient.patches import around, patch

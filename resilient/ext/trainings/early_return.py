@@ -16,9 +16,9 @@ import torch
 from msgspec.structs import replace
 
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.ext.trainings import files
+from resilient.ext.trainings.calls import Digests, digests_of, first_difference
 from resilient.loop.epochs import AlreadyReturned
-from resilient.process.trainings import files
-from resilient.process.trainings.calls import Digests, digests_of, first_difference
 
 
 class _Returned(msgspec.Struct, frozen=True):

@@ -9,9 +9,9 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable, Sequence
 
-from resilient.code.inputs import KEPT, NEWER
-from resilient.code.loading import CODE, NOT_KEPT
 from resilient.errors import ConfigError
+from resilient.ext.updates.inputs import KEPT, NEWER
+from resilient.ext.updates.loading import CODE, NOT_KEPT
 
 
 def own_description() -> bytes:

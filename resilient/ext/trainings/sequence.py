@@ -33,11 +33,11 @@ import torch
 
 from resilient.devices import groups
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.ext.trainings import files
+from resilient.ext.trainings.calls import Call, Digests, digests_of, first_difference
+from resilient.ext.trainings.reads import ReadsBetween
 from resilient.notices import warn
 from resilient.process import preamble
-from resilient.process.trainings import files
-from resilient.process.trainings.calls import Call, Digests, digests_of, first_difference
-from resilient.process.trainings.reads import ReadsBetween
 from resilient.protocol import startup
 from resilient.setup import switches
 from resilient.setup.first_values import FirstValues

@@ -13,11 +13,11 @@ import os
 from contextlib import ExitStack, suppress
 from typing import Any
 
-from resilient.code.inputs import changed_ns, descriptor_with
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.ext.trainings import files
+from resilient.ext.updates.inputs import changed_ns, descriptor_with
 from resilient.patches import around, patch
 from resilient.process import preamble
-from resilient.process.trainings import files
 from resilient.state.encoding import decode, encode
 
 _NAME = f"{files.RESULTS}/reads"

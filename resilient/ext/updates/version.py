@@ -24,7 +24,14 @@ from contextlib import contextmanager, suppress
 
 import msgspec
 
-from resilient.code.shelf import GENERATED, SOURCES, VERSIONS, Shelf, additions_to, source_key
+from resilient.ext.updates.shelf import (
+    GENERATED,
+    SOURCES,
+    VERSIONS,
+    Shelf,
+    additions_to,
+    source_key,
+)
 from resilient.imports import is_library
 
 MAIN_LIBRARIES = (

@@ -1,1 +1,0 @@
-"""The trainings of a script, and their stored results. Begin to read at sequence.py."""
