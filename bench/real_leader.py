@@ -27,7 +27,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import Phase, Plan
 from resilient_run import rendezvous as rdzv
 from resilient_run.decisions.cluster import liveness
-from resilient_run.decisions.faults.slow_ranks import MAX_PAUSE_S, MAX_SENT_PER_S
+from resilient_run.ext.machines.slow_ranks import MAX_PAUSE_S, MAX_SENT_PER_S
 from resilient_run.network import peers
 from resilient_run.rendezvous import codec
 from resilient_run.rendezvous.etcd import client as etcd

@@ -520,7 +520,7 @@ class TrainCall:
 
     def _keep_for_update(self, step: int) -> None:
         """Leave the restored state in the memory of the node, if this is all that the generation
-        has to do; see decisions/updates.py. Raise Interrupted then."""
+        has to do; see ext/updates/policy.py. Raise Interrupted then."""
         if not self.generation_context.resume_point.only_keeps:
             return
         context, steps = self.context, self.steps

@@ -2,7 +2,7 @@
 
 A rank that finds an *anomaly* leaves its generation, and reports it. The leader answers with the
 *precautions* of the next generation. ext/nan/call.py tells the part of the ranks, and
-decisions/job/anomalies.py that of the leader.
+ext/nan/policy.py that of the leader.
 """
 
 from __future__ import annotations

@@ -465,7 +465,7 @@ class Version(NamedTuple):
 
 
 class UpdateStage(Enum):
-    """The progress of an update; see decisions/updates.py."""
+    """The progress of an update; see ext/updates/policy.py."""
 
     SPREADING = "spreading"  # the nodes get the new code
     READY = "ready"  # the update waits for the pause, or for the next recovery

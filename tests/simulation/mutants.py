@@ -42,39 +42,35 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient.protocol.ranks import Ranks, from_spans, spans
-from resilient_run.decisions import updates
 from resilient_run.decisions.cluster import leader, node
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_state import NodeConfig, NodeState, StopRequest
 from resilient_run.decisions.cluster.parts import OrderPart
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults import node_test, policy, progress
-from resilient_run.decisions.faults.policy import FaultVerdict
-from resilient_run.decisions.hardware import inspection, machines, trials
+from resilient_run.decisions.faults import progress
+from resilient_run.decisions.faults import verdict as policy
+from resilient_run.decisions.faults.verdict import FaultVerdict
 from resilient_run.decisions.job import (
-    anomalies,
     completion,
     coordinator,
     ending,
     failover,
     orders,
     recovery,
-    spikes,
     stop_requests,
     transitions,
 )
-from resilient_run.decisions.members import (
-    donors,
-    exchange,
-    membership,
-    next_members,
-    standby,
-    waits,
-)
+from resilient_run.decisions.members import donors, membership, next_members, standby, waits
 from resilient_run.decisions.members.membership import Membership
-from resilient_run.decisions.outages import back_off, origin
 from resilient_run.decisions.records import NodeRecords
 from resilient_run.decisions.state import Ending, JobState, WorkerState
+from resilient_run.ext.machines import blame as machines
+from resilient_run.ext.machines import exchange, inspection, node_test, trials
+from resilient_run.ext.nan import policy as anomalies
+from resilient_run.ext.nan import roll_backs as spikes
+from resilient_run.ext.outages import origin
+from resilient_run.ext.outages import policy as back_off
+from resilient_run.ext.updates import policy as updates
 from tests.simulation.faults.kinds import MESHES, draw_all, plain_settings, with_stops
 from tests.simulation.run import Violation, run
 

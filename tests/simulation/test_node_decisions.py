@@ -22,7 +22,7 @@ from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.liveness import Liveness
 from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.cluster.parts import PlanPart
-from resilient_run.decisions.faults import slow_ranks
+from resilient_run.ext.machines import slow_ranks
 from tests.simulation.faults.kinds import InjectedFault, Settings
 from tests.simulation.run import Result, run
 from tests.simulation.test_cluster import broken, describe

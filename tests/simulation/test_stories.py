@@ -22,7 +22,6 @@ from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import progress
-from resilient_run.decisions.hardware import machines
 from resilient_run.decisions.job import (
     coordinator,
     ending,
@@ -34,6 +33,7 @@ from resilient_run.decisions.job import (
 )
 from resilient_run.decisions.members import donors, waits
 from resilient_run.decisions.state import GenerationState, JobState
+from resilient_run.ext.machines import blame as machines
 from tests.simulation import story as stories
 from tests.simulation.checks.checkers import Checks
 from tests.simulation.checks.node_checks import NodeChecks

@@ -19,7 +19,7 @@ from resilient.frameworks import names as framework_names
 from resilient.imports import ModulesWith
 from resilient.private_names import Feature
 from resilient.torch_private import names as torch_names
-from resilient_run.decisions.faults import policy
+from resilient_run.decisions.faults import verdict as policy
 from resilient_run.workers import stacks
 from tests.support import commands
 

@@ -32,9 +32,9 @@ from resilient_run.agent.stores import Stores
 from resilient_run.decisions.cluster import leader
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.contacts import Contacts
-from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.decisions.job import failover
 from resilient_run.decisions.state import Decision, JobState
+from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.rendezvous import Lease, LeaseLost, NotLeader, Rendezvous, StoreLost
 
 OnDecision = Callable[[JobState, ev.Event, Decision, float], None]

@@ -51,7 +51,6 @@ from resilient_run.decisions.cluster import node
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.contacts import Contacts
 from resilient_run.decisions.cluster.parts import NodePlan, PlanPart
-from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.decisions.job import failover, late_workers
 from resilient_run.decisions.members.standby import readiness
 from resilient_run.decisions.state import Decision, JobState
@@ -59,6 +58,7 @@ from resilient_run.exit_codes import EXIT_CODES, CannotBegin, exit_code
 from resilient_run.ext.machines.health.monitor import Health
 from resilient_run.ext.machines.node_testing.runner import NodeTests
 from resilient_run.ext.machines.record_access import MachineRecords
+from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.ext.storage import access
 from resilient_run.ext.storage.copies import CheckpointCopies
 from resilient_run.ext.updates import code_versions

@@ -34,14 +34,14 @@ from resilient.protocol.ranks import describe, from_ranks, from_spans, iterate
 from resilient.protocol.resume_point import lost_text
 from resilient.stderr import one_line, printable
 from resilient_run.decisions.cluster.parts import NodePlan
-from resilient_run.decisions.faults.policy import CONFIG_ERRORS, explain, root_cause
-from resilient_run.decisions.hardware.machines import RENEWED
-from resilient_run.decisions.hardware.standing import NODE_EXCLUDED
+from resilient_run.decisions.faults.verdict import CONFIG_ERRORS, explain, root_cause
 from resilient_run.decisions.job.coordinator import UNVERIFIED
 from resilient_run.decisions.members.placement import advice
-from resilient_run.decisions.outages.origin import SCOUTED
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.decisions.updates import OTHER_CODE
+from resilient_run.ext.machines.blame import RENEWED
+from resilient_run.ext.machines.standing import NODE_EXCLUDED
+from resilient_run.ext.outages.origin import SCOUTED
+from resilient_run.ext.updates.policy import OTHER_CODE
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.nonblocking_stderr import NonblockingStream
 from resilient_run.report.history import History

@@ -15,7 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from resilient.protocol.model import Fault, FaultKind
-from resilient_run.decisions.faults.slowdowns import Delay
+from resilient_run.ext.machines.slowdowns import Delay
 from resilient_run.report.summary import Recovery, Site, SlowPeriod, Standstill, Summary
 
 

@@ -50,9 +50,9 @@ from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.hang_detector import Detector, LongWork
 from resilient_run.decisions.cluster.parts import NodePlan
 from resilient_run.decisions.faults import hangs
-from resilient_run.decisions.faults.slow_ranks import WorkSummary
 from resilient_run.exit_codes import exit_code
 from resilient_run.ext.arena import gpu_keeper
+from resilient_run.ext.machines.slow_ranks import WorkSummary
 from resilient_run.ext.rehearsal.rehearsals import Rehearsals
 from resilient_run.ext.services.usage import NodeServices
 from resilient_run.ext.updates.code_versions import CodeVersions

@@ -14,7 +14,7 @@ from resilient.protocol.activity import Activity
 from resilient.protocol.events import WorkersHung
 from resilient.protocol.model import Worker
 from resilient_run.decisions.cluster.hang_detector import Pulse
-from resilient_run.decisions.faults.slow_ranks import WorkTimes
+from resilient_run.ext.machines.slow_ranks import WorkTimes
 from resilient_run.workers import diagnostics
 from resilient_run.workers.process import WorkerProcess
 

@@ -18,7 +18,7 @@ Only the state decides whether a step is wrong. A loss or a gradient that is not
 because a gradient scaler, the script or the optimizer may deal with it.
 
 `--verify-every` also finds wrong steps with finite results; see ext/verify/repetition.py. The leader
-treats both kinds alike; see decisions/job/anomalies.py.
+treats both kinds alike; see ext/nan/policy.py.
 
 Only the user knows what a spike is, and asks for a roll-back; see ext/nan/roll_backs.py.
 """

@@ -1,4 +1,4 @@
-"""The part of the ranks in a roll-back. decisions/job/spikes.py has that of the leader.
+"""The part of the ranks in a roll-back. ext/nan/roll_backs.py has that of the leader.
 
 **A rank writes its request to a file before it reports it.** The report can get lost with the rank,
 and the decision of the leader ends with the job. So each generation reads these files, and repeats

@@ -9,7 +9,7 @@ number generators, and the switches that the call has changed. The call then onl
 
 **A result file is written only if it holds all that the call has left behind.** A model is no plain
 value, and a change to an object of the script cannot be repeated. A process without the file is
-*behind*, and the whole script starts again; see resilient_run/decisions/sequel.py.
+*behind*, and the whole script starts again; see resilient_run/ext/trainings/policy.py.
 
 The calls belong to the trainings in their order. But many scripts leave out a training whose files
 exist. So a call that differs from the next training, and equals a later one, is this later one.

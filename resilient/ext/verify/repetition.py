@@ -16,7 +16,7 @@ process may be replaced between two runs. So the leader keeps the checksum, and 
 
 A script can have gradients that depend on the rank in other ways. Then most replicas disagree, and
 no device is blamed. If it has them only on a few ranks, the leader finds this out when it moves
-these ranks (decisions/job/anomalies.py). In both cases, the job goes on without partners.
+these ranks (ext/nan/policy.py). In both cases, the job goes on without partners.
 """
 
 from __future__ import annotations

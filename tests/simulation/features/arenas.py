@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from resilient.protocol.model import ErrorInfo, Plan, Slot
 from resilient.protocol.resume_point import alone, choose_copies
-from resilient_run.decisions.faults.policy import MISSING_COPY
+from resilient_run.decisions.faults.verdict import MISSING_COPY
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent

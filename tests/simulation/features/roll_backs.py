@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from resilient.protocol.anomalies import Spike, StepSpans, has_step, has_steps, joined_steps
 from resilient.protocol.model import ErrorInfo, Outcome, Plan, ResumeKind, ResumePoint
-from resilient_run.decisions.faults.policy import CONFIG_ERROR
+from resilient_run.decisions.faults.verdict import CONFIG_ERROR
 from tests.simulation.world.disk import EARLIER_START
 from tests.simulation.world.state_lineage import ROOT
 

@@ -13,7 +13,7 @@ from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ErrorInfo, Plan, Remedy, Update, UpdateStage
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.faults.policy import CONFIG_ERROR
+from resilient_run.decisions.faults.verdict import CONFIG_ERROR
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent

@@ -30,8 +30,8 @@ from resilient.protocol.model import (
 from resilient.protocol.resume_point import in_runs
 from resilient_run.decisions.cluster import leader
 from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.decisions.state import JobState
+from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
 
 NUM_SLOTS, NUM_STANDBY, RACK_NODES = 8, 20, 18
 COPY_EVERY = 10

@@ -22,7 +22,7 @@ from resilient_run.decisions.cluster.contacts import Contacts
 from resilient_run.decisions.cluster.job_store import Lease, LeaseLost, NameTaken
 from resilient_run.decisions.cluster.node_state import NodeConfig
 from resilient_run.decisions.cluster.parts import NodePlan, Parts
-from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks
+from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
 from tests.simulation.world.link import SimulatedWatch, call
 from tests.simulation.world.peers import SimulatedPeers
 from tests.simulation.world.processes import Process, SimulatedCopy

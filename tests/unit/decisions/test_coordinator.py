@@ -29,7 +29,7 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient.protocol.resume_point import alone
-from resilient_run.decisions.faults import policy
+from resilient_run.decisions.faults import verdict as policy
 from resilient_run.decisions.job import coordinator
 from resilient_run.decisions.state import Decision, JobState
 from tests.scenarios.scenario import Scenario

@@ -15,7 +15,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import Phase, ResumeKind, ResumePoint, Status, Wait, WaitKind
 from resilient.protocol.ranks import from_spans, iterate
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults import policy
+from resilient_run.decisions.faults import verdict as policy
 from resilient_run.decisions.job import completion, coordinator, transitions
 from resilient_run.decisions.members import membership, next_members
 from resilient_run.decisions.state import JobState

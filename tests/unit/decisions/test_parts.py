@@ -13,7 +13,7 @@ from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.contacts import Contacts
 from resilient_run.decisions.cluster.liveness import NUM_NEAR_LEADER, NUM_WATCHERS
 from resilient_run.decisions.cluster.parts import NodePlans, OrderPart, PlanPart, divide
-from resilient_run.decisions.faults.node_test import rounds
+from resilient_run.ext.machines.node_test import rounds
 from resilient_run.rendezvous import codec
 
 START = ResumePoint(ResumeKind.INITIAL, 0)

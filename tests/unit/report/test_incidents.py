@@ -9,7 +9,7 @@ import pytest
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Machine, RankStack, Remedy
-from resilient_run.decisions.faults.slowdowns import Delay
+from resilient_run.ext.machines.slowdowns import Delay
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.incidents import incidents_of, machines_of
 from resilient_run.report.journal import read_journal

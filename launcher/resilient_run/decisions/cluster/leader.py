@@ -36,10 +36,10 @@ from resilient.protocol.ranks import from_ranks, spans
 from resilient.protocol.resume_point import groups_of
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.parts import shares_of
-from resilient_run.decisions.faults.slow_ranks import SlownessReport, SlowRanks, compare
-from resilient_run.decisions.faults.slowdowns import PaceWatch, watch
 from resilient_run.decisions.job import coordinator, failover
 from resilient_run.decisions.state import Decision, JobState
+from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks, compare
+from resilient_run.ext.machines.slowdowns import PaceWatch, watch
 
 Record = ch.Published | ch.Ordered | ch.Closed
 

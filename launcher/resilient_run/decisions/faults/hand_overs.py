@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from resilient.protocol.model import FaultKind, Phase, Worker
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.policy import HANG, root_cause
+from resilient_run.decisions.faults.verdict import HANG, root_cause
 from resilient_run.decisions.members.donors import MAX_FAILED_HAND_OVERS
 
 SLOT_EXCLUDED = "its slot is excluded"

@@ -82,7 +82,7 @@ The decisions keep the following promises, and the simulator checks their conseq
 13. A node is excluded only after a comparison with other nodes (trials.py, inspection.py).
 14. After an anomaly, the job continues or ends only with a checkpoint, or with its first state. It
     skips a step only if the user allows it, and if no machine is to blame (anomalies.py).
-15. The job keeps no step of new code that has not passed its probation (decisions/updates.py).
+15. The job keeps no step of new code that has not passed its probation (ext/updates/policy.py).
 16. Steps that are repeated for a comparison leave no copy. A job with a checkpoint directory tries
     to write the step with which they are compared before it goes back (evidence.py).
 """
@@ -116,31 +116,16 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Ranks, bit, from_ranks, from_spans, full, iterate, spans, union
 from resilient.protocol.resume_point import groups_of
-from resilient_run.decisions import sequel, updates
 from resilient_run.decisions.draft import DecisionDraft, describe_status, without
 from resilient_run.decisions.faults import hand_overs, stalls
-from resilient_run.decisions.faults.policy import (
+from resilient_run.decisions.faults.verdict import (
     MISSING_COPY,
     Observed,
     explain,
     root_cause,
     with_victims,
 )
-from resilient_run.decisions.hardware import (
-    inspection,
-    machine_records,
-    slow_links,
-    slow_remedies,
-    standing,
-)
-from resilient_run.decisions.job import (
-    anomalies,
-    completion,
-    evidence,
-    invariants,
-    late_workers,
-    spikes,
-)
+from resilient_run.decisions.job import completion, invariants, late_workers
 from resilient_run.decisions.job.ending import (
     is_of_shard,
     note_shards,
@@ -162,7 +147,6 @@ from resilient_run.decisions.job.recovery import continue_from
 from resilient_run.decisions.job.script import avoid_node, stop_script
 from resilient_run.decisions.job.stop_requests import handle_command, handle_requests, release_asked
 from resilient_run.decisions.job.transitions import advance, is_held_outside
-from resilient_run.decisions.outages import back_off
 from resilient_run.decisions.records import Departure, SlotDefect
 from resilient_run.decisions.state import (
     Decision,
@@ -171,6 +155,19 @@ from resilient_run.decisions.state import (
     has_checkpoint,
     unranked_state_of,
 )
+from resilient_run.ext.machines import (
+    inspection,
+    machine_records,
+    slow_links,
+    slow_remedies,
+    standing,
+)
+from resilient_run.ext.nan import policy as anomalies
+from resilient_run.ext.nan import roll_backs as spikes
+from resilient_run.ext.outages import policy as back_off
+from resilient_run.ext.script_checks import policy as evidence
+from resilient_run.ext.trainings import policy as sequel
+from resilient_run.ext.updates import policy as updates
 
 LOST_DEVICE = "it can no longer use its device"
 UNVERIFIED = "its state may be corrupted"

@@ -31,7 +31,6 @@ from resilient.protocol.model import (
     WorkerReport,
 )
 from resilient.protocol.ranks import from_ranks
-from resilient_run.decisions import updates
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.ending import close
@@ -44,6 +43,7 @@ from resilient_run.decisions.state import (
     WorkerState,
     unranked_state_of,
 )
+from resilient_run.ext.updates import policy as updates
 
 _LEAVING = (ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
 _WAS_GONE = "it was gone before this leader took over"

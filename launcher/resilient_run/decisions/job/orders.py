@@ -19,7 +19,7 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Ranks
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.policy import count_deaths
+from resilient_run.decisions.faults.verdict import count_deaths
 from resilient_run.decisions.members.standby import slots_of
 from resilient_run.decisions.state import PAUSE_SHARE, JobState
 

@@ -49,23 +49,21 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Spans, from_ranks, from_spans, full, has, spans
 from resilient.protocol.resume_point import lost_shards, lost_text
-from resilient_run.decisions import sequel, updates
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import hand_overs, progress
-from resilient_run.decisions.faults.policy import (
+from resilient_run.decisions.faults.verdict import (
     MISSING_COPY,
     is_too_full_to_recover,
     root_cause,
     unreadable_text,
     why_no_start,
 )
-from resilient_run.decisions.hardware import inspection, machine_records, machines, standing, trials
-from resilient_run.decisions.job import completion, evidence, spikes
+from resilient_run.decisions.job import completion
 from resilient_run.decisions.job.ending import end, end_drain, start_reader
 from resilient_run.decisions.job.late_workers import extend_wait, worker_timeout_s
 from resilient_run.decisions.job.orders import SIGTERM, TOO_LATE, kill_late, staff
 from resilient_run.decisions.job.stop_requests import keep_drained
-from resilient_run.decisions.members import exchange, waits
+from resilient_run.decisions.members import waits
 from resilient_run.decisions.members.donors import resume_point_with_donors, starting_on
 from resilient_run.decisions.members.membership import Membership, choose_members, members_of
 from resilient_run.decisions.members.next_members import Found, best_members, find_state, too_few
@@ -78,7 +76,6 @@ from resilient_run.decisions.members.placement import (
     without_waiting,
 )
 from resilient_run.decisions.members.standby import slots_of
-from resilient_run.decisions.outages import back_off
 from resilient_run.decisions.records import Departure
 from resilient_run.decisions.state import (
     Drain,
@@ -91,6 +88,13 @@ from resilient_run.decisions.state import (
     Trial,
     WorkerState,
 )
+from resilient_run.ext.machines import blame as machines
+from resilient_run.ext.machines import exchange, inspection, machine_records, standing, trials
+from resilient_run.ext.nan import roll_backs as spikes
+from resilient_run.ext.outages import policy as back_off
+from resilient_run.ext.script_checks import policy as evidence
+from resilient_run.ext.trainings import policy as sequel
+from resilient_run.ext.updates import policy as updates
 
 MAX_RESUME_POINTS = 1000
 MAX_FAILED_SCANS = 2

@@ -28,29 +28,10 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Ranks, from_ranks, from_spans, full
 from resilient.protocol.ranks import count as count_ranks
-from resilient_run.decisions import updates
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import hand_overs, stalls
-from resilient_run.decisions.faults.policy import has_other_cause, judge
-from resilient_run.decisions.hardware import (
-    inspection,
-    machine_records,
-    machines,
-    slow_links,
-    slow_remedies,
-    standing,
-    trials,
-)
-from resilient_run.decisions.job import (
-    anomalies,
-    ending,
-    evidence,
-    late_workers,
-    recovery,
-    script,
-    spikes,
-    stop_requests,
-)
+from resilient_run.decisions.faults.verdict import has_other_cause, judge
+from resilient_run.decisions.job import ending, late_workers, recovery, script, stop_requests
 from resilient_run.decisions.job.orders import (
     abort,
     exclude,
@@ -64,8 +45,22 @@ from resilient_run.decisions.members import waits
 from resilient_run.decisions.members.membership import excluded_ranks, leaving_ranks
 from resilient_run.decisions.members.scale_up import scale_up_due_s
 from resilient_run.decisions.members.standby import slots_of, usable_nodes
-from resilient_run.decisions.outages import back_off, origin
 from resilient_run.decisions.state import GenerationState, JobState, Roster
+from resilient_run.ext.machines import blame as machines
+from resilient_run.ext.machines import (
+    inspection,
+    machine_records,
+    slow_links,
+    slow_remedies,
+    standing,
+    trials,
+)
+from resilient_run.ext.nan import policy as anomalies
+from resilient_run.ext.nan import roll_backs as spikes
+from resilient_run.ext.outages import origin
+from resilient_run.ext.outages import policy as back_off
+from resilient_run.ext.script_checks import policy as evidence
+from resilient_run.ext.updates import policy as updates
 
 
 def advance(draft: DecisionDraft) -> None:

@@ -40,10 +40,10 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import from_ranks, iterate
 from resilient.protocol.resume_point import alone, newest_step, only_ranks, renumbered
-from resilient_run.decisions.members import exchange
 from resilient_run.decisions.members.donors import as_groups, outside_of
 from resilient_run.decisions.members.membership import Membership
 from resilient_run.decisions.state import JobState
+from resilient_run.ext.machines import exchange
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """Runs one job after the other, one for each training of the script.
 
 Each job has its own rendezvous, memory, checkpoints, journal and report. Only the `Inheritance`
-passes from one to the next. The leader decides which job follows (decisions/sequel.py).
+passes from one to the next. The leader decides which job follows (ext/trainings/policy.py).
 
 The file `CURRENT` in the checkpoint directory has the number of the training that runs. So a new
 start, and a node that joins late, begin with this one.

@@ -1,4 +1,4 @@
-"""The part of an agent in an update. decisions/updates.py has that of the leader.
+"""The part of an agent in an update. ext/updates/policy.py has that of the leader.
 
 The agent that gets the command takes a code version from its own disk, and starts a spare with it.
 **The job hears nothing of the update until this spare has reached the train function.** From then

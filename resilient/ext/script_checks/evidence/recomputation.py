@@ -5,7 +5,7 @@ Theory of operation
 
 A recovery restores its step as usual. If any rank has a suspicion, the ranks then take the
 checksums of this state, and rank 0 asks for a *recomputation*. The leader has the state written to
-disk, and lets the next generation begin at an older checkpoint; see decisions/job/evidence.py. That
+disk, and lets the next generation begin at an older checkpoint; see ext/script_checks/policy.py. That
 generation has lost the same values, and makes the steps again. **Nothing of these steps leaves its
 process** (`RankContext.withholds`), so they cannot replace a good copy. Then it compares.
 

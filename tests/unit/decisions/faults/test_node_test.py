@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from resilient.protocol.events import RunNodeTest
 from resilient.protocol.model import LinkResult, NodeResult
-from resilient_run.decisions.faults.node_test import judge, rounds
+from resilient_run.ext.machines.node_test import judge, rounds
 
 
 def names(size: int, prefix: str = "n") -> list[str]:

@@ -23,14 +23,14 @@ from resilient.protocol.model import (
     Worker,
     runs_of,
 )
-from resilient_run.decisions.faults.slow_ranks import (
+from resilient_run.decisions.state import JobState, WorkerState
+from resilient_run.ext.machines.slow_ranks import (
     SlownessReport,
     SlowRanks,
     WorkSummary,
     WorkTimes,
     compare,
 )
-from resilient_run.decisions.state import JobState, WorkerState
 
 BUSY = Path(__file__).with_name("testdata") / "busy_machine.csv"
 """Work of four ranks in milliseconds, a line for each step. A healthy step needs 35 ms. The machine

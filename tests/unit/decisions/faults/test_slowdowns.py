@@ -21,9 +21,9 @@ from resilient.protocol.model import (
     Worker,
     runs_of,
 )
-from resilient_run.decisions.faults.slow_ranks import SlowRanks, WorkSummary, WorkTimes, compare
-from resilient_run.decisions.faults.slowdowns import Delay, PaceWatch, watch
 from resilient_run.decisions.state import GenerationState, JobState
+from resilient_run.ext.machines.slow_ranks import SlowRanks, WorkSummary, WorkTimes, compare
+from resilient_run.ext.machines.slowdowns import Delay, PaceWatch, watch
 
 BUSY = Path(__file__).with_name("testdata") / "busy_machine.csv"  # see test_slow_ranks.py
 ENTRY_S = 10.0

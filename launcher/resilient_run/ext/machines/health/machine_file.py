@@ -7,7 +7,7 @@
 Slurm reads this as a list of hosts with comments. So only the line of a listed machine begins with
 its name. A person may delete a line, or add one with a list of names. A job changes no line that a
 person has written. As in host names, the letter case does not matter.
-decisions/hardware/machine_records.py decides what is recorded.
+ext/machines/machine_records.py decides what is recorded.
 
 A writer locks the file, reads it, and renames a new file over it. So a reader needs no lock.
 """

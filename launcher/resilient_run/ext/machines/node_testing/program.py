@@ -1,4 +1,4 @@
-"""Runs the part of one node in a node test. decisions/faults/node_test.py judges the results.
+"""Runs the part of one node in a node test. ext/machines/node_test.py judges the results.
 
 This process has no threads and opens no device. For each round, it forks a *tester* for each slot.
 A tester checks its device, and then joins the testers of both nodes in a process group, as a rank
@@ -43,7 +43,7 @@ from resilient.process_title import set_process_title
 from resilient.protocol import node_test as messages
 from resilient.protocol.model import Harm, LinkResult, NodeResult
 from resilient.stderr import one_line, write
-from resilient_run.decisions.faults.node_test import SLOW_S
+from resilient_run.ext.machines.node_test import SLOW_S
 from resilient_run.ext.machines.node_testing import workloads
 
 TITLE = "node test"

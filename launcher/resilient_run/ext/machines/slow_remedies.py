@@ -13,11 +13,11 @@ from __future__ import annotations
 from resilient.protocol import events as ev
 from resilient.protocol.model import Fault, FaultKind, Finding, Ground, Remedy
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.policy import root_cause
-from resilient_run.decisions.hardware import standing, trials
+from resilient_run.decisions.faults.verdict import root_cause
 from resilient_run.decisions.job import recovery
 from resilient_run.decisions.job.orders import pause
 from resilient_run.decisions.state import JobState
+from resilient_run.ext.machines import standing, trials
 
 
 def begin(draft: DecisionDraft, event: ev.WorkerSlow) -> None:

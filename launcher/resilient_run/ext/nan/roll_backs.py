@@ -22,7 +22,7 @@ from resilient.protocol.anomalies import EmptyPass, Spike
 from resilient.protocol.model import ErrorInfo, FaultKind, Outcome, Phase
 from resilient.protocol.resume_point import alone, choose_copies
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.policy import FaultVerdict
+from resilient_run.decisions.faults.verdict import FaultVerdict
 from resilient_run.decisions.job.orders import abort
 from resilient_run.decisions.state import JobState, RollBack
 

@@ -26,10 +26,10 @@ from msgspec.structs import replace
 from resilient.protocol import events as ev
 from resilient.protocol.model import FaultKind, Finding, Ground, Machine, NodeStanding, Slot
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.hardware import standing
 from resilient_run.decisions.members.standby import usable_nodes
 from resilient_run.decisions.records import SlotDefect
 from resilient_run.decisions.state import JobState
+from resilient_run.ext.machines import standing
 
 NEEDED = "the job has too few nodes without it"
 

@@ -31,12 +31,13 @@ from resilient.protocol.anomalies import (
 from resilient.protocol.model import FaultKind, Outcome, Phase
 from resilient.protocol.ranks import from_spans, full, iterate
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.policy import FaultVerdict
-from resilient_run.decisions.hardware import machines
-from resilient_run.decisions.job import completion, spikes
+from resilient_run.decisions.faults.verdict import FaultVerdict
+from resilient_run.decisions.job import completion
 from resilient_run.decisions.job.orders import abort
 from resilient_run.decisions.members.waits import describe_nodes
 from resilient_run.decisions.state import JobState
+from resilient_run.ext.machines import blame as machines
+from resilient_run.ext.nan import roll_backs as spikes
 
 
 def note_anomaly(draft: DecisionDraft, event: ev.WorkerFailed) -> None:

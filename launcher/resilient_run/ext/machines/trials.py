@@ -30,13 +30,12 @@ from resilient.protocol.model import Finding, Ground, NodeStanding, Remedy
 from resilient.protocol.ranks import Ranks, describe, from_ranks
 from resilient.protocol.resume_point import newest_step, without_ranks
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.hardware import standing
 from resilient_run.decisions.job.orders import wait_for_killed
-from resilient_run.decisions.members import exchange
 from resilient_run.decisions.members.membership import choose_members
 from resilient_run.decisions.members.next_members import find_state
 from resilient_run.decisions.members.standby import standby_nodes
 from resilient_run.decisions.state import JobState, Trial
+from resilient_run.ext.machines import exchange, standing
 
 LADDERS: Mapping[Ground, tuple[Remedy, ...]] = {
     Ground.SYMPTOM: (Remedy.RENEWAL, Remedy.OTHER_NODE, Remedy.FREE_DEVICE, Remedy.EXCHANGE),

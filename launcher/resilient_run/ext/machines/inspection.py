@@ -16,17 +16,16 @@ from msgspec.structs import replace
 from resilient.protocol import events as ev
 from resilient.protocol.model import Finding, Ground, Phase, Plan, Wait, WaitKind
 from resilient_run.decisions.draft import DecisionDraft, without
-from resilient_run.decisions.faults import node_test
-from resilient_run.decisions.faults.policy import HANG
-from resilient_run.decisions.hardware import slow_links
-from resilient_run.decisions.hardware.standing import (
+from resilient_run.decisions.faults.verdict import HANG
+from resilient_run.decisions.members.standby import usable_nodes
+from resilient_run.decisions.state import JobState, NodeTest
+from resilient_run.ext.machines import node_test, slow_links
+from resilient_run.ext.machines.standing import (
     can_do_without,
     exclude_node,
     next_step,
     readmit,
 )
-from resilient_run.decisions.members.standby import usable_nodes
-from resilient_run.decisions.state import JobState, NodeTest
 
 TEST_PAUSE_S = 5.0
 """Time between two node tests, while the job waits for its network."""

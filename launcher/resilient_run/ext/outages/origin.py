@@ -33,11 +33,10 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Ranks
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.hardware import standing, trials
-from resilient_run.decisions.hardware.trials import Case
-from resilient_run.decisions.members import exchange
 from resilient_run.decisions.members.waits import describe_nodes
 from resilient_run.decisions.state import JobState, Outage, Trial
+from resilient_run.ext.machines import exchange, standing, trials
+from resilient_run.ext.machines.trials import Case
 
 PATIENCE_S, PATIENCE_OF_ALL_S = 5.0, 60.0
 """The time before the first trial, if only some nodes fail, and if all do."""

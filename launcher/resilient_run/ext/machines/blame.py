@@ -40,7 +40,8 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import describe, from_ranks, from_spans
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.policy import (
+from resilient_run.decisions.faults.progress import has_new_step
+from resilient_run.decisions.faults.verdict import (
     ANY_FAULT,
     FaultVerdict,
     anomaly_key,
@@ -48,15 +49,13 @@ from resilient_run.decisions.faults.policy import (
     next_due_step,
     nodes_of_cause,
 )
-from resilient_run.decisions.faults.progress import has_new_step
-from resilient_run.decisions.hardware import standing, trials
-from resilient_run.decisions.hardware.trials import Case
 from resilient_run.decisions.job.orders import wait_for_killed
-from resilient_run.decisions.members import exchange
 from resilient_run.decisions.members.next_members import best_members, too_few
 from resilient_run.decisions.members.standby import standby_nodes, usable_nodes
 from resilient_run.decisions.members.waits import describe_nodes
 from resilient_run.decisions.state import JobState, Trial
+from resilient_run.ext.machines import exchange, standing, trials
+from resilient_run.ext.machines.trials import Case
 
 MIN_FAULTS, NUM_DEVIATIONS = 3, 4
 """A node has far more faults than the others if it exceeds their mean by this number, and by this

@@ -17,11 +17,10 @@ from msgspec.structs import replace
 from resilient.protocol import events as ev
 from resilient.protocol.model import FaultKind, Finding, Ground
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults import node_test
-from resilient_run.decisions.hardware import standing, trials
 from resilient_run.decisions.job.orders import pause
 from resilient_run.decisions.members.waits import describe_nodes
 from resilient_run.decisions.state import LinkSearch
+from resilient_run.ext.machines import node_test, standing, trials
 
 LIMIT = node_test.Limit(factor=1.5, time_s=0.0)
 """A link with half of the usual speed exceeds this, for example if one of two ports is down."""

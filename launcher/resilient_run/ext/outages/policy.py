@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from resilient.protocol.model import ErrorInfo, Fault, Outcome, Phase, Wait, WaitKind
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.orders import staff
-from resilient_run.decisions.outages import origin
 from resilient_run.decisions.state import Ending, JobState, Outage
+from resilient_run.ext.outages import origin
 
 FIRST_BACK_OFF_S, MAX_BACK_OFF_S = 1.0, 30.0
 

@@ -24,8 +24,8 @@ from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.resume_point import alone, choose_copies
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job import ending
-from resilient_run.decisions.job.anomalies import end_without_fault
 from resilient_run.decisions.state import JobState
+from resilient_run.ext.nan.policy import end_without_fault
 
 NO_CHECKPOINT = "no earlier checkpoint is left from which it could repeat steps"
 

@@ -35,9 +35,9 @@ from msgspec.structs import replace
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Phase
-from resilient_run.decisions.faults import slow_ranks
-from resilient_run.decisions.faults.slow_ranks import CHANGE, MIN_DIFFERENCE_S, SLOW, SlowRanks
 from resilient_run.decisions.state import JobState
+from resilient_run.ext.machines import slow_ranks
+from resilient_run.ext.machines.slow_ranks import CHANGE, MIN_DIFFERENCE_S, SLOW, SlowRanks
 
 LASTING_STEPS, LASTING_S = slow_ranks.NUM_STEPS, 5.0
 """A pace lasts if it holds for as many steps as a summary covers, and for this time."""

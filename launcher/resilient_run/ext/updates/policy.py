@@ -53,11 +53,11 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.resume_point import alone, choose_copies
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.policy import explain, outage_among, root_cause
+from resilient_run.decisions.faults.verdict import explain, outage_among, root_cause
 from resilient_run.decisions.job.ending import has_finished
 from resilient_run.decisions.job.orders import abort, pause, staff, wait_for_killed
-from resilient_run.decisions.outages import back_off
 from resilient_run.decisions.state import JobState
+from resilient_run.ext.outages import policy as back_off
 
 MAX_ATTEMPTS = 3
 """The largest number of attempts of one update. An update can also cause a SIGKILL, for example
