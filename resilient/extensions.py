@@ -10,10 +10,13 @@ from __future__ import annotations
 import functools
 import importlib
 import importlib.util
+from collections.abc import Iterable
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 LIBRARY, LAUNCHER = "resilient.ext", "resilient_run.ext"
+
+T = TypeVar("T")
 
 
 @functools.cache
@@ -32,3 +35,22 @@ def create(package: str, factory: str, *arguments: Any) -> list[Any]:
     modules = [module for module in installed(package).values() if hasattr(module, factory)]
     results = [getattr(module, factory)(*arguments) for module in modules]
     return [result for result in results if result is not None]
+
+
+class ByType:
+    """Objects in a fixed order, which are looked up by their class."""
+
+    def __init__(self, objects: Iterable[object] = ()) -> None:
+        self._objects = tuple(objects)
+
+    def all(self, kind: type[T]) -> list[T]:
+        """Return the objects of this class, in their order."""
+        return [candidate for candidate in self._objects if isinstance(candidate, kind)]
+
+    def get(self, kind: type[T]) -> T | None:
+        """Return the first object of this class, or None."""
+        return next(iter(self.all(kind)), None)
+
+    def __getitem__(self, kind: type[T]) -> T:
+        """Return the first object of this class, which must exist."""
+        return self.all(kind)[0]

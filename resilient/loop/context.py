@@ -14,11 +14,13 @@ from weakref import WeakKeyDictionary
 
 import torch
 
+from resilient import extensions
 from resilient.data.sources import ShardCache
 from resilient.errors import Interrupted
 from resilient.ext.inject.injector import Injector
 from resilient.ext.services.orders import OrderBook
 from resilient.ext.verify.repetition import Repetitions
+from resilient.extensions import ByType
 from resilient.loop.metrics import MetricsLog
 from resilient.protocol import wire
 from resilient.protocol.check_records import TrialRun
@@ -110,6 +112,8 @@ class ProcessContext:
         first_world_size: number of ranks (with a mesh: of replicas) with which this start of the
             job began. The default size of the global batch follows from it.
         first_call: the values of the first call of the train function, also in an earlier start.
+        options: the arguments of `@resilient.train` that turn on an extension.
+        extensions: the `WorkerExtension`s that are on, in the order of their hooks.
         exact, parallel: the arguments of `@resilient.train`. `parallel` also stands for `mesh=`.
         has_result: the train function has returned something else than None.
         has_named_back_end: this process has said what it trains on, if that is its task.
@@ -135,6 +139,8 @@ class ProcessContext:
     step: int = 0
     first_world_size: int = 1
     first_call: FirstCall = field(default_factory=FirstCall)
+    options: ByType = field(default_factory=ByType)
+    extensions: ByType = field(init=False)
     exact: bool = False
     parallel: Parallel | None = None
     has_result: bool = False
@@ -153,6 +159,9 @@ class ProcessContext:
     grace_s: float = 30.0
     abandoned: WeakKeyDictionary[Future[Any], str] = field(default_factory=WeakKeyDictionary)
     orders: OrderBook = field(default_factory=OrderBook)
+
+    def __post_init__(self) -> None:
+        self.extensions = ByType(extensions.create(extensions.LIBRARY, "worker_extension", self))
 
     @property
     def page(self) -> Page:
