@@ -31,7 +31,7 @@ def work(args: argparse.Namespace) -> None:
     from transformer_model import Transformer
 
     import resilient
-    from resilient.state.committed_step.poison import PoisonCheck, Scan
+    from resilient.ext.nan.poison import PoisonCheck, Scan
 
     spent_ns: list[int] = []
 

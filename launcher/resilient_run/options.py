@@ -28,10 +28,10 @@ from torch.distributed.run import determine_local_world_size, parse_min_max_nnod
 
 from resilient import __version__, migration
 from resilient.errors import ConfigError
+from resilient.ext.storage.places import is_url, place_of
 from resilient.protocol.anomalies import StepSpans, describe_steps, joined_steps
 from resilient.protocol.model import Config
 from resilient.protocol.startup import CheckpointOptions
-from resilient.storage import is_url, place_of
 from resilient.torch_private.elastic import logs_specs_class
 from resilient_run import rendezvous_options, values
 from resilient_run.decisions.cluster.hang_detector import Limits

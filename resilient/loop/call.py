@@ -37,17 +37,20 @@ from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
+from resilient.ext.arena.fills import Fills
 from resilient.ext.diloco.rounds import DiLoCo, Rounds
 from resilient.ext.nan import roll_backs
 from resilient.ext.nan.call import Anomalies
 from resilient.ext.script_checks.evidence.recomputation import Evidence
 from resilient.ext.script_checks.reads import OtherReads
 from resilient.ext.script_checks.script import ScriptChecks
+from resilient.ext.script_checks.unsaved.variables import GlobalVariables
 from resilient.ext.services.orders import Load, Loaded, Service
 from resilient.ext.services.publishing import VersionWriter
 from resilient.ext.services.versions import Versions
 from resilient.ext.services.waiting import ServiceWaits
 from resilient.ext.storage import starts
+from resilient.ext.storage.checkpoint_reader import newest_objects
 from resilient.ext.storage.final_weights import Result
 from resilient.ext.updates.loading import CODE
 from resilient.gradients.pipeline import Pipeline
@@ -68,18 +71,15 @@ from resilient.protocol.model import ResumeKind
 from resilient.setup import first_call, first_weights
 from resilient.setup.build import modules_in
 from resilient.setup.first_values import FirstValues, restored_ids
-from resilient.state.copies.checkpoint_reader import newest_objects
 from resilient.state.encoding import note_device
 from resilient.state.gather import distinct_words, make_own_group, maxima, reduce_words
 from resilient.state.manifest import Mesh
-from resilient.state.objects.fills import Fills
 from resilient.state.objects.nested import SEPARATOR, with_nested
 from resilient.state.objects.optimizers import with_driven
 from resilient.state.objects.plain import State
 from resilient.state.objects.shard import derived_ids, shards_in
 from resilient.state.objects.walk import ATOMS
 from resilient.state.small_state.rng import Generators, seed_rank
-from resilient.state.unsaved.variables import GlobalVariables
 from resilient.stderr import say
 from resilient.torch_private import ddp
 from resilient.torch_private.process_groups import backend_of, join_axes, split_axis

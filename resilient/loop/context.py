@@ -17,6 +17,7 @@ import torch
 from resilient import extensions
 from resilient.data.sources import ShardCache
 from resilient.errors import Interrupted
+from resilient.ext.arena.fills import Record
 from resilient.ext.inject.injector import Injector
 from resilient.ext.services.orders import OrderBook
 from resilient.ext.verify.repetition import Repetitions
@@ -30,7 +31,6 @@ from resilient.protocol.page import Page
 from resilient.protocol.startup import CheckpointOptions
 from resilient.setup.build import BuildCache
 from resilient.setup.first_call import FirstCall
-from resilient.state.objects.fills import Record
 from resilient.state.protect import Protected
 from resilient.state.small_state.rng import Generators, RandomState
 

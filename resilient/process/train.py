@@ -47,14 +47,20 @@ from resilient.errors import (
     ResilientError,
     UnsupportedFormat,
 )
+from resilient.ext.arena import fills
+from resilient.ext.arena.arena import Arena
+from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.diloco.rounds import DiLoCo
 from resilient.ext.inject.injector import Injector
 from resilient.ext.nan import roll_backs
 from resilient.ext.rehearsal.rehearsal import Rehearsed, rehearse
 from resilient.ext.script_checks.evidence import recomputation
+from resilient.ext.script_checks.unsaved.variables import GlobalVariables
 from resilient.ext.services.orders import OrderBook
 from resilient.ext.services.waiting import service_of
-from resilient.ext.storage import starts
+from resilient.ext.storage import checkpoint_writer, starts
+from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name
+from resilient.ext.storage.checkpoint_reader import step_to_resume
 from resilient.ext.trainings.calls import Call
 from resilient.ext.trainings.early_return import EarlyReturn
 from resilient.ext.trainings.sequence import IN_TRAINER, Behind, Trainings, note_finish
@@ -99,7 +105,6 @@ from resilient.protocol.model import (
     ResumePoint,
     StateCopy,
 )
-from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
@@ -107,16 +112,10 @@ from resilient.protocol.peer_page import RecordSender
 from resilient.setup import profilers
 from resilient.setup.first_values import FirstValues
 from resilient.state.committed_step.live import FIRST_STEPS
-from resilient.state.copies import checkpoint_writer
-from resilient.state.copies.arena import Arena
-from resilient.state.copies.checkpoint_files import LAST, DiskRequest, attempt_name
-from resilient.state.copies.checkpoint_reader import step_to_resume
 from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
-from resilient.state.objects import fills
 from resilient.state.protect import Protected
 from resilient.state.small_state.rank_state import RecordsLost
 from resilient.state.small_state.record import by_sections, record_of
-from resilient.state.unsaved.variables import GlobalVariables
 from resilient.stderr import MAX_TRACEBACK_CHARS, say, say_directly, shortened, write
 from resilient.torch_private import compiler, gloo, lazy_gloo
 from resilient.torch_private.names import ARENA, FILLS, RECOMPILE_LIMITS, REHEARSAL

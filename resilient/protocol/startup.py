@@ -12,10 +12,10 @@ import os
 import msgspec
 
 from resilient.errors import CheckpointUnreadable
+from resilient.ext.storage.places import Place, place_of
 from resilient.protocol.anomalies import StepSpans
 from resilient.protocol.desk import ServiceSetting
 from resilient.protocol.model import Config
-from resilient.storage import Place, place_of
 
 SETTINGS, HANDOVER = "RESILIENT_SETTINGS", "RESILIENT_HANDOVER"
 CODE_VERSION = "RESILIENT_CODE_VERSION"

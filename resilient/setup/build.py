@@ -31,9 +31,9 @@ from torch.optim import Optimizer
 
 from resilient.data.kept import AnyLoader
 from resilient.errors import ConfigError
+from resilient.ext.arena.fills import pending_writes
 from resilient.setup.first_values import Effects, FirstValues
 from resilient.state.fingerprint import checksums_of
-from resilient.state.objects.fills import pending_writes
 from resilient.state.small_state.rng import Generators, RandomState
 from resilient.stderr import say
 

@@ -18,8 +18,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from resilient.ext.arena.fills import allocate
 from resilient.state.fingerprint import checksums_of
-from resilient.state.objects.fills import allocate
 from resilient.state.protect import Protected
 from resilient.torch_private.ddp import Send
 

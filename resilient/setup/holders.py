@@ -40,6 +40,7 @@ import numpy
 from torch import Tensor, nn
 
 from resilient.packages import Globals, Packages
+from resilient.state.objects.scans import ValueScan, base_of, is_handled_elsewhere, is_opaque
 from resilient.state.objects.values import read_generator, write_generator
 from resilient.state.objects.walk import (
     ATOMS,
@@ -57,7 +58,6 @@ from resilient.state.objects.walk import (
     variables_of,
     walk,
 )
-from resilient.state.unsaved.scans import ValueScan, base_of, is_handled_elsewhere, is_opaque
 
 MAX_OPENED_ITEMS, MAX_OPENED_PARTS = 1000, 50_000
 """A container with more objects is data, and so is a variable with more parts at all depths."""

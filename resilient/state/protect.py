@@ -16,26 +16,26 @@ from typing import Any
 from torch import Tensor, nn
 
 from resilient.errors import ConfigError
+from resilient.ext.arena.arena import Arena
+from resilient.ext.arena.state import Sealing
+from resilient.ext.nan.poison import PoisonCheck
+from resilient.ext.nan.skips import SkippedSteps
+from resilient.ext.storage import checkpoint_writer
+from resilient.ext.storage.state import DiskSaver
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.page import Page
 from resilient.state.committed_step.changes import ScriptChanges
 from resilient.state.committed_step.context import RankContext
-from resilient.state.committed_step.disk import DiskSaver
 from resilient.state.committed_step.live import LiveState
 from resilient.state.committed_step.memory import MemorySaver
-from resilient.state.committed_step.poison import PoisonCheck
 from resilient.state.committed_step.replay import Replay
 from resilient.state.committed_step.replicas import Replicas
 from resilient.state.committed_step.result import KeptResult
 from resilient.state.committed_step.resumption import Resumption
-from resilient.state.committed_step.sealing import Sealing
 from resilient.state.committed_step.sections import SectionCommit
-from resilient.state.committed_step.skips import SkippedSteps
 from resilient.state.committed_step.sources import Sources
-from resilient.state.copies import checkpoint_writer
-from resilient.state.copies.arena import Arena
 from resilient.state.copies.held_image import ImageHolder
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.copies.part_files import estimate_bytes

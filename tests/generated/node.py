@@ -24,10 +24,10 @@ from typing import Any
 import torch.distributed as dist
 from msgspec.structs import replace
 
+from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.model import Config, Plan, ResumeKind, WaitKind, Worker
-from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page
 from resilient.protocol.resume_point import in_runs

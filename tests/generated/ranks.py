@@ -32,12 +32,12 @@ import torch
 from resilient import imports, notices
 from resilient.checks import suspicions
 from resilient.devices import nccl
+from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.trainings.sequence import Trainings
 from resilient.process import train
 from resilient.process.agent_client import AgentClient
 from resilient.process.watcher import Watcher
 from resilient.protocol import startup
-from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.state.protect import Protected
 from resilient.system_calls import memfd_create

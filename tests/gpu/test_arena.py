@@ -21,8 +21,8 @@ ON = "--arena=yes"
 
 SET_UP = """
         from resilient.errors import CheckpointError, CheckpointMissing
-        from resilient.protocol.node_memory.arenas import NodeArenas
-        from resilient.state.copies import arena as module
+        from resilient.ext.arena.node_arenas import NodeArenas
+        from resilient.ext.arena import arena as module
         from resilient_run.ext.arena.gpu_keeper import GpuKeeper
         from tests.components.state.copies.test_arena import LABEL, in_killed_process, sealed
         node, gpu, MIB = NodeArenas.create(), torch.device("cuda", 0), 1 << 20

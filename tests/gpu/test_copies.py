@@ -9,13 +9,13 @@ from collections.abc import Callable, Iterator
 import pytest
 import torch
 
+from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
-from resilient.state.copies.checkpoint_files import DiskRequest
+from resilient.state.copies import pinning
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.copies.part_files import PartImage, view_of
 from resilient.state.protect import Protected
-from resilient.state.shared_memory import pinning
 from resilient.state.snapshot import ToHost
 from tests.components.state.objects.test_attributes import Rank
 from tests.components.state.writing import part_of
@@ -161,7 +161,7 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind, figure: Figure, monke
 def test_a_scan_for_nan_lets_the_training_go_on(python) -> None:
     python(
         """
-        from resilient.state.finite import Scan
+        from resilient.ext.nan.finite import Scan
         from tests.gpu import emulator
 
         def used():

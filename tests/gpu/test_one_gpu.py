@@ -36,7 +36,7 @@ def test_the_costs_of_pinning_and_of_a_communicator(python, figure):
         f"""
         import json, mmap, time, torch.distributed as dist
         from resilient.devices import groups
-        from resilient.state.shared_memory import pinning
+        from resilient.state.copies import pinning
 
         def seconds(call, *arguments):
             began_s = time.perf_counter()

@@ -410,7 +410,7 @@ def test_a_captured_optimizer_step_gets_a_line(launch, launcher):
 CAPTURES = """
 import threading, torch, resilient
 from resilient.state.copies import memory_checkpoint
-from resilient.state.shared_memory import pinning
+from resilient.state.copies import pinning
 from tests.support.waiting import wait_at_gate
 
 memory_checkpoint._SMALL_BYTES = 0  # as with a real model, a thread pins the memory

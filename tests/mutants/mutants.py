@@ -134,32 +134,32 @@ MUTANTS = {
         killer="tests/components/state/test_transfer.py::test_the_newest_record_reaches_its_rank",
     ),
     "a fork without Python's hooks shares the arena": Mutant(
-        "resilient/state/shared_memory/host.py",
+        "resilient/ext/arena/host.py",
         old="_advise(pages, mmap.MADV_DONTFORK)",
         new="pass",
         killer="tests/components/state/copies/test_arena.py::"
         "test_a_forked_child_has_the_values_of_its_moment_or_none[no_hooks]",
     ),
     "the files of a checkpoint get no fsync": Mutant(
-        "resilient/storage/disk.py",
+        "resilient/ext/storage/places/disk.py",
         old="os.fsync(file.fileno())",
         new="pass",
         killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
     ),
     "the directories of a checkpoint get no fsync": Mutant(
-        "resilient/storage/disk.py",
+        "resilient/ext/storage/places/disk.py",
         old="os.fsync(fd)",
         new="pass",
         killer=DISK + "test_all_files_are_durable_before_a_checkpoint_has_its_name",
     ),
     "the directory of the metadata gets no fsync": Mutant(
-        "resilient/state/copies/checkpoint_folder.py",
+        "resilient/ext/storage/checkpoint_folder.py",
         old="(self.place / METADATA).sync()",
         new="pass",
         killer=DISK + "test_the_directories_of_all_shards_are_durable",
     ),
     "a later start removes what an earlier one was told to keep": Mutant(
-        "resilient/state/copies/checkpoint_retention.py",
+        "resilient/ext/storage/checkpoint_retention.py",
         old="count := max(own, keep)",
         new="count := keep",
         killer="tests/components/state/copies/test_checkpoint_retention.py::"

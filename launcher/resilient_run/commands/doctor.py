@@ -17,8 +17,8 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from resilient.storage import is_url, place_of
-from resilient.storage.place import try_out
+from resilient.ext.storage.places import is_url, place_of
+from resilient.ext.storage.places.place import try_out
 from resilient_run import values
 from resilient_run.ext.machines.health import custom_checks
 from resilient_run.ext.machines.health.checks import Check, HealthVerdict, is_fit

@@ -21,10 +21,9 @@ import torch
 from safetensors.torch import save_file
 
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError, UnsupportedFormat
-from resilient.protocol.startup import place_of_training
-from resilient.state.copies.checkpoint_catalog import find, folder_at
-from resilient.state.copies.checkpoint_files import check_files, storage_errors
-from resilient.state.copies.checkpoint_reader import (
+from resilient.ext.storage.checkpoint_catalog import find, folder_at
+from resilient.ext.storage.checkpoint_files import check_files, storage_errors
+from resilient.ext.storage.checkpoint_reader import (
     check,
     newest_complete,
     read_manifest,
@@ -32,6 +31,8 @@ from resilient.state.copies.checkpoint_reader import (
     read_record,
     read_tensors,
 )
+from resilient.ext.storage.places import Location, Place, is_url, place_of
+from resilient.protocol.startup import place_of_training
 from resilient.state.encoding import Node, encode, unpack
 from resilient.state.manifest import Manifest, OptimizerMetadata, StateDivision
 from resilient.state.moving.reshard import first_names, join
@@ -42,7 +43,6 @@ from resilient.state.owners import object_of
 from resilient.state.small_state.record import record_of
 from resilient.state.snapshot import Tensors
 from resilient.stderr import say
-from resilient.storage import Location, Place, is_url, place_of
 
 
 def export(checkpoint: str, out: str, name: str = "") -> str:

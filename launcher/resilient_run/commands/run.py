@@ -28,6 +28,7 @@ from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from resilient.errors import ConfigError
+from resilient.ext.storage.places import is_url
 from resilient.ext.updates.loading import CODE
 from resilient.host_memory import save_addresses
 from resilient.imports import find_main_spec, imports_resilient
@@ -36,7 +37,6 @@ from resilient.protocol import injections
 from resilient.protocol.model import START_S, Config, Outcome
 from resilient.protocol.startup import Handover
 from resilient.stderr import one_line, write
-from resilient.storage import is_url
 from resilient.system_calls import pidfd_open
 from resilient.torch_private.names import check_torch
 from resilient_run import slurm

@@ -31,10 +31,10 @@ from collections.abc import Callable, Sequence
 
 from resilient import __version__
 from resilient.errors import ConfigError
-from resilient.state.copies.checkpoint_catalog import CheckpointSummary, FolderStatus, summaries
-from resilient.state.copies.checkpoint_files import check_files
+from resilient.ext.storage.checkpoint_catalog import CheckpointSummary, FolderStatus, summaries
+from resilient.ext.storage.checkpoint_files import check_files
+from resilient.ext.storage.places import Place, place_of
 from resilient.stderr import printable, say
-from resilient.storage import Place, place_of
 from resilient_run import values
 from resilient_run.commands import control, doctor, plan, report
 from resilient_run.commands.adapt import command as adapt_command
@@ -130,7 +130,7 @@ def _parser() -> argparse.ArgumentParser:
 def _checkpoints(arguments: argparse.Namespace) -> int:
     check: Callable[[Place], object] = check_files
     if arguments.verify:
-        from resilient.state.copies.checkpoint_reader import check  # imports torch
+        from resilient.ext.storage.checkpoint_reader import check  # imports torch
 
     found: list[CheckpointSummary] = []
     for summary in summaries(arguments.directory, check):

@@ -25,10 +25,10 @@ from contextlib import suppress
 import torch
 
 from resilient.errors import CheckpointError
+from resilient.ext.storage import checkpoint_retention, checkpoint_writer
+from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.process_title import set_process_title
 from resilient.protocol.node_memory.images import Image, NodeMemory
-from resilient.state.copies import checkpoint_retention, checkpoint_writer
-from resilient.state.copies.checkpoint_files import DiskRequest
 from resilient.state.copies.memory_checkpoint import SlotContent, read_slot
 from resilient_run.helpers import peer_checkpoint
 

@@ -21,9 +21,9 @@ from concurrent.futures import Future
 
 import msgspec
 
+from resilient.ext.storage.places import place_of
 from resilient.protocol.events import Event
 from resilient.protocol.model import Config, Outcome
-from resilient.storage import place_of
 from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.rendezvous.codec import serialize

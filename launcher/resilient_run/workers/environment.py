@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
+from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.updates.shelf import Shelf
 from resilient.protocol import startup
 from resilient.protocol.model import Member, Slot
-from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient_run.decisions.cluster.parts import NodePlan, NodeRanks
 from resilient_run.ext.services.supervisor import ServiceDesk
 from resilient_run.network import addresses

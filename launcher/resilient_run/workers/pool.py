@@ -25,6 +25,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
+from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.host_memory import num_oom_kills
 from resilient.imports import IMPORTED_AHEAD
 from resilient.protocol import events as ev
@@ -39,7 +40,6 @@ from resilient.protocol.model import (
     StateCopy,
     Worker,
 )
-from resilient.protocol.node_memory.arenas import NodeArenas
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.page import Reading

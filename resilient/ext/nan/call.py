@@ -4,7 +4,7 @@ Theory of operation
 -------------------
 
 A healthy step is not looked at. The state is scanned for poison only when it is copied (see
-state/committed_step/poison.py), when the ranks compare it, before code that may save the model,
+ext/nan/poison.py), when the ranks compare it, before code that may save the model,
 and at the end. A rank that finds poison leaves the generation. The job then returns to its newest
 checkpoint.
 

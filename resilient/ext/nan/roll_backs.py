@@ -20,14 +20,14 @@ import msgspec
 
 from resilient import migration
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
+from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.ext.storage.checkpoint_files import storage_errors
+from resilient.ext.storage.places import place_of
 from resilient.protocol.anomalies import EmptyPass, Spike, StepSpans, describe_steps, has_steps
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.startup import CheckpointOptions
-from resilient.state.copies.checkpoint_catalog import steps_in
-from resilient.state.copies.checkpoint_files import storage_errors
 from resilient.state.protect import Protected
 from resilient.stderr import say
-from resilient.storage import place_of
 
 _PREFIX = ".roll-back-"
 _KEEP_MORE = (

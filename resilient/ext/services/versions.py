@@ -22,9 +22,9 @@ import torch
 from torch import Tensor, nn
 
 from resilient.errors import ConfigError
+from resilient.ext.nan.finite import FINITE, grade_of
 from resilient.ext.services.publishing import Contents, VersionWriter
 from resilient.state.fingerprint import checksums_of, digest_of
-from resilient.state.finite import FINITE, grade_of
 from resilient.state.objects.protectable import Protectable
 from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import is_dtensor, local_tensor, saved_tensors, unwrapped

@@ -17,12 +17,12 @@ from __future__ import annotations
 import time
 
 from resilient.devices.generation import GenerationContext
+from resilient.ext.storage.state import WRITE_TIMEOUT_S, DiskSurvey
 from resilient.loop.context import ProcessContext
 from resilient.loop.steps import Steps
 from resilient.notices import warn
 from resilient.protocol.node_memory.images import DiskTurn
 from resilient.protocol.setbacks import disk_interval_s, is_time_for_disk
-from resilient.state.committed_step.disk import WRITE_TIMEOUT_S, DiskSurvey
 
 _POLL_S = 0.1
 

@@ -12,12 +12,12 @@ from contextlib import suppress
 
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.ext.nan import roll_backs
+from resilient.ext.storage import checkpoint_catalog, checkpoint_retention
+from resilient.ext.storage.checkpoint_catalog import FolderStatus, steps_in
+from resilient.ext.storage.checkpoint_files import INDEX, manifest_name, storage_errors
 from resilient.protocol.model import ResumePoint
 from resilient.protocol.startup import GIVEN_UP, RESUMED_FROM, CheckpointOptions
 from resilient.protocol.wire import checkpoint_name
-from resilient.state.copies import checkpoint_catalog, checkpoint_retention
-from resilient.state.copies.checkpoint_catalog import FolderStatus, steps_in
-from resilient.state.copies.checkpoint_files import INDEX, manifest_name, storage_errors
 from resilient.stderr import say
 
 MAX_LISTED = 10

@@ -13,10 +13,10 @@ import torch
 
 from resilient import migration
 from resilient.errors import ConfigError
+from resilient.ext.storage.places import Place, place_of
 from resilient.protocol import startup
 from resilient.setup.holders import MISSING
 from resilient.state import encoding
-from resilient.storage import Place, place_of
 
 MAX_BYTES = 16 << 20
 """The limit for a return value. Each rank keeps a copy of it, even if no training follows."""

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from resilient.errors import CheckpointMissing
+from resilient.ext.arena.arena import Arena
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
-from resilient.state.copies.arena import Arena
 from resilient.state.copies.held_image import ImageHolder
 from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.gather import Combine, distinct_words, maxima, reduce_words

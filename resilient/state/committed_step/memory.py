@@ -9,12 +9,12 @@ import time
 from collections.abc import Mapping, Sequence
 from functools import partial
 
+from resilient.ext.nan.poison import CopyCheck, PoisonCheck
+from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.protocol.model import ResumePoint
 from resilient.state.committed import CommittedState
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import FIRST_STEPS, LiveState
-from resilient.state.committed_step.poison import CopyCheck, PoisonCheck
-from resilient.state.copies.checkpoint_files import DiskRequest
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints, Readiness
 from resilient.state.copies.part_files import estimate_bytes
 from resilient.state.gather import gather

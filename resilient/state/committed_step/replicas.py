@@ -20,9 +20,9 @@ import msgspec
 
 from resilient.checks.suspicions import suspect
 from resilient.errors import CheckpointMissing, ConfigError
+from resilient.ext.storage.state import DiskSaver
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.committed_step.context import RankContext
-from resilient.state.committed_step.disk import DiskSaver
 from resilient.state.committed_step.live import FIRST_STEPS, LiveState
 from resilient.state.committed_step.memory import MemorySaver
 from resilient.state.encoding import decode, encode

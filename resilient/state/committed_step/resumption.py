@@ -15,6 +15,8 @@ import msgspec
 from resilient import migration
 from resilient.checks.suspicions import suspect
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
+from resilient.ext.storage import checkpoint_reader
+from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.protocol.ranks import describe, from_spans
@@ -23,8 +25,6 @@ from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import LiveState
 from resilient.state.committed_step.memory import MemorySaver
 from resilient.state.committed_step.sources import LoadedParts, Sources, StateSource, copies_in
-from resilient.state.copies import checkpoint_reader
-from resilient.state.copies.checkpoint_catalog import steps_in
 from resilient.state.manifest import Placement, StateDivision
 from resilient.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
 from resilient.state.moving.transfer import Link

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from resilient.errors import ConfigError
+from resilient.ext.arena.state import Sealing
 from resilient.protocol.model import Version
 from resilient.state.committed import CommittedState
 from resilient.state.committed_step.context import RankContext
@@ -17,7 +18,6 @@ from resilient.state.committed_step.live import LiveState
 from resilient.state.committed_step.memory import MemorySaver
 from resilient.state.committed_step.replay import Replay
 from resilient.state.committed_step.result import KeptResult
-from resilient.state.committed_step.sealing import Sealing
 from resilient.state.small_state.record import record_of
 from resilient.state.watch import WriteWatch
 

@@ -43,6 +43,7 @@ from msgspec.structs import astuple
 from torch import Tensor
 
 from resilient.errors import CheckpointError, CheckpointMissing
+from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.host_memory import address_limit_and_peak
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumePoint, StateCopy, Version
@@ -65,12 +66,11 @@ from resilient.protocol.setbacks import (
     expected_between_s,
     steps_between_copies,
 )
-from resilient.state.copies.checkpoint_files import DiskRequest
+from resilient.state.copies import pinning
 from resilient.state.copies.pace import Pace, steps_to_measure
 from resilient.state.copies.part_files import PartImage, Piece, read_image, view_of
 from resilient.state.encoding import decode, encode
 from resilient.state.parts import Part
-from resilient.state.shared_memory import pinning
 from resilient.state.snapshot import Tensors, ToHost
 from resilient.state.threads import start_thread
 from resilient.state.watch import WriteWatch

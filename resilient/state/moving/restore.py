@@ -29,6 +29,8 @@ import msgspec
 
 from resilient import migration
 from resilient.errors import CheckpointMissing, ConfigError
+from resilient.ext.arena.fills import allocate
+from resilient.ext.arena.storages import is_own_memory
 from resilient.ext.updates import comparison
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import DISTANCES, Copies, Group, StateCopy
@@ -49,12 +51,10 @@ from resilient.state.moving.routes import (
 )
 from resilient.state.moving.sharding import Layouts, exchange
 from resilient.state.moving.transfer import Link, Memory, copy_parts, new_memory
-from resilient.state.objects.fills import allocate
 from resilient.state.objects.optimizers import OTHER_ORDER
 from resilient.state.objects.registry import ProtectedObjects
 from resilient.state.owners import Owners, heirs_of, object_of, only, without
 from resilient.state.parts import Part, as_part
-from resilient.state.shared_memory.storages import is_own_memory
 from resilient.state.small_state.rank_state import RankState
 from resilient.state.small_state.record import num_sections_in, record_of, without_generators
 from resilient.state.snapshot import StateSnapshot, on_device

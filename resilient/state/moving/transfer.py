@@ -21,6 +21,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from resilient.ext.arena.fills import take_over
+from resilient.ext.arena.storages import is_own_memory
 from resilient.state.boxes import Box, Even, cut, size_of, within
 from resilient.state.encoding import decode, dtype_of, encode
 from resilient.state.gather import group_of
@@ -28,9 +30,7 @@ from resilient.state.manifest import Entry, Manifest, Metadata, Scope
 from resilient.state.moving import reshard_plan
 from resilient.state.moving.reshard_plan import Grid, Holders, ReshardPlan, TensorLayout, Transfer
 from resilient.state.moving.routes import Route
-from resilient.state.objects.fills import take_over
 from resilient.state.parts import Part
-from resilient.state.shared_memory.storages import is_own_memory
 from resilient.state.snapshot import Tensors, local_of, narrow
 from resilient.torch_private import gloo
 from resilient.torch_private.process_groups import backend_of

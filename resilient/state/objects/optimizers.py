@@ -31,6 +31,7 @@ from torch import Tensor, UntypedStorage
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
+from resilient.ext.arena.fills import take_over
 from resilient.state.encoding import (
     Node,
     Put,
@@ -51,7 +52,6 @@ from resilient.state.manifest import (
     Scope,
     entry_of,
 )
-from resilient.state.objects.fills import take_over
 from resilient.state.objects.nested import SEPARATOR
 from resilient.state.objects.optimizer_attributes import (
     OptimizerAttributes,

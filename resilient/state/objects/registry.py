@@ -22,9 +22,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset
 
 from resilient.errors import ConfigError
+from resilient.ext.arena.fills import allocate, take_over
 from resilient.state.encoding import Node, check_tensor, dtype_of, pack, unpack
 from resilient.state.manifest import Entry, MadeAs, Metadata, Scope, entry_of
-from resilient.state.objects.fills import allocate, take_over
 from resilient.state.objects.modules import BufferSlot, ProtectedModule
 from resilient.state.objects.optimizer_attributes import driven_by
 from resilient.state.objects.optimizers import ProtectedOptimizer, with_driven

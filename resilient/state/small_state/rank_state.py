@@ -38,6 +38,7 @@ from torch import Tensor, nn
 
 from resilient.checks.suspicions import suspect
 from resilient.errors import ConfigError, ResilientError
+from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
 from resilient.protocol.anomalies import LostRecords
 from resilient.protocol.model import StateCopy
 from resilient.protocol.node_memory.loose import RECEIVED, LooseImages
@@ -78,7 +79,6 @@ from resilient.state.small_state.record import (
 from resilient.state.small_state.record_writer import RecordWriter
 from resilient.state.small_state.rng import Generators, RandomState, seed_all
 from resilient.state.snapshot import StateSnapshot, Tensors, on_device
-from resilient.state.unsaved.unrestored import UnrestoredValues
 from resilient.state.verdict import Verdict
 
 MAX_NAMED = 10

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from resilient.errors import ConfigError
+from resilient.ext.arena.fills import Fills, Record, pending_writes
 from resilient.setup.build import BuildCache
-from resilient.state.objects.fills import Fills, Record, pending_writes
 
 CPU = torch.device("cpu")
 

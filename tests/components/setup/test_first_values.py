@@ -19,14 +19,14 @@ from typing import Any
 import pytest
 import torch
 
+from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
+from resilient.ext.script_checks.unsaved.variables import GlobalVariables
 from resilient.packages import LIBRARIES
 from resilient.setup import holders
 from resilient.setup.build import BuildCache
 from resilient.setup.first_call import FirstCall
 from resilient.setup.first_values import FirstValues, restored_ids
 from resilient.state.objects.walk import Classifier
-from resilient.state.unsaved.unrestored import UnrestoredValues
-from resilient.state.unsaved.variables import GlobalVariables
 
 IMPORTS = """
 import argparse, collections, dataclasses, functools, gc, itertools, os, random, sys, threading
@@ -281,7 +281,7 @@ DATA = {  # the value of `data`, and a change of one element
 def test_one_changed_element_is_found(start: Start, monkeypatch: pytest.MonkeyPatch, name: str):
     monkeypatch.setattr(holders, "MAX_COPIED_ITEMS", 6000)
     monkeypatch.setattr(holders, "MAX_OPENED_PARTS", 2000)
-    monkeypatch.setattr("resilient.state.unsaved.scans._PIECE_BYTES", 1 << 19)
+    monkeypatch.setattr("resilient.state.objects.scans._PIECE_BYTES", 1 << 19)
     value, change = DATA[name]
     process = start(f"data = {value}", change)
     with process.first.calling():
@@ -382,7 +382,7 @@ def watching(process: Process) -> UnrestoredValues:
 def test_data_that_cannot_be_compared_is_suspected(
     start: Start, monkeypatch: pytest.MonkeyPatch, suspects: list[str]
 ) -> None:
-    monkeypatch.setattr("resilient.state.unsaved.unrestored.MAX_COST_GLOBAL", 1 << 16)
+    monkeypatch.setattr("resilient.ext.script_checks.unsaved.unrestored.MAX_COST_GLOBAL", 1 << 16)
     process = start("large, small = numpy.ones(1 << 14), numpy.ones(8)", "pass")
     watching(process).detach(is_interrupted=True)
     assert suspects == ["large"]

@@ -17,11 +17,11 @@ from msgspec.structs import replace
 from torch import nn
 
 from resilient.errors import ConfigError, Interrupted
+from resilient.ext.storage import checkpoint_reader, checkpoint_retention, checkpoint_writer
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.page import Page
 from resilient.state.committed_step.replicas import Replicas
 from resilient.state.committed_step.resumption import Resumption
-from resilient.state.copies import checkpoint_reader, checkpoint_retention, checkpoint_writer
 from resilient.state.encoding import encode
 from resilient.state.manifest import Metadata
 from resilient.state.moving import reshard_plan as core_reshard

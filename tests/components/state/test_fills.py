@@ -17,8 +17,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.dlpack import to_dlpack
 
-from resilient.state.objects import fills
-from resilient.state.objects.fills import Fills, Record, pending_writes, take_over
+from resilient.ext.arena import fills
+from resilient.ext.arena.fills import Fills, Record, pending_writes, take_over
 
 WIDTH = 32
 

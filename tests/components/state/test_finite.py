@@ -8,13 +8,13 @@ import pytest
 import torch
 from torch import nn
 
+from resilient.ext.nan import finite
+from resilient.ext.nan.finite import FINITE, INFINITE, MINUS_INFINITE, NAN, Scan, grade_of
+from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory.images import NodeMemory
-from resilient.state import finite
-from resilient.state.copies.checkpoint_catalog import steps_in
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
-from resilient.state.finite import FINITE, INFINITE, MINUS_INFINITE, NAN, Scan, grade_of
 from resilient.state.protect import Protected
 
 

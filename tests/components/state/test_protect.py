@@ -27,13 +27,14 @@ from torch.optim.lr_scheduler import (
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
+from resilient.ext.storage import checkpoint_reader
+from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page
 from resilient.protocol.wire import SELF
-from resilient.state.copies import checkpoint_reader, memory_checkpoint
-from resilient.state.copies.checkpoint_files import DiskRequest
+from resilient.state.copies import memory_checkpoint
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.copies.part_files import PartImage, read_image
 from resilient.state.objects.nested import with_nested

@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from resilient.ext.storage.checkpoint_catalog import checkpoints_in
+from resilient.ext.storage.checkpoint_reader import problem_of
 from resilient.protocol.node_memory.images import NodeMemory
-from resilient.state.copies.checkpoint_catalog import checkpoints_in
-from resilient.state.copies.checkpoint_reader import problem_of
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.manifest import Component, Manifest, Metadata, Placement, entry_of
 from resilient.state.parts import Part, as_part

@@ -7,9 +7,9 @@ import itertools
 import pytest
 import torch
 
-from resilient.state.copies import checkpoint_reader, checkpoint_writer
-from resilient.state.copies.checkpoint_files import DiskRequest, attempt_name
-from resilient.storage import Location, Place, place_of
+from resilient.ext.storage import checkpoint_reader, checkpoint_writer
+from resilient.ext.storage.checkpoint_files import DiskRequest, attempt_name
+from resilient.ext.storage.places import Location, Place, place_of
 from tests.components.state.writing import part_of
 from tests.components.storage import mounted_bucket
 from tests.support.forms import slow

@@ -9,9 +9,9 @@ import random
 import pytest
 
 from resilient.errors import CheckpointUnreadable
-from resilient.state.copies import checkpoint_reader
-from resilient.storage import bucket, place_of
-from resilient.storage.place import try_out
+from resilient.ext.storage import checkpoint_reader
+from resilient.ext.storage.places import bucket, place_of
+from resilient.ext.storage.places.place import try_out
 from tests.components.storage.places import KINDS, make_place, save, value_in
 
 

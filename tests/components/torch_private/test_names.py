@@ -16,9 +16,9 @@ from torch.nn.parallel import DistributedDataParallel
 import resilient
 from resilient import private_names
 from resilient.errors import ConfigError
+from resilient.ext.arena import fills
 from resilient.private_names import Feature, missing
 from resilient.process.watcher import Watcher
-from resilient.state.objects import fills
 from resilient.torch_private import ddp, names
 from resilient.torch_private.process_groups import forget_process_groups
 from resilient_run.commands import run

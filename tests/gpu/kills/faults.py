@@ -22,10 +22,10 @@ import torch
 import resilient
 from resilient.devices.gate import Gate
 from resilient.devices.words import DeviceWords, Word
+from resilient.ext.arena.arena import Arena
 from resilient.patches import around, patch
 from resilient.process.agent_client import AgentClient
 from resilient.state.committed_step.live import LiveState
-from resilient.state.copies.arena import Arena
 from resilient.state.small_state.record_writer import RecordWriter
 from resilient.state.verdict import Verdict
 from tests.gpu.kills.orders import COPY_EVERY, KillOrder, read_notes, window_step, write_note

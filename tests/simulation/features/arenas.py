@@ -1,4 +1,4 @@
-"""The arenas of a simulated job, after resilient/state/copies/arena.py.
+"""The arenas of a simulated job, after resilient/ext/arena/arena.py.
 
 A rank without a replica has a seal from each commit to the next optimizer step. If its process ends
 in this time, the node has an orphan. The checks treat a reported orphan like a memory checkpoint.

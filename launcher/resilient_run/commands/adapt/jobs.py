@@ -12,7 +12,7 @@ import hashlib
 from contextlib import suppress
 
 from resilient.errors import ConfigError
-from resilient.storage import place_of
+from resilient.ext.storage.places import place_of
 from resilient_run.ext.storage.access import naming_errors
 
 _OF_ONE_TRAINING = {"resume_from": 0, "roll_back": 0, "skip_steps": ()}

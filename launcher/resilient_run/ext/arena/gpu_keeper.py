@@ -1,4 +1,4 @@
-"""Holds the file descriptors of the GPU memory in the arenas; see protocol/node_memory/arenas.py.
+"""Holds the file descriptors of the GPU memory in the arenas; see ext/arena/node_arenas.py.
 
 Such a descriptor cannot be opened through /proc, so the workers send and fetch it through a socket.
 The agent never starts the driver, and so takes no memory on a GPU.
@@ -14,7 +14,7 @@ import tempfile
 import threading
 from contextlib import suppress
 
-from resilient.protocol.node_memory.arenas import DONE, FETCH, FREE, KEEP, REQUEST
+from resilient.ext.arena.node_arenas import DONE, FETCH, FREE, KEEP, REQUEST
 from resilient_run.ext.machines.health.custom_checks import run_guarded
 from resilient_run.network.addresses import allow_many_files
 

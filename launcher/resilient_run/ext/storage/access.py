@@ -13,10 +13,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from resilient.errors import ConfigError
+from resilient.ext.storage.places import DiskPlace, Place, place_of
+from resilient.ext.storage.places.place import try_out
 from resilient.outages import outage_of
 from resilient.protocol.model import Outcome
-from resilient.storage import DiskPlace, Place, place_of
-from resilient.storage.place import try_out
 from resilient_run.exit_codes import CannotBegin
 
 _JOB_LOCK = ".lock"

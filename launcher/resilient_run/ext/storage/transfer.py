@@ -18,16 +18,16 @@ from contextlib import ExitStack, suppress
 import msgspec
 
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
+from resilient.ext.storage import checkpoint_catalog, checkpoint_retention
+from resilient.ext.storage.checkpoint_catalog import Folder, FolderStatus, checkpoints_in
+from resilient.ext.storage.checkpoint_files import INDEX, check_files, compare, measure, reading
+from resilient.ext.storage.checkpoint_folder import NewFolder
+from resilient.ext.storage.places import DiskPlace, Place, place_of
+from resilient.ext.storage.places.place import try_out
 from resilient.outages import outage_of
 from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
 from resilient.protocol.wire import FROZEN
-from resilient.state.copies import checkpoint_catalog, checkpoint_retention
-from resilient.state.copies.checkpoint_catalog import Folder, FolderStatus, checkpoints_in
-from resilient.state.copies.checkpoint_files import INDEX, check_files, compare, measure, reading
-from resilient.state.copies.checkpoint_folder import NewFolder
 from resilient.stderr import one_line
-from resilient.storage import DiskPlace, Place, place_of
-from resilient.storage.place import try_out
 from resilient_run.ext.storage.access import locked
 from resilient_run.ext.storage.copies import DONE, FAILED, OUTAGE, STORED, read_returns
 

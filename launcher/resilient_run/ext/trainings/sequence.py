@@ -20,10 +20,10 @@ from dataclasses import replace
 from msgspec import structs
 
 from resilient.errors import ConfigError
+from resilient.ext.storage.places import Place, place_of
 from resilient.protocol.model import Training
 from resilient.protocol.startup import FINISHED, place_of_training
 from resilient.stderr import write
-from resilient.storage import Place, place_of
 from resilient_run import slurm
 from resilient_run.agent.loop import Agent
 from resilient_run.ext.inject.injected_faults import InjectedFaults

@@ -57,6 +57,7 @@ from resilient.ext.script_checks.carried.helpers import (
 from resilient.ext.script_checks.carried.positions import LoopPositions
 from resilient.ext.script_checks.carried.restored import RestoredObjects
 from resilient.ext.script_checks.carried.tails import tail_after
+from resilient.ext.script_checks.unsaved.variables import is_container_of_library
 from resilient.imports import is_script_module, may_be_edited
 from resilient.protocol.startup import read_settings
 from resilient.state.objects.marks import MAX_COMPARED, glance_at, items_of, module_parts
@@ -71,7 +72,6 @@ from resilient.state.objects.walk import (
     is_of_runtime,
     variables_of,
 )
-from resilient.state.unsaved.variables import is_container_of_library
 
 _DATA = (list, dict, set, deque, tuple, Tensor, ndarray, SimpleNamespace, Namespace)
 

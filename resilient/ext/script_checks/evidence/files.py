@@ -18,9 +18,9 @@ from contextlib import suppress
 import msgspec
 
 from resilient import migration
+from resilient.ext.storage.checkpoint_files import storage_errors
+from resilient.ext.storage.places import place_of
 from resilient.protocol.anomalies import Suspicion
-from resilient.state.copies.checkpoint_files import storage_errors
-from resilient.storage import place_of
 
 _PREFIX = ".suspicions-"
 

@@ -43,6 +43,7 @@ from resilient.ext.script_checks.carried.late_reads import read_after_batches
 from resilient.ext.script_checks.evidence import checksums, files
 from resilient.ext.script_checks.evidence.files import StoredSuspicions
 from resilient.ext.script_checks.evidence.history import TrainingHistory
+from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient.ext.updates.loading import CODE
 from resilient.loop.context import ProcessContext
 from resilient.loop.steps import Steps
@@ -53,7 +54,6 @@ from resilient.protocol.anomalies import Checksums, Recomputation, Recomputation
 from resilient.protocol.check_records import SUSPICIONS, read_suspicions
 from resilient.protocol.model import ResumeKind
 from resilient.setup import repeated_saves
-from resilient.state.copies.checkpoint_catalog import steps_in
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather_merged
 from resilient.state.threads import start_thread

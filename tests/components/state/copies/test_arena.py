@@ -21,13 +21,13 @@ import torch
 from torch.utils.dlpack import from_dlpack, to_dlpack
 
 from resilient.errors import CheckpointError, CheckpointMissing
+from resilient.ext.arena import arena as arena_module
+from resilient.ext.arena import host
+from resilient.ext.arena.arena import Arena
+from resilient.ext.arena.fills import Fills, Record, take_over
+from resilient.ext.arena.node_arenas import NodeArenas, start_of
+from resilient.ext.arena.storages import is_own_memory
 from resilient.protocol.model import StateCopy
-from resilient.protocol.node_memory.arenas import NodeArenas, start_of
-from resilient.state.copies import arena as arena_module
-from resilient.state.copies.arena import Arena
-from resilient.state.objects.fills import Fills, Record, take_over
-from resilient.state.shared_memory import host
-from resilient.state.shared_memory.storages import is_own_memory
 from resilient.state.snapshot import StateSnapshot, Tensors
 from resilient.state.watch import WriteWatch
 from resilient.torch_private.tensors import mark_memory, take_marks

@@ -29,17 +29,13 @@ import torch.distributed.checkpoint as dcp
 from torch import nn
 
 from resilient.errors import CheckpointCorrupt, CheckpointMissing
-from resilient.protocol.events import Persist
-from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.protocol.wire import SELF
-from resilient.state.copies import (
+from resilient.ext.storage import (
     checkpoint_folder,
     checkpoint_reader,
     checkpoint_retention,
     checkpoint_writer,
 )
-from resilient.state.copies.checkpoint_files import (
+from resilient.ext.storage.checkpoint_files import (
     LAST,
     DiskRequest,
     attempt_name,
@@ -48,14 +44,18 @@ from resilient.state.copies.checkpoint_files import (
     record_name,
     tensors_name,
 )
-from resilient.state.copies.checkpoint_folder import NewFolder
+from resilient.ext.storage.checkpoint_folder import NewFolder
+from resilient.ext.storage.places import place_of
+from resilient.protocol.events import Persist
+from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.node_memory.images import NodeMemory
+from resilient.protocol.wire import SELF
 from resilient.state.copies.part_files import files_of, wrap
 from resilient.state.manifest import Placement
 from resilient.state.parts import Part, as_part
 from resilient.state.protect import Protected
 from resilient.state.snapshot import StateSnapshot
 from resilient.stderr import say
-from resilient.storage import place_of
 from resilient_run.commands import tools
 from tests.components.state.rank_checks import _bits, _odd_tensors
 from tests.components.state.writing import part_of, scan, step_dir, writer_of
@@ -458,7 +458,7 @@ def test_the_search_finds_what_unpickles(line):
 
 WRITER = """
 import sys, torch
-from resilient.state.copies import checkpoint_writer
+from resilient.ext.storage import checkpoint_writer
 from tests.components.state.writing import part_of
 torch.set_num_threads(1)
 directory, start = sys.argv[1], int(sys.argv[2])

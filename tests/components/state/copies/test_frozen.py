@@ -14,12 +14,13 @@ import pytest
 import torch
 from torch import nn
 
+from resilient.ext.storage import checkpoint_reader
+from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.wire import SELF
-from resilient.state.copies import checkpoint_reader, memory_checkpoint
-from resilient.state.copies.checkpoint_files import DiskRequest
+from resilient.state.copies import memory_checkpoint
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints, read_slot
 from resilient.state.parts import Part
 from resilient.state.protect import Protected

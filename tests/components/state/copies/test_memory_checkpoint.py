@@ -19,6 +19,7 @@ import pytest
 import torch
 from msgspec.structs import astuple, replace
 
+from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.protocol.model import StateCopy, Version
 from resilient.protocol.node_memory import ledger
 from resilient.protocol.node_memory.budget import Room, Use
@@ -26,7 +27,6 @@ from resilient.protocol.node_memory.images import NodeMemory, is_received
 from resilient.protocol.setbacks import Setbacks
 from resilient.state.boxes import MeshAxis
 from resilient.state.copies import memory_checkpoint
-from resilient.state.copies.checkpoint_files import DiskRequest
 from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints, Readiness
 from resilient.state.copies.part_files import PartImage
 from resilient.state.encoding import encode

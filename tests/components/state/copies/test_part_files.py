@@ -18,9 +18,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.placement_types import _StridedShard
 
+from resilient.ext.storage import checkpoint_reader
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory.images import NodeMemory
-from resilient.state.copies import checkpoint_reader
 from resilient.state.copies.part_files import PartImage, read_image
 from resilient.state.protect import Protected
 from resilient_run.commands.export import read_object

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import torch
 
-from resilient.state.copies import checkpoint_reader
-from resilient.state.copies.checkpoint_catalog import steps_in
-from resilient.state.copies.checkpoint_files import read_index
-from resilient.storage import place_of
+from resilient.ext.storage import checkpoint_reader
+from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.ext.storage.checkpoint_files import read_index
+from resilient.ext.storage.places import place_of
 from tests.components.state.writing import step_dir
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import Launch, Run, final_state

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.copies.checkpoint_catalog import steps_in
+from resilient.ext.storage.checkpoint_catalog import steps_in
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.anomalies import late_effects_script
 from tests.jobs.recovery.anomalies.evidence_script import ADVICE, plain_result

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from resilient.state.copies.checkpoint_catalog import steps_in
+from resilient.ext.storage.checkpoint_catalog import steps_in
 from tests.components.state.writing import step_dir
 from tests.jobs.recovery.anomalies.runs import SCRIPT, assert_as_plain_torch, run_job, run_on_nodes
 from tests.jobs.recovery.harness import Launch

@@ -18,11 +18,11 @@ from pathlib import Path
 import pytest
 
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.ext.storage import checkpoint_reader, checkpoint_retention
+from resilient.ext.storage.checkpoint_catalog import find, folders_in, steps_in
+from resilient.ext.storage.checkpoint_files import INDEX, tensors_name
+from resilient.ext.storage.places import Place, place_of
 from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
-from resilient.state.copies import checkpoint_reader, checkpoint_retention
-from resilient.state.copies.checkpoint_catalog import find, folders_in, steps_in
-from resilient.state.copies.checkpoint_files import INDEX, tensors_name
-from resilient.storage import Place, place_of
 from resilient_run.commands import tools
 from resilient_run.ext.storage import transfer
 from resilient_run.report.journal import find_journal, read_journal

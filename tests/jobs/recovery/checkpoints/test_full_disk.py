@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from resilient import stderr
+from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.ext.storage.checkpoint_reader import load_record
 from resilient.protocol.model import Config
-from resilient.state.copies.checkpoint_catalog import steps_in
-from resilient.state.copies.checkpoint_reader import load_record
 from resilient_run.output.journal import JournalWriter
 from resilient_run.report.journal import read_journal
 from tests.jobs.launcher.harness import Launcher

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.state.copies.checkpoint_catalog import steps_in
+from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient_run.commands.tools import main
 from tests.jobs.recovery.checkpoints.test_writer import writer_of
 from tests.jobs.recovery.harness import assert_same_state, at_gate, open_gate

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from resilient.ext.storage import checkpoint_reader
 from resilient.host_memory import memory_cgroups
-from resilient.state.copies import checkpoint_reader
 from tests.components.state.writing import scan
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.state.copies.checkpoint_catalog import steps_in
+from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient_run.helpers.writer_process import TITLE
 from resilient_run.workers.writer import DISK_SILENCE_S, MAX_ATTEMPTS
 from tests.components.state.writing import scan

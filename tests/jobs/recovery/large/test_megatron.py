@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.state.copies.checkpoint_catalog import steps_in
+from resilient.ext.storage.checkpoint_catalog import steps_in
 from tests.jobs.recovery.documents.test_examples import blocks_of, run_command
 from tests.jobs.recovery.large.runs import (
     FAULTS,

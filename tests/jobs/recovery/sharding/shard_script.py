@@ -19,8 +19,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
+from resilient.ext.arena.arena import MIN_BLOCK_BYTES
 from resilient.state.boxes import size_of
-from resilient.state.copies.arena import MIN_BLOCK_BYTES
 from resilient.state.moving import transfer
 from resilient.torch_private.tensors import assert_on_device, local_tensor
 from tests.support.waiting import wait_at_gate

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from resilient.state.copies.checkpoint_catalog import summaries
-from resilient.state.copies.checkpoint_files import check_files
+from resilient.ext.storage.checkpoint_catalog import summaries
+from resilient.ext.storage.checkpoint_files import check_files
 from resilient_run.ext.machines.slow_ranks import NUM_STEPS
 from resilient_run.helpers.writer_process import TITLE
 from tests.components.devices.mesh_results import (

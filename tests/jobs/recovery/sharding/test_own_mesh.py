@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.copies import checkpoint_reader
-from resilient.state.copies.checkpoint_files import read_index
-from resilient.storage import place_of
+from resilient.ext.storage import checkpoint_reader
+from resilient.ext.storage.checkpoint_files import read_index
+from resilient.ext.storage.places import place_of
 from resilient_run.commands.export import export
 from tests.components.state.writing import step_dir
 from tests.jobs.recovery.harness import Run, final_state

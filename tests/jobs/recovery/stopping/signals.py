@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
-from resilient.state.copies.checkpoint_catalog import steps_in
+from resilient.ext.storage.checkpoint_catalog import steps_in
 from tests.components.rendezvous.etcd.etcd_server import EtcdCluster
 from tests.jobs.launcher.harness import Launcher, Run, children_of, descendants_of, is_alive
 from tests.support.step_gate import STRIDE, StepGate

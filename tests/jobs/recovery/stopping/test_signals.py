@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.copies import checkpoint_reader
+from resilient.ext.storage import checkpoint_reader
 from resilient_run.zygote import scratch
 from tests.jobs.recovery.harness import final_state, flatten
 from tests.jobs.recovery.stopping.signals import (

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.copies import checkpoint_reader
-from resilient.state.copies.checkpoint_catalog import complete_versions, steps_in
-from resilient.state.copies.checkpoint_files import INDEX, record_name
+from resilient.ext.storage import checkpoint_reader
+from resilient.ext.storage.checkpoint_catalog import complete_versions, steps_in
+from resilient.ext.storage.checkpoint_files import INDEX, record_name
 from resilient.state.copies.part_files import header_bytes
 from tests.components.state.writing import step_dir
 from tests.jobs.recovery.harness import (

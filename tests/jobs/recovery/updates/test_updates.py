@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.copies.checkpoint_catalog import steps_in
+from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient_run.commands import tools
 from resilient_run.report.history import History
 from resilient_run.report.incidents import incidents_of

@@ -24,9 +24,9 @@ from dataclasses import replace
 
 import msgspec
 
+from resilient.ext.storage.places import is_url
 from resilient.protocol import events as ev
 from resilient.protocol.model import Slot
-from resilient.storage import is_url
 from resilient_run.ext.machines.health import custom_checks, gpu
 from resilient_run.ext.machines.health.checks import (
     NUM_BAD,

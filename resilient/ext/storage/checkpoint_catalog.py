@@ -22,8 +22,7 @@ from typing import NamedTuple
 
 from resilient import migration
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError, UnsupportedFormat
-from resilient.protocol.wire import checkpoint_name
-from resilient.state.copies.checkpoint_files import (
+from resilient.ext.storage.checkpoint_files import (
     FOLDER,
     HIDDEN,
     INDEX,
@@ -33,7 +32,8 @@ from resilient.state.copies.checkpoint_files import (
     read_index,
     storage_errors,
 )
-from resilient.storage import Location, Place, place_of
+from resilient.ext.storage.places import Location, Place, place_of
+from resilient.protocol.wire import checkpoint_name
 
 UNFINISHED = ".unfinished"
 """In a folder, the directory through which its writers speak to each other."""

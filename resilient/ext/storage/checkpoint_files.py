@@ -29,8 +29,8 @@ from resilient.errors import (
     CheckpointUnreadable,
     UnsupportedFormat,
 )
-from resilient.storage import Place
-from resilient.storage.place import MAX_WHOLE_BYTES, blocks_of
+from resilient.ext.storage.places import Place
+from resilient.ext.storage.places.place import MAX_WHOLE_BYTES, blocks_of
 
 INDEX = "index.json"
 METADATA = "metadata"

@@ -39,6 +39,10 @@ from torch.utils.data import DataLoader
 
 from resilient.checks.suspicions import suspect
 from resilient.errors import ConfigError
+from resilient.ext.script_checks.unsaved.gradients import CarriedGradients
+from resilient.ext.script_checks.unsaved.hooks import ScriptHooks
+from resilient.ext.script_checks.unsaved.survey import MAX_PARTS, UNREAD, Survey, Variables
+from resilient.ext.script_checks.unsaved.variables import GlobalVariables, is_of_script
 from resilient.state.objects.attributes import MODELS, Attributes
 from resilient.state.objects.optimizers import ProtectedOptimizer
 from resilient.state.objects.plain import Fields, has_state_dict
@@ -57,10 +61,6 @@ from resilient.state.objects.walk import (
     script_values_in,
     walk,
 )
-from resilient.state.unsaved.gradients import CarriedGradients
-from resilient.state.unsaved.hooks import ScriptHooks
-from resilient.state.unsaved.survey import MAX_PARTS, UNREAD, Survey, Variables
-from resilient.state.unsaved.variables import GlobalVariables, is_of_script
 from resilient.torch_private.tensors import parameters_in
 from resilient.torch_private.waits import never_compile
 

@@ -14,8 +14,8 @@ import torch
 from torch import UntypedStorage
 
 from resilient import cuda_driver
-from resilient.protocol.node_memory.arenas import NodeArenas
-from resilient.state.shared_memory.storages import Block, Span, rounded_up, when_freed
+from resilient.ext.arena.node_arenas import NodeArenas
+from resilient.ext.arena.storages import Block, Span, rounded_up, when_freed
 
 _unused: list[tuple[torch.device, int, int, int]] = []
 """The device and the arguments of `unmap` for each mapping that no tensor uses any more."""

@@ -11,6 +11,10 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from resilient.errors import CheckpointError, CheckpointMissing
+from resilient.ext.nan.poison import PoisonCheck
+from resilient.ext.storage import checkpoint_retention, checkpoint_writer
+from resilient.ext.storage.checkpoint_catalog import checkpoints_in, is_superseded
+from resilient.ext.storage.checkpoint_files import DiskRequest, attempt_name
 from resilient.protocol.activity import Activity
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.events import Persist
@@ -18,11 +22,7 @@ from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import LiveState
 from resilient.state.committed_step.memory import MemorySaver
-from resilient.state.committed_step.poison import PoisonCheck
 from resilient.state.committed_step.sources import Sources
-from resilient.state.copies import checkpoint_retention, checkpoint_writer
-from resilient.state.copies.checkpoint_catalog import checkpoints_in, is_superseded
-from resilient.state.copies.checkpoint_files import DiskRequest, attempt_name
 from resilient.state.parts import Part
 from resilient.state.small_state.record import record_of
 

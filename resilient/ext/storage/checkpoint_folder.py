@@ -11,9 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from resilient.errors import CheckpointCorrupt, CheckpointError
-from resilient.protocol.wire import checkpoint_name
-from resilient.state.copies import checkpoint_retention
-from resilient.state.copies.checkpoint_catalog import (
+from resilient.ext.storage import checkpoint_retention
+from resilient.ext.storage.checkpoint_catalog import (
     UNFINISHED,
     Folder,
     FolderStatus,
@@ -21,7 +20,7 @@ from resilient.state.copies.checkpoint_catalog import (
     folders_in,
     published,
 )
-from resilient.state.copies.checkpoint_files import (
+from resilient.ext.storage.checkpoint_files import (
     HIDDEN,
     INDEX,
     METADATA,
@@ -31,7 +30,8 @@ from resilient.state.copies.checkpoint_files import (
     check_sizes,
     measure,
 )
-from resilient.storage import Place
+from resilient.ext.storage.places import Place
+from resilient.protocol.wire import checkpoint_name
 
 SIGN_EVERY_S = 10.0
 """The time between two signs of life of a writer."""

@@ -33,11 +33,11 @@ from weakref import WeakSet
 import torch
 from torch import UntypedStorage
 
+from resilient.ext.arena.node_arenas import TICKETS, NodeArenas
+from resilient.ext.arena.storages import Block, Span, after_last_use, exchange, rounded_up
 from resilient.host_memory import free_memory_bytes
 from resilient.notices import warn
-from resilient.protocol.node_memory.arenas import TICKETS, NodeArenas
-from resilient.state.shared_memory import pinning
-from resilient.state.shared_memory.storages import Block, Span, after_last_use, exchange, rounded_up
+from resilient.state.copies import pinning
 from resilient.stderr import say_directly
 from resilient.system_calls import memfd_create
 

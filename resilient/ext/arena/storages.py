@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary, finalize
 import torch
 from torch import Tensor, UntypedStorage
 
-from resilient.protocol.node_memory.arenas import NodeArenas
+from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.torch_private.interception import (
     address_of,
     foreign_storage,

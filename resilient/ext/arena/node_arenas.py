@@ -5,7 +5,7 @@ of them. A record with a *seal* says that the arena has a committed step.
 
 Only the *owner* of an arena writes to it. The owner holds a lock on the record, which the kernel
 releases when no thread of this process can write any more. An arena without an owner is an *orphan*
-if it has a seal. The agent reports it like a memory checkpoint, and state/copies/arena.py takes it
+if it has a seal. The agent reports it like a memory checkpoint, and ext/arena/arena.py takes it
 over.
 
 The host runs ahead of its GPU. So a seal on a GPU counts only after the GPU has written its ticket

@@ -13,11 +13,11 @@ from __future__ import annotations
 import torch
 
 from resilient.errors import CheckpointError
+from resilient.ext.arena.arena import Arena
 from resilient.state.committed import CommittedState
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import FIRST_STEPS, LiveState
 from resilient.state.committed_step.result import KeptResult
-from resilient.state.copies.arena import Arena
 from resilient.state.small_state.open_record import without_waiting
 from resilient.torch_private.interception import unobserved
 

@@ -26,11 +26,9 @@ from collections.abc import Callable, Iterator, Sequence
 import msgspec
 
 from resilient.errors import CheckpointError, CheckpointMissing
-from resilient.migration import FORMAT_VERSION
-from resilient.protocol.wire import FROZEN, checkpoint_name
-from resilient.state.copies import checkpoint_retention
-from resilient.state.copies.checkpoint_catalog import FolderStatus, folders_in, is_superseded
-from resilient.state.copies.checkpoint_files import (
+from resilient.ext.storage import checkpoint_retention
+from resilient.ext.storage.checkpoint_catalog import FolderStatus, folders_in, is_superseded
+from resilient.ext.storage.checkpoint_files import (
     HIDDEN,
     INDEX,
     LAST,
@@ -42,10 +40,12 @@ from resilient.state.copies.checkpoint_files import (
     reading,
     record_name,
 )
-from resilient.state.copies.checkpoint_folder import SIGN_EVERY_S, NewFolder
+from resilient.ext.storage.checkpoint_folder import SIGN_EVERY_S, NewFolder
+from resilient.ext.storage.places import Location, Place, place_of
+from resilient.migration import FORMAT_VERSION
+from resilient.protocol.wire import FROZEN, checkpoint_name
 from resilient.state.copies.part_files import Piece, chunks_of, files_of, wrap
 from resilient.state.parts import Part
-from resilient.storage import Location, Place, place_of
 
 RANKS_TIMEOUT_S = 3 * SIGN_EVERY_S
 """How long the publisher waits for the files of the other ranks without a sign of life."""

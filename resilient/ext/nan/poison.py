@@ -14,12 +14,12 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Any
 
+from resilient.ext.nan.finite import NAN, Scan
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumeKind
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import LiveState
 from resilient.state.encoding import decode, encode
-from resilient.state.finite import NAN, Scan
 from resilient.state.gather import gather_merged
 from resilient.state.objects.protectable import Replicated
 from resilient.state.parts import Part

@@ -1,4 +1,4 @@
-"""Keeps the part of a rank in memory that outlives its process; see protocol/node_memory/arenas.py.
+"""Keeps the part of a rank in memory that outlives its process; see ext/arena/node_arenas.py.
 
 Only a rank without a replica does this. The agent holds the pages of each large storage, at whose
 address the script trains on; see shared_memory/storages.py. Each commit copies the other tensors
@@ -34,15 +34,15 @@ import torch
 from torch import Tensor, UntypedStorage
 
 from resilient.errors import CheckpointError, CheckpointMissing
+from resilient.ext.arena import gpu, host, storages
+from resilient.ext.arena.host import HOST
+from resilient.ext.arena.node_arenas import MAX_ARENAS, ArenaRecord, NodeArenas, start_of
+from resilient.ext.arena.storages import Block, Span, block_of, rounded_up
 from resilient.protocol.model import StateCopy
-from resilient.protocol.node_memory.arenas import MAX_ARENAS, ArenaRecord, NodeArenas, start_of
 from resilient.state.encoding import decode, dtype_of, encode
 from resilient.state.fingerprint import views_at
 from resilient.state.manifest import Manifest, Metadata
 from resilient.state.parts import Part, as_part
-from resilient.state.shared_memory import gpu, host, storages
-from resilient.state.shared_memory.host import HOST
-from resilient.state.shared_memory.storages import Block, Span, block_of, rounded_up
 from resilient.state.small_state.open_record import TAIL, closed_part
 from resilient.state.snapshot import KINDS, StateSnapshot, Tensors
 from resilient.state.verdict import Verdict

@@ -5,9 +5,9 @@ from __future__ import annotations
 
 import os
 
-from resilient.storage.bucket import BucketPlace
-from resilient.storage.disk import DiskPlace
-from resilient.storage.place import Place
+from resilient.ext.storage.places.bucket import BucketPlace
+from resilient.ext.storage.places.disk import DiskPlace
+from resilient.ext.storage.places.place import Place
 
 __all__ = ["BucketPlace", "DiskPlace", "Location", "Place", "is_url", "place_of"]
 

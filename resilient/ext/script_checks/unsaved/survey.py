@@ -17,6 +17,7 @@ from typing import Any
 import numpy
 from torch import Tensor
 
+from resilient.state.objects.scans import ValueScan, base_of, is_opaque
 from resilient.state.objects.walk import (
     CODE,
     IS_CODE,
@@ -31,7 +32,6 @@ from resilient.state.objects.walk import (
     parts_in,
     walk,
 )
-from resilient.state.unsaved.scans import ValueScan, base_of, is_opaque
 
 MAX_ITEMS, MAX_PARTS = 256, 200_000
 """A longer container is scanned as a whole, and so is everything after so many parts."""

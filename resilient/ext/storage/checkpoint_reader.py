@@ -25,10 +25,8 @@ from resilient.errors import (
     CheckpointMissing,
     UnsupportedFormat,
 )
-from resilient.protocol.startup import CheckpointOptions
-from resilient.protocol.wire import checkpoint_name
-from resilient.state.copies.checkpoint_catalog import checkpoints_in, find
-from resilient.state.copies.checkpoint_files import (
+from resilient.ext.storage.checkpoint_catalog import checkpoints_in, find
+from resilient.ext.storage.checkpoint_files import (
     FileIndex,
     check_files,
     compare,
@@ -40,6 +38,9 @@ from resilient.state.copies.checkpoint_files import (
     record_name,
     size_of,
 )
+from resilient.ext.storage.places import Location, Place, place_of
+from resilient.protocol.startup import CheckpointOptions
+from resilient.protocol.wire import checkpoint_name
 from resilient.state.copies.part_files import (
     LENGTH_BYTES,
     boxes_by_file,
@@ -51,7 +52,6 @@ from resilient.state.encoding import Node, decode
 from resilient.state.manifest import Manifest, Metadata
 from resilient.state.parts import Part
 from resilient.state.snapshot import Tensors
-from resilient.storage import Location, Place, place_of
 
 # ---------------------------------------------------------------- finding
 

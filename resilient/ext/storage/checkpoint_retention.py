@@ -17,8 +17,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from resilient.errors import CheckpointError, UnsupportedFormat
-from resilient.protocol.wire import checkpoint_name
-from resilient.state.copies.checkpoint_catalog import (
+from resilient.ext.storage.checkpoint_catalog import (
     KEEP,
     SET_ASIDE,
     UNFINISHED,
@@ -27,8 +26,9 @@ from resilient.state.copies.checkpoint_catalog import (
     folders_in,
     published,
 )
-from resilient.state.copies.checkpoint_files import FOLDER, INDEX, read_index
-from resilient.storage import Location, Place, place_of
+from resilient.ext.storage.checkpoint_files import FOLDER, INDEX, read_index
+from resilient.ext.storage.places import Location, Place, place_of
+from resilient.protocol.wire import checkpoint_name
 
 _LEFT_RECORD = re.compile(r"\.rank-step-(?P<step>\d{8,})(?:\+(?P<sections>\d+))?-.*")
 _REMOVING = ".removing-"

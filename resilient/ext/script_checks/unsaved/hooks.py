@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
-from resilient.state.unsaved.variables import is_of_script
+from resilient.ext.script_checks.unsaved.variables import is_of_script
 from resilient.torch_private.ddp import wrappers_in
 from resilient.torch_private.tensors import global_hooks, hook_tables, submodules, tensor_hooks
 

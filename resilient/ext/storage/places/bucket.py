@@ -16,8 +16,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO
 
+from resilient.ext.storage.places.place import (
+    MAX_REQUESTS,
+    MAX_WHOLE_BYTES,
+    FileStatus,
+    Item,
+    Place,
+    Result,
+)
 from resilient.outages import outage_of
-from resilient.storage.place import MAX_REQUESTS, MAX_WHOLE_BYTES, FileStatus, Item, Place, Result
 
 _RANGE_BYTES = 8 << 20
 

@@ -34,7 +34,7 @@ from torch import Tensor, UntypedStorage
 from torch.distributed import Store
 from torch.overrides import TorchFunctionMode
 
-from resilient.state.shared_memory.storages import block_of, exchange
+from resilient.ext.arena.storages import block_of, exchange
 from resilient.torch_private import interception
 from resilient.torch_private.interception import plain_storage, swap_memory, unobserved
 from resilient.torch_private.names import FILLS

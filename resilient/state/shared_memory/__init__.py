@@ -1,1 +1,0 @@
-"""Memory for tensors that outlives its process. Begin to read at storages.py."""
