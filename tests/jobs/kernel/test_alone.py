@@ -1,0 +1,90 @@
+"""The kernel survives faults in a copy of the product from which all extensions are deleted."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import psutil
+import pytest
+import torch
+
+from tests.components.rendezvous.etcd.etcd_server import free_port
+from tests.support import commands
+from tests.support.waiting import wait_until
+
+ROOT = Path(__file__).resolve().parents[3]
+SCRIPT = Path(__file__).with_name("plain_script.py")
+
+
+def copy_without_extensions(target: Path) -> None:
+    for package in ROOT / "resilient", ROOT / "launcher" / "resilient_run":
+        copy = shutil.copytree(package, target / package.name)
+        folders = [path for path in (copy / "ext").iterdir() if path.is_dir()]
+        assert len(folders) > 5
+        for folder in folders:
+            shutil.rmtree(folder)
+
+
+def kill_node(agent: subprocess.Popen) -> None:
+    with suppress(psutil.NoSuchProcess):
+        for process in [agent, *psutil.Process(agent.pid).children(recursive=True)]:
+            with suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGKILL)
+    agent.wait()
+
+
+def is_open(port: int) -> bool:
+    with socket.socket() as client:
+        return client.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
+def test_a_job_survives_a_kill_and_shrinks_after_a_lost_node(tmp_path, kind):
+    from tests.jobs.kernel import plain_script
+
+    copy_without_extensions(tmp_path / "product")
+    secret, log, port = tmp_path / "secret", tmp_path / "log", free_port()
+    secret.touch(0o600)
+    secret.write_text("0123456789abcdef")
+    environment = os.environ | {"PYTHONPATH": str(tmp_path / "product"), "TMPDIR": str(tmp_path)}
+
+    def start(num_ranks: int, **variables: str) -> subprocess.Popen:
+        command = [
+            sys.executable, "-m", "resilient_run", "--nnodes=1:2", f"--nproc-per-node={num_ranks}",
+            "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=alone",
+            f"--rdzv-conf=secret_file={secret},last_call_timeout=600", "--spares=0",
+            "--memory-checkpoint-every=1", SCRIPT, kind, tmp_path,
+        ]  # fmt: skip
+        agent = subprocess.Popen(
+            command, cwd=tmp_path, env=environment | variables, stdout=output, stderr=output
+        )
+        agents.callback(lambda: agent.poll() is None and kill_node(agent))
+        return agent
+
+    with log.open("a") as output, ExitStack() as agents:
+        survivor = start(2)
+        wait_until(lambda: is_open(port), "the rendezvous", log.read_text)
+        doomed = start(1, IS_DOOMED="1")
+        wait_until(
+            lambda: (tmp_path / "doomed").exists() or survivor.poll() is not None,
+            "the step of the loss",
+            log.read_text,
+            timeout_s=60,
+        )
+        kill_node(doomed)
+        commands.communicate(survivor)
+    assert survivor.returncode == 0, log.read_text()
+
+    paths = sorted(tmp_path.glob("generation-*"))
+    sizes, steps = zip(*(map(int, path.read_text().split()) for path in paths), strict=True)
+    assert (sizes[0], sizes[1], sizes[-1]) == (3, 3, 2), log.read_text()
+    assert 0 == steps[0] < steps[1] <= plain_script.KILL_STEP < steps[-1], log.read_text()
+    trained = torch.load(tmp_path / "model.pt", weights_only=True)
+    torch.testing.assert_close(trained, plain_script.reference(), rtol=0, atol=1e-6)
