@@ -1,0 +1,235 @@
+"""The interface through which an extension takes part in one call of the train function.
+
+The factory `call_extension(call)` of each extension creates its `CallExtension`. The hooks are
+listed in the order in which a call reaches them, and each does nothing by default. All ranks call
+the extensions in the order of `resilient.ext.ORDER`, so a hook that says "all ranks" may run
+collectives. A hook ends the generation with `Steps.leave_with`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+from msgspec import Struct
+from torch import Tensor
+from torch.optim import Optimizer
+
+from resilient.errors import ConfigError
+from resilient.ext import ORDER
+from resilient.state.manifest import Mesh
+
+Finding = Struct | ConfigError
+"""A reason to leave the generation that a rank has found itself. The leader gets it as a part of
+the rank's report, and a `ConfigError` ends the job."""
+
+Objects = dict[str, Any]
+"""The protected objects, by name."""
+
+Kind = TypeVar("Kind", bound="CallExtension")
+
+
+class StepHooks:
+    """The events of the steps, from the end of the restore to the end of the call."""
+
+    def begin_batch(self) -> None:
+        """The loop receives a protected batch."""
+
+    def extend_step(self, *, is_long: bool, ends_epoch: bool) -> None:
+        """The step goes on with a further batch, because no optimizer has stepped for the last one.
+
+        Args:
+            is_long: it has had so many batches that it may never end.
+            ends_epoch: the loader has no further batch.
+        """
+
+    def after_body(self) -> None:
+        """The code after `job.commit()` is over, because an optimizer is about to step."""
+
+    def before_vote(self) -> None:
+        """This rank is about to confirm the gradients of its step."""
+
+    def before_optimizer(self, optimizer: Optimizer | None) -> None:
+        """All ranks come here at least once in each step, before any of them changes its state.
+
+        Args:
+            optimizer: None if no optimizer is about to step.
+        """
+
+    def before_commit(self) -> None:
+        """All ranks come here when a step is made."""
+
+    def after_commit(self) -> None:
+        """A step is committed. This hook must not run collectives."""
+
+    def between_steps(self) -> None:
+        """All ranks come here after a commit, before the tasks and the checkpoints of the step."""
+
+    def before_last_step(self) -> None:
+        """All ranks come here when the loop receives the last batch of an epoch."""
+
+    def after_batches(self) -> None:
+        """All ranks come here in place of `between_steps` if the step is held."""
+
+    def before_section(self) -> None:
+        """All ranks come here before a `job.section`."""
+
+    def after_section(self) -> None:
+        """All ranks come here when a `job.section` has changed the committed step."""
+
+    def check_state(self, *, waits: bool) -> None:
+        """Leave the generation if the state must not be saved or compared. All ranks come here.
+
+        Args:
+            waits: return only if the shards of all ranks are good. False: the caller waits for all
+                ranks next, which shows the same.
+        """
+
+    def check_own_state(self) -> None:
+        """Do the same for this rank alone, without collectives."""
+
+    def verify_state(self, *, may_copy: bool) -> None:
+        """All ranks come here after `check_state`, before code that may save the model.
+
+        Args:
+            may_copy: the hook may make the checkpoints of the step.
+        """
+
+    def before_comparison(self) -> None:
+        """All ranks come here before they find out in which values they differ."""
+
+
+class CallExtension(StepHooks):
+    """The part of an extension that lives as long as one call of the train function."""
+
+    def reached(self, point: str) -> None:
+        """The call has come to a named point: "building", "restoring", "loop" (before the first
+        step of a loop without `job.epochs`), "between-steps" (after all work there), or "batch"."""
+
+    # ------------------------------------------------------------ the set-up
+
+    def saved_objects(self) -> Objects:
+        """Return the small values of a stored state, which a script needs before the restore."""
+        return {}
+
+    def goes_back(self) -> bool:
+        """Return whether the user has made the job give up steps after its resume point."""
+        return False
+
+    def before_broadcast(self, tensors: list[Tensor]) -> None:
+        """The constructor of DDP is about to broadcast these tensors."""
+
+    def use_first_weights(self) -> None:
+        """No restore will overwrite the parameters, because a framework loads its checkpoint."""
+
+    def leave_out(self, *objects: object) -> None:
+        """A framework or a loader looks after the state of these objects."""
+
+    # ------------------------------------------------------------ in `job.protect`
+
+    def end_set_up(self) -> None:
+        """The script has called `job.protect`."""
+
+    def own_objects(self, objects: Objects, unwrap: Callable[[Any], Any]) -> Objects:
+        """Return further objects to protect.
+
+        Args:
+            unwrap: returns a module without DDP and the wrappers of frameworks.
+        """
+        return {}
+
+    def check_objects(self, objects: Objects) -> None:
+        """Look at all protected objects, and raise ConfigError for those that are not supported."""
+
+    def before_restore(self, objects: Objects, mesh: Mesh | None) -> None:
+        """All ranks come here when each of them has ended its set-up."""
+
+    def keeps_older_copies(self) -> bool:
+        """Return whether the restored state must replace no memory checkpoint. All ranks come
+        here when they have this state."""
+        return False
+
+    def restored(self, objects: Objects, step: int) -> None:
+        """All ranks come here when the objects have the state of this step."""
+
+    def begin_training(self, objects: Objects) -> None:
+        """All ranks come here when the steps have begun, and the agent knows this."""
+
+    def before_loop(self, objects: Objects) -> None:
+        """All ranks come here at the end of `job.protect`, if no extension has left so far."""
+
+    # ------------------------------------------------------------ the loop
+
+    def substituted_steps(self, step: int) -> range:
+        """Return the next run of steps whose batches are replaced, counted from this step."""
+        return range(0)
+
+    def begin_epoch(self, number: int) -> None:
+        """All ranks come here before the code that precedes the batches of an epoch."""
+
+    def begin_task(self, step: int) -> None:
+        """All ranks come here in the section of a task of `job.every`, before its function."""
+
+    def skip_loop(self) -> None:
+        """The script comes to a loop over `job.epochs` that has ended before this call."""
+
+    def end_loop(self, *, is_sure: bool) -> None:
+        """A training loop has ended, and the code after it may overwrite the state.
+
+        Args:
+            is_sure: False: the script has left the loop, perhaps after it has loaded other weights.
+        """
+
+    # ------------------------------------------------------------ the end
+
+    def begin_return(self, *, is_stopped: bool) -> None:
+        """The train function has returned, and its last step is not committed yet.
+
+        Args:
+            is_stopped: on this rank, a stop may be the reason.
+        """
+
+    def end_return(self, *, is_stopped: bool) -> None:
+        """All ranks come here when that step is committed."""
+
+    def finish(self) -> None:
+        """The device has done all work of the call. The extensions come in reverse order."""
+
+    def cause_of_abort(self) -> Exception | None:
+        """Return the error to report, if this rank may have caused the timeout of a collective."""
+        return None
+
+    def explain_error(self, error: BaseException) -> Finding | None:
+        """Return what has caused an error that the script has raised in a step, if that is known."""
+        return None
+
+    def close(self) -> None:
+        """Remove all patches, and release the objects of the script. This comes in any case."""
+
+
+class CallExtensions:
+    """The extensions of one call, in the order of their hooks."""
+
+    def __init__(self) -> None:
+        self._all: list[CallExtension] = []
+
+    def __iter__(self) -> Iterator[CallExtension]:
+        return iter(self._all)
+
+    def __reversed__(self) -> Iterator[CallExtension]:
+        return reversed(self._all)
+
+    def add(self, extension: Kind) -> Kind:
+        """Turn an extension on. It gets the `StepHooks` only if the steps have not begun yet."""
+        self._all = sorted([*self._all, extension], key=_position)  # a loop may read the old list
+        return extension
+
+    def get(self, kind: type[Kind]) -> Kind | None:
+        """Return the extension of this class, or None if it is off."""
+        return next((extension for extension in self._all if isinstance(extension, kind)), None)
+
+
+def _position(extension: CallExtension) -> int:
+    """Return the position of an extension's folder in `ORDER`. Any other class comes last."""
+    folder = type(extension).__module__.removeprefix("resilient.ext.").partition(".")[0]
+    return ORDER.index(folder) if folder in ORDER else len(ORDER)
