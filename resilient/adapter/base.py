@@ -7,16 +7,18 @@ import re
 import sys
 from collections.abc import Callable, Sequence
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
 from resilient.adapter.loop import Loop
 from resilient.data.interfaces import Hooks
-from resilient.data.loader import JobLoader
 from resilient.errors import ConfigError
 from resilient.notices import warn
 from resilient.patches import patch
+
+if TYPE_CHECKING:
+    from resilient.data.loader import JobLoader
 
 
 class CallPlace(NamedTuple):

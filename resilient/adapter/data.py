@@ -6,13 +6,14 @@ An adapter that protects the position of its loader by itself needs none of them
 from __future__ import annotations
 
 from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
+from resilient.data.base import StandIn
 from resilient.data.indexed import Indexed
 from resilient.data.interfaces import Division, Hooks
-from resilient.data.kept import KeptLoader, StandIn, plain_sampler_of
-from resilient.data.loader import FrameworkLoader, JobLoader, Normalization, arguments_of
+from resilient.data.kept import KeptLoader
+from resilient.data.kinds import arguments_of, is_stream, plain_sampler_of
+from resilient.data.loader import FrameworkLoader, JobLoader, Normalization
 from resilient.data.processes import skip_first_draw
 from resilient.data.sampling import EpochSampler
-from resilient.data.splitting import is_stream
 
 __all__ = [
     "AnyFrameworkLoader",

@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from resilient.data.kept import KeptLoader, StandIn
-from resilient.data.loader import FrameworkLoader, LoaderContext
+from resilient.data.base import LoaderContext, StandIn
+from resilient.data.kept import KeptLoader
+from resilient.data.loader import FrameworkLoader
 from resilient.data.reader import END, ReadError
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch
@@ -30,6 +31,8 @@ class KeptFrameworkLoader(KeptLoader):
     Attributes:
         looks_ahead: read one batch ahead to find the last one, instead of the framework.
     """
+
+    is_of_framework = True
 
     _REBUILD = "rebuild=True to job.adapt()"
     _WAY_ON = "To go on anyway, resume from a checkpoint of the trainer with a new --checkpoint-dir"

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 from torch.utils.data import DataLoader
 
-from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
-from resilient.data.loader import FrameworkLoader
+if TYPE_CHECKING:
+    from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
+    from resilient.data.loader import FrameworkLoader
 
 
 class OpenSection(Protocol):

@@ -6,20 +6,33 @@ import functools
 import pkgutil
 import sys
 from importlib.metadata import entry_points
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 from resilient.adapter.base import Adapter, CallPlace, Program
+from resilient.data.base import BaseLoader
+from resilient.data.interfaces import Hooks
 from resilient.errors import ConfigError
 from resilient.imports import when_imported
 from resilient.state.objects.nested import with_parts
 
+if TYPE_CHECKING:
+    from resilient.data.loader import JobLoader
+
+_IMPORTED_IN_CALLS = [
+    ("lightning.fabric", "resilient.frameworks.fabric:LightningSupport"),
+    ("lightning_fabric", "resilient.frameworks.fabric:LightningSupport"),
+    ("accelerate", "resilient.frameworks.accelerate:AccelerateSupport"),
+    ("transformers.trainer", "resilient.frameworks.accelerate:AccelerateSupport"),
+    ("trl", "resilient.frameworks.vllm_server:VllmSupport"),
+    ("vllm", "resilient.frameworks.vllm_server:VllmSupport"),
+]
+"""The adapters that also serve a train function which imports their framework itself. They join the
+call at the end of this import."""
+
 REGISTERED = [
     # Other packages come first, so that they can adapt their subclasses of a known trainer.
-    *sorted((its.name, its.value) for its in entry_points(group="resilient.adapters")),
-    # These three must also prepare a train function that imports its framework itself.
-    ("torch", "resilient.frameworks.fabric:LightningSupport"),
-    ("torch", "resilient.frameworks.accelerate:AccelerateSupport"),
-    ("torch", "resilient.frameworks.vllm_server:VllmSupport"),
+    *sorted((entry.name, entry.value) for entry in entry_points(group="resilient.adapters")),
+    *_IMPORTED_IN_CALLS,
     ("deepspeed", "resilient.frameworks.deepspeed:DeepSpeedSupport"),
     ("torchtitan.trainer", "resilient.frameworks.torchtitan:TitanSupport"),
     ("llamafactory.train.callbacks", "resilient.frameworks.programs:LlamaFactorySupport"),
@@ -30,10 +43,21 @@ REGISTERED = [
 """The module that activates each adapter, and its class. The search reads many files, so the zygote
 makes it once for all workers."""
 
+_place: CallPlace | None = None
+"""That of the call of the train function in progress."""
+
+_begun: set[str] = set()
+"""The classes of the adapters that know of this call."""
+
 
 def active() -> list[Adapter]:
     """Return the adapters whose modules are imported."""
-    return [_create(kind) for module, kind in REGISTERED if sys.modules.get(module) is not None]
+    return [_create(kind) for kind in _active_kinds()]
+
+
+def _active_kinds() -> list[str]:
+    kinds = (kind for module, kind in REGISTERED if sys.modules.get(module) is not None)
+    return list(dict.fromkeys(kinds))
 
 
 @functools.cache
@@ -59,16 +83,54 @@ class _Unusable(Adapter):
 
 
 def begin_call(place: CallPlace) -> None:
+    global _place
+    _place = place
+    _begun.clear()
+    for kind in _active_kinds():
+        _join_call(kind)
+    _watch_imports()
+
+
+def _join_call(kind: str, module: object = None) -> None:
+    if _place is not None and kind not in _begun:
+        _begun.add(kind)
+        _create(kind).begin_call(_place)
+
+
+@functools.cache
+def _watch_imports() -> None:
+    for module, kind in _IMPORTED_IN_CALLS:
+        when_imported(module, functools.partial(_join_call, kind))
+
+
+def end_call() -> None:
+    global _place
+    _place = None
     for adapter in active():
-        adapter.begin_call(place)
+        adapter.end_call()
 
 
 def attach(program: Program) -> None:
-    def attach_one(kind: str, module: Any) -> None:
+    def attach_one(kind: str, module: object = None) -> None:
         _create(kind).attach(program)
 
+    # The import of a trainer can contain that of its framework, and it would be too late then to
+    # wait for its end.
+    early = dict.fromkeys(kind for _, kind in _IMPORTED_IN_CALLS)
     for module, kind in REGISTERED:
-        when_imported(module, functools.partial(attach_one, kind))
+        if kind not in early:
+            when_imported(module, functools.partial(attach_one, kind))
+    for kind in early:
+        attach_one(kind)
+
+
+def add_loader(loader: BaseLoader, hooks: Hooks) -> None:
+    """Prepare the frameworks for a result of `job.loader`."""
+    if loader.is_kept:
+        accept_kept_loaders()
+        return
+    for adapter in active():
+        adapter.add_loader(cast("JobLoader", loader), hooks)
 
 
 def accept_kept_loaders() -> None:

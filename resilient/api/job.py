@@ -15,23 +15,14 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from types import EllipsisType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.checks import suspicions
-from resilient.data.kept import (
-    AnyLoader,
-    KeptIterator,
-    KeptLoader,
-    in_own_loader,
-    is_own_loader,
-    is_standard,
-)
-from resilient.data.loader import JobLoader
-from resilient.data.reader import is_builtin_iterator
+from resilient.data.kinds import in_own_loader, is_builtin_iterator, is_own_loader, is_standard
 from resilient.errors import ConfigError
 from resilient.ext.services.orders import Service
 from resilient.ext.services.versions import Versions, WeightVersion
@@ -41,6 +32,9 @@ from resilient.loop.call import TrainCall
 from resilient.loop.framework_loop import adapt
 from resilient.loop.sections import Task
 from resilient.setup.build import name_of
+
+if TYPE_CHECKING:
+    from resilient.data.kept import AnyLoader
 
 Result = TypeVar("Result")
 
@@ -227,6 +221,8 @@ class Job:
         if has_arguments:
             dataset = in_own_loader(dataset, batch_size, shuffle, options)
         if not rebuild and is_own_loader(dataset, has_arguments):
+            from resilient.data.kept import KeptIterator, KeptLoader
+
             return call.loader(
                 KeptIterator if is_builtin_iterator(dataset) else KeptLoader,
                 dataset,
@@ -236,22 +232,25 @@ class Job:
                 state_every=state_every,
                 allows_same=allows_same,
             )
-        return call.loader(
-            JobLoader,
-            dataset,
-            1 if batch_size is ... else batch_size,
-            shuffle=shuffle,
-            accumulate=accumulate,
-            lookahead=lookahead,
-            max_batch_size=max_batch_size,
-            whole_batches=whole_batches,
-            equal_batches=equal_batches,
-            normalization=normalization,
-            num_replicas=num_replicas,
-            seed=seed,
-            state_every=state_every,
-            **options,
-        )
+        from resilient.data.loader import JobLoader
+
+        options |= {
+            "shuffle": shuffle,
+            "accumulate": accumulate,
+            "lookahead": lookahead,
+            "max_batch_size": max_batch_size,
+            "whole_batches": whole_batches,
+            "equal_batches": equal_batches,
+            "normalization": normalization,
+            "num_replicas": num_replicas,
+            "seed": seed,
+            "state_every": state_every,
+        }
+        if call.context.exact:
+            from resilient.ext.exact.loading import exact_options
+
+            options = exact_options(options)
+        return call.loader(JobLoader, dataset, 1 if batch_size is ... else batch_size, **options)
 
     def pipeline(
         self,

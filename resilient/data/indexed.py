@@ -30,7 +30,16 @@ from torch.utils.data import BatchSampler, DataLoader
 from resilient.checks.suspicions import suspect
 from resilient.data.beside.passes import NO_CYCLE
 from resilient.data.contents import BatchChecksum, describe_samples
-from resilient.data.interfaces import Division, Hooks, Position
+from resilient.data.interfaces import (
+    FOLLOWED,
+    PASS,
+    SAMPLES,
+    SHARING,
+    UNEQUAL_BATCHES,
+    Division,
+    Hooks,
+    Position,
+)
 from resilient.data.lookahead import LoadInputs, Window, own_copy
 from resilient.data.prefetch import Prefetcher, ReadAhead, TooFewBatches
 from resilient.data.processes import FORK, Loader, Loading, LoadRequest, Requests, WorkerRandom
@@ -52,26 +61,8 @@ from resilient.state.gather import is_equal_on_all_ranks
 from resilient.state.objects.values import dump, load
 from resilient.state.small_state.rng import Generators, RandomState, set_seed
 
-FOLLOWED = ("num_workers", "prefetch_factor", "pin_memory")
-"""The attributes of a DataLoader that torch reads for each pass, and that a recovery restores."""
-
 _FIXED = ("worker_init_fn", "multiprocessing_context")
 _OWN_DRAWS = "draws other random numbers on each rank: let it use a seed and the epoch"
-
-PASS = "pass"
-"""The key of `Writes.moments` at which the current pass began."""
-
-SAMPLES = "samples"
-"""The key of `checksum_of_samples` in the identity. Its value is None if the ranks differ."""
-
-SHARING = "sampler_replicas"
-"""A key of the identity, which has a value if the sampler has other replicas than the job. In a
-saved state, "" means that this is not known."""
-
-UNEQUAL_BATCHES = (
-    "the batches differ in size, so a short one would weigh less if a rank joined it with another "
-    "one: pass whole_batches=True to job.loader()"
-)
 
 
 class _Random(NamedTuple):
@@ -163,7 +154,7 @@ class _Pass:
             indices = self._replaced(indices, min(self.substitute, self.num_steps - 1))
         seed, is_last = batch_seed(self.division.seed, self.epoch, step), step + 1 == self.num_steps
         num_batches = len(rounds) * dealer.num_shards
-        runs = runs_of(dealer.world_size, num_batches) if self.division.exact else ()
+        runs = runs_of(dealer.world_size, num_batches) if self.division.whole_batches else ()
         before = step * dealer.num_microbatches(self.accumulate)
         is_seeded = self.trains and self.division.seeds_each_batch
         requests = [
@@ -171,7 +162,8 @@ class _Pass:
                 before + place,
                 microbatch_seed(seed, microbatch.number) if is_seeded else None,
                 indices[place],
-                is_checked=self.division.exact and self.epoch == step == microbatch.number == 0,
+                is_checked=self.division.seeds_each_load
+                and self.epoch == step == microbatch.number == 0,
             )
             for place, microbatch in enumerate(microbatches)
         ]
@@ -274,7 +266,7 @@ class Indexed:
         self.base_seed: int | None = None
         self._hooks, self._prefetcher, self._place = hooks, prefetcher, place
         self._ahead: ReadAhead[WorkerRandom | None] | None = None
-        self._window = Window(hooks, is_seeded=division.exact)
+        self._window = Window(hooks, is_seeded=division.seeds_each_load)
         self._next_number = 0  # of the request whose batch leaves the prefetcher next
         self._random = self._random_before = _Random()  # the latter is for `take_back`
         is_batched = plain.batch_sampler is not None
@@ -372,7 +364,7 @@ class Indexed:
             self._follow_batch_size()
         if not trains:
             return Dealer(num_replicas, num_replicas, 1)
-        is_whole = division.exact or division.whole_batches or not self._loading.is_batched
+        is_whole = division.whole_batches or not self._loading.is_batched
         return Dealer(
             division.num_shards, num_replicas, self._shuffler.batch_size or 1, is_whole,
             division.equal_batches, division.max_batch_size, division.size_multiple,
@@ -474,7 +466,7 @@ class Indexed:
         division = self.division
         if self._shuffler.is_whole or self._prepared is not None:
             return False
-        return not (self._was_moved or dealer.cuts or division.exact or division.is_shared)
+        return not (self._was_moved or dealer.cuts or division.seeds_each_batch)
 
     def _restore_own_draw(self, needs_others: bool) -> Generators:
         """Return the generators of this rank's draw after a fault, or raise ConfigError."""
@@ -600,7 +592,7 @@ class Indexed:
         """Whether the batches of this pass depend on generators that `load_earlier` would lack."""
         workers = self._random.workers
         is_carried = self._is_persistent and workers is not None and bool(workers.states)
-        return is_carried or (any(self._left) and not self.division.exact)
+        return is_carried or (any(self._left) and not self.division.seeds_each_load)
 
     def load_earlier(self, num_steps: int) -> list[Any]:
         """Return the microbatches of the first steps of the pass again. All generators stay."""
@@ -750,7 +742,7 @@ class Indexed:
     ) -> tuple[Any, WorkerRandom | None]:
         if self._workers is not None and workers is not None:
             return self._workers.get(request, requests, workers)
-        if self.division.exact and request.seed is not None:  # as in a data worker
+        if self.division.seeds_each_load and request.seed is not None:  # as in a data worker
             set_seed(request.seed)
         return self._loading.load(request), workers
 
@@ -848,7 +840,9 @@ class Indexed:
                     map(all, zip(drawn.without(self._left), self._left, strict=True))
                 )
                 self._left = after.without(newest.generators)
-                newest = newest._replace(generators=Generators() if self.division.exact else drawn)
+                newest = newest._replace(
+                    generators=Generators() if self.division.seeds_each_load else drawn
+                )
             with suppress(Exception):  # a batch can be anything
                 self._unsummed = newest, BatchChecksum(data)
         if self._unsummed is not None and self._unsummed[1].is_ready:

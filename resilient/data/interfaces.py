@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
@@ -9,6 +10,24 @@ from typing import Any, NamedTuple, Protocol
 from resilient.data.beside.passes import Passes
 from resilient.data.variables import Writes
 from resilient.gradients.batches import GlobalBatch, Microbatch
+
+FOLLOWED = ("num_workers", "prefetch_factor", "pin_memory")
+"""The attributes of a DataLoader that torch reads for each pass, and that a recovery restores."""
+
+PASS = "pass"
+"""The key of `Writes.moments` at which the current pass began."""
+
+SAMPLES = "samples"
+"""The key of `checksum_of_samples` in the identity. Its value is None if the ranks differ."""
+
+SHARING = "sampler_replicas"
+"""A key of the identity, which has a value if the sampler has other replicas than the job. In a
+saved state, "" means that this is not known."""
+
+UNEQUAL_BATCHES = (
+    "the batches differ in size, so a short one would weigh less if a rank joined it with another "
+    "one: pass whole_batches=True to job.loader()"
+)
 
 
 @dataclass(frozen=True)
@@ -21,12 +40,12 @@ class Division:
         global_batch_size: number of samples in a step. A ready batch counts as one sample.
         replica: the number of the replica to which this rank belongs.
         num_replicas: the number of replicas in this generation.
-        exact: the argument of `@resilient.train`.
         is_shared: each replica has several ranks, which must all get the same batches.
         size_multiple: with `equal_batches`, this number divides the size of each local batch.
         is_summed: see `Dealer`.
-        fills_steps: the last step of iterable data is padded to `accumulate` rounds, as it
-            always is with `exact`.
+        fills_steps: the last step of iterable data is padded to `accumulate` rounds.
+        seeds_each_load: the global generators are seeded before each microbatch is loaded, also
+            without data workers. So its random numbers do not depend on the rank that loads it.
         lookahead: the largest `num_later` that the source gets.
     """
 
@@ -37,13 +56,13 @@ class Division:
     seed: int
     replica: int
     num_replicas: int
-    exact: bool
     whole_batches: bool = False
     equal_batches: bool = False
     is_shared: bool = False
     size_multiple: int = 1
     is_summed: bool = False
     fills_steps: bool = False
+    seeds_each_load: bool = False
     lookahead: int = 0
 
     @property
@@ -53,14 +72,14 @@ class Division:
 
     @property
     def seeds_each_batch(self) -> bool:
-        """Whether the random numbers of data workers must not depend on the rank, because the
-        bits must not, or because several ranks get the same batch."""
-        return self.exact or self.is_shared
+        """Whether the random numbers of data workers must not depend on the rank. This is also so
+        if several ranks get the same batch."""
+        return self.seeds_each_load or self.is_shared
 
     @property
     def needs_step_due(self) -> bool:
         """Whether the number of local batches in a step depends on the number of replicas."""
-        return self.exact or self.whole_batches or self.max_batch_size is not None
+        return self.whole_batches or self.max_batch_size is not None
 
 
 class Position(NamedTuple):
@@ -72,6 +91,19 @@ class Position(NamedTuple):
 
     epoch: int
     num_before: int
+
+
+class Way(enum.IntEnum):
+    """The place from which a loader is read again, in the order of the attempts.
+
+    Attributes:
+        STATE: its own newest state.
+        PASS: the beginning of the pass that has the newest batch.
+        START: the beginning of the training.
+        NONE: nothing is read. This is possible only between two epochs, with `mark_handled`.
+    """
+
+    STATE, PASS, START, NONE = range(4)
 
 
 class Source(Protocol):
@@ -195,7 +227,7 @@ class Hooks(Protocol):
 
     @property
     def way(self) -> int:
-        """The first `reader.Way` to the restored position that no rank has found to be wrong."""
+        """The first `Way` to the restored position that no rank has found to be wrong."""
 
     def read_again(self, way: int, why: str) -> None:
         """End this call of the train function on all ranks, and give the next one this `way`.
@@ -218,7 +250,10 @@ class Hooks(Protocol):
 
     @property
     def next_skips(self) -> range:
-        """The next run of skipped steps, where 0 is the step in progress; see `SkippedSteps`."""
+        """The next run of skipped steps, where 0 is the step in progress.
+
+        A skipped step passes its batches, which may be damaged, and the loop gets substitutes.
+        """
 
     def blame(self, error: Exception, samples: str, num_ahead: int | None = 0) -> None:
         """Note that the loading of these samples has raised the error, for the job's last lines.
@@ -274,7 +309,7 @@ class Hooks(Protocol):
 
     def deliver(self, data: Any, weight: float = 1.0) -> tuple[Any, float]:
         """Return the local batch that the loop gets now, and its `batch_weight`. These are the
-        arguments, unless `--verify-every` lets this rank compute the batch of another one."""
+        arguments, unless an extension lets this rank compute another batch."""
 
     def end_pass(self) -> None:
         """Handle the end of an iterator that has no batch left."""

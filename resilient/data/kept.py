@@ -24,27 +24,33 @@ from typing import Any
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
-    Dataset,
     DistributedSampler,
     IterableDataset,
     SequentialSampler,
 )
 
 from resilient.checks.suspicions import suspect
-from resilient.data import libraries
+from resilient.data import kinds, libraries
+from resilient.data.base import (
+    READ_TWICE,
+    BaseLoader,
+    LoaderContext,
+    PassIterator,
+    StandIn,
+    check_numbers,
+)
 from resilient.data.beside.passes import NO_CYCLE
 from resilient.data.contents import describe_samples
-from resilient.data.loader import READ_TWICE, JobLoader, LoaderContext, PassIterator, check_numbers
+from resilient.data.interfaces import Way
+from resilient.data.kinds import iterator_of
+from resilient.data.loader import JobLoader
 from resilient.data.lookahead import NOT_PREPARED, as_lists, check_lookahead, num_in_sight
-from resilient.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads, Way
+from resilient.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads
 from resilient.data.same_samples.probe import has_same_samples
-from resilient.data.splitting import is_stream, takes
-from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.notices import warn
 from resilient.state.gather import broadcast, gather_words, maxima, reduce_words
-from resilient.state.objects.protectable import Replicated
 from resilient.state.settings import differences
 from resilient.state.small_state.rng import Generators, RandomState
 from resilient.torch_private.data_loader import failed_indices
@@ -63,84 +69,7 @@ _FROM = {
 }
 
 
-def is_own_loader(data: Any, has_arguments: bool) -> bool:
-    """Return whether the first argument of `Job.loader` gives the batches of this rank.
-
-    Args:
-        has_arguments: the call has arguments of a DataLoader, such as `batch_size`.
-    """
-    if isinstance(data, DataLoader):
-        return True
-    if has_arguments or hasattr(type(data), "shape"):  # an array or a table has samples
-        return False
-    if hasattr(type(data), "__iter__"):
-        return isinstance(data, IterableDataset) or not isinstance(data, Dataset)
-    return takes(data) or takes(data, "epoch")
-
-
-def plain_sampler_of(loader: Any) -> Any:
-    """Return the sampler of a DataLoader that has nothing else of its own, or None."""
-    if type(loader) is not DataLoader or type(loader.batch_sampler) is not BatchSampler:
-        return None
-    has_additions = vars(loader).keys() - vars(DataLoader(loader.dataset)).keys()
-    is_plain = loader.in_order and loader.batch_size and not has_additions
-    return loader.sampler if is_plain else None
-
-
-def in_own_loader(data: Any, batch_size: Any, shuffle: bool, options: dict[str, Any]) -> Any:
-    """Return a loader with these arguments if the data divides itself by rank, or else the data."""
-    if not isinstance(data, IterableDataset):
-        return data
-    if not libraries.divides_itself(data, parts_in(data).values()):
-        return data
-    return libraries.loader_for(data, 1 if batch_size is ... else batch_size, shuffle, options)
-
-
-def is_standard(loader: Any, replica: tuple[int, int]) -> bool:
-    """Return whether torch's own classes make the order, so that a rebuilt loader is the same."""
-    sampler = plain_sampler_of(loader)
-    return type(sampler) is DistributedSampler and (sampler.rank, sampler.num_replicas) == replica
-
-
-def iterator_of(loader: Any, epoch: int) -> Iterator[Any]:
-    """Begin a pass over an iterable, or over the result of a function."""
-    if hasattr(type(loader), "__iter__"):
-        return iter(loader)
-    return iter(loader() if takes(loader) else loader(epoch))
-
-
-class StandIn:
-    """Has the further attributes of the object `iterable`, whose place it takes in the script.
-
-    The attributes that exist before `iterable` is set, and those of the class, are its own.
-    """
-
-    iterable: Any
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") or "iterable" not in vars(self):
-            return object.__getattribute__(self, name)  # raises the usual AttributeError
-        return getattr(self.iterable, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        own = vars(self)
-        if name in own or "iterable" not in own or hasattr(type(self), name):
-            super().__setattr__(name, value)
-        else:
-            setattr(self.iterable, name, value)
-
-    def __len__(self) -> int:
-        return len(self.iterable)
-
-    def __bool__(self) -> bool:
-        return True
-
-    def stand_for(self, prepared: Any) -> None:
-        """Take the loader that a framework has made of `iterable`."""
-        self.iterable = prepared
-
-
-class KeptLoader(StandIn, Replicated):
+class KeptLoader(StandIn, BaseLoader):
     """Yields the remaining batches of the script's own loader in the current epoch.
 
     `JobLoader` describes the attributes and the methods that both classes have.
@@ -150,7 +79,8 @@ class KeptLoader(StandIn, Replicated):
         update_size: a framework steps after each so many batches, also across the end of an epoch.
     """
 
-    update_size, num_restored = 1, 0
+    is_kept = True
+    update_size = 1
 
     # The advice in the lines, which differs for `job.adapt`.
     _REBUILD = "rebuild=True to job.loader()"
@@ -177,7 +107,7 @@ class KeptLoader(StandIn, Replicated):
         """
         check_numbers(accumulate=accumulate, num_replicas=num_replicas, state_every=state_every)
         check_lookahead(lookahead)
-        self.step_due, self.is_at_end, self.first_world_size = True, False, context.replica[1]
+        self.step_due, self.is_at_end = True, False
         self._context, self._hooks, self._name = context, context.hooks, ""
         self._accumulate, self._state_every, self._lookahead = accumulate, state_every, lookahead
         self._reader: LoaderReader = None  # type: ignore[assignment]  # until `begin_training`
@@ -195,6 +125,10 @@ class KeptLoader(StandIn, Replicated):
         self._num_shared = 0 if self._is_divided and not allows_same else NUM_SHARED
         self._compared_step, self._began_s, self._has_warned = -1, time.monotonic(), False
         self.iterable = iterable
+
+    @property
+    def first_world_size(self) -> int:
+        return self._context.replica[1]
 
     @property
     def num_done(self) -> int:
@@ -631,6 +565,9 @@ class KeptLoader(StandIn, Replicated):
             f"pass {self._REBUILD} if it has a DataLoader, or pass the dataset and a batch size"
         )
 
+    def starts_over(self) -> bool:
+        return kinds.starts_over(self.iterable)
+
     def release(self) -> None:
         if self._reader is not None:
             self._reader.close()
@@ -769,15 +706,6 @@ class _KeptPass(map):  # type: ignore[type-arg]
 
 AnyLoader = JobLoader | KeptLoader
 """A result of `Job.loader`."""
-
-
-def starts_over(loader: AnyLoader) -> bool:
-    """Return whether a new iterator would certainly begin again without the job. A stream may keep
-    its position, unless each pass reads a copy of it in new data workers."""
-    data = loader.iterable if isinstance(loader, KeptLoader) else loader
-    if not isinstance(data, DataLoader):
-        return isinstance(data, Sequence)
-    return not is_stream(data.dataset) or (data.num_workers > 0 and not data.persistent_workers)
 
 
 def _has_no_buffer(loader: Any) -> bool:

@@ -33,6 +33,7 @@ from resilient.errors import ConfigError
 from resilient.patches import around, patch
 from resilient.private_names import Names, missing, require
 from resilient.torch_private.data_loader import Check, are_all_working
+from resilient.torch_private.process_groups import is_group_fake
 
 Parts = Collection[Any]
 
@@ -315,9 +316,9 @@ class _MosaicCall:
         sets: by their ids.
     """
 
-    def __init__(self, check: Check, is_rehearsal: bool) -> None:
+    def __init__(self, check: Check) -> None:
         self.sets: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        self._check, self._is_rehearsal = check, is_rehearsal
+        self._check = check
         self._created: list[Any] = []
         self._thread = threading.get_native_id()
         dataset, barrier = sys.modules[_MOSAIC_SET[0]], sys.modules["streaming.base.shared.barrier"]
@@ -327,7 +328,7 @@ class _MosaicCall:
             patch(module, "sleep", around(self._sleep), until=_patches)
 
     def _create_set(self, create: Any, data: Any, /, *args: Any, **kwargs: Any) -> None:
-        if self._is_rehearsal:
+        if is_group_fake():  # this process only pretends to be a rank
             raise ConfigError("a StreamingDataset would share its cache with the running ranks")
         self.sets[id(data)] = data
         create(data, *args, **kwargs)
@@ -367,7 +368,7 @@ _mosaic: _MosaicCall | None = None
 _patches = ExitStack()  # of the current call
 
 
-def begin_call(check: Check, *, is_rehearsal: bool = False) -> None:
+def begin_call(check: Check) -> None:
     """Prepare the libraries that the script has imported for a call of the train function."""
     global _mosaic
     if _class(_MOSAIC_SET) or _class(_GRAIN_ITERATOR):
@@ -375,7 +376,7 @@ def begin_call(check: Check, *, is_rehearsal: bool = False) -> None:
     if kind := _class(_LITDATA_SET):  # any protected object may have the state of such a set
         patch(kind, "load_state_dict", around(_load_set), until=_patches)
     if _class(_MOSAIC_SET) and not missing(MOSAIC_NAMES):
-        _mosaic = _MosaicCall(check, is_rehearsal)
+        _mosaic = _MosaicCall(check)
 
 
 def end_call(*, is_interrupted: bool) -> None:

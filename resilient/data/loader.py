@@ -19,74 +19,49 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from enum import Enum
 from itertools import islice
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 from torch.utils.data import BatchSampler, DataLoader
 
+from resilient.data.base import (
+    READ_TWICE,
+    SAME_DATA,
+    BaseLoader,
+    LoaderContext,
+    PassIterator,
+    check_numbers,
+)
 from resilient.data.beside.passes import NO_CYCLE
-from resilient.data.indexed import FOLLOWED, PASS, SAMPLES, SHARING, UNEQUAL_BATCHES, Indexed
-from resilient.data.interfaces import Division, Hooks, Position, Source
+from resilient.data.interfaces import (
+    FOLLOWED,
+    PASS,
+    SAMPLES,
+    SHARING,
+    UNEQUAL_BATCHES,
+    Division,
+    Position,
+    Source,
+)
+from resilient.data.kinds import arguments_of, is_stream, starts_over
 from resilient.data.libraries import is_stateful, refuse_rebuilding
 from resilient.data.lookahead import NOT_PREPARED, check_lookahead, num_in_sight
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import EpochSampler, Shuffler
-from resilient.data.sources import Shards
-from resilient.data.splitting import WORKER_OPTIONS, Splitter, is_stream
-from resilient.data.stream import Stream
 from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.notices import warn
-from resilient.state.objects.protectable import Replicated
 from resilient.state.settings import differences
 from resilient.torch_private.data_loader import pin_memory
+
+if TYPE_CHECKING:
+    from resilient.data.indexed import Indexed
 
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
 _PASSES = "passes"  # a key of the state, which only a loader beside another one has
 _OTHER_SAMPLES = "data has other samples or another order"
 _KEEP = ": pass your own DataLoader with rebuild=False, which keeps it"
-_EXACT_TOKENS = "multiply the loss by job.first_world_size, and count no tokens of padding"
-
-READ_TWICE = (
-    "the script reads the protected loader a second time in the same epoch, but it may train on it "
-    "only once. To evaluate, create another loader. To repeat it, or to train on two datasets, "
-    "protect a single loader, such as job.loader(lambda: itertools.chain(loader_a, loader_b))"
-)
-
-SAME_DATA = (
-    "To get the same data in each call, sort lists of files, give a random split or random data a "
-    "fixed seed, and shuffle no global list in place. An attribute of the dataset is not compared "
-    'if its name contains "cache"'
-)
-
-
-class LoaderContext(NamedTuple):
-    """The arguments of a loader that the job sets, and not the script.
-
-    Attributes:
-        replica: the number of the replica of this rank, and the number of all replicas.
-        is_first_of_replica: no rank with a lower number belongs to the same replica.
-        first_world_size: the number of replicas with which this start of the job began.
-        saved: the metadata of the newest checkpoint, or {}. It shows with how many replicas the job
-            began.
-        claim_shards: returns the open shards that the protected loader had in the last generation.
-        note_changes: takes the options that differ from the restored ones, in words. It is set if
-            an earlier start has made the restored step. Otherwise no option may differ.
-        is_shared: see `Division`.
-    """
-
-    hooks: Hooks
-    replica: tuple[int, int]
-    is_first_of_replica: bool
-    exact: bool
-    first_world_size: int
-    saved: Mapping[str, Any]
-    claim_shards: Callable[[], Shards]
-    note_changes: Callable[[list[str]], None] | None = None
-    is_shared: bool = False
-    rank: int = 0
-    world_size: int = 1
 
 
 class Normalization(Enum):
@@ -102,30 +77,6 @@ class Normalization(Enum):
     BATCH = "batch"
     RANK = "rank"
     STEP = "step"
-
-
-class PassIterator(Iterator[Any]):
-    """The batches of one pass. Unlike a generator, it notices the requests after its end."""
-
-    def __init__(self, batches: Iterator[Any], hooks: Hooks) -> None:
-        self._batches, self._hooks, self._has_failed = batches, hooks, False
-
-    def __next__(self) -> Any:
-        if self._has_failed:  # the rest of the epoch would be missing
-            self._has_failed = False
-            self._hooks.refuse(
-                "the script reads on after an error that has ended the pass over its loader: catch "
-                "the error in the dataset, or pass your own DataLoader with rebuild=False"
-            )
-        try:
-            return next(self._batches)
-        except StopIteration:
-            pass
-        except Exception:
-            self._has_failed = True
-            raise
-        self._hooks.ask_after_end()
-        raise StopIteration
 
 
 class Wrapper(Protocol):
@@ -149,7 +100,7 @@ def _followed(name: str) -> Any:
     )
 
 
-class JobLoader(WithPrefetcher, DataLoader, Replicated):
+class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
     """DataLoader that yields the remaining local batches of the current epoch.
 
     A loader that the script does not pass to `job.protect` is for an evaluation. Then each pass
@@ -158,14 +109,12 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     Attributes:
         is_at_end: the loop has received the last global batch of the epoch.
-        num_restored: `num_done` of a loader of the epoch whose restored pass has not begun yet.
         seed: the argument of `Job.loader`.
         source: turns the position into batches.
         would_read_ahead: the loader whose place this one takes loads each batch one step early.
         wrapper: is set if the script uses Accelerate.
     """
 
-    num_restored = 0
     num_workers, prefetch_factor, pin_memory = map(_followed, FOLLOWED)
 
     def __init__(
@@ -183,9 +132,11 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         num_replicas: int | None = None,
         seed: int = 0,
         state_every: int = 100,
+        fills_steps: bool = False,
+        seeds_each_load: bool = False,
         **options: Any,
     ) -> None:
-        """Create a loader for one rank. `Job.loader` describes the arguments and the errors."""
+        """Create a loader for one rank. `Job.loader` and `Division` describe the arguments."""
         kind, prefetcher = DataLoader, Prefetcher.find(dataset)
         if prefetcher is not None:
             dataset = prefetcher.plain
@@ -206,6 +157,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         )
         has_sampler = any(options.get(name) is not None for name in ("sampler", "batch_sampler"))
         if is_stream(dataset):
+            from resilient.data.splitting import Splitter
+
             splitter = Splitter(dataset, options, kind)
             if has_sampler:
                 raise ConfigError("iterable data has its own order: remove batch_sampler=")
@@ -220,22 +173,36 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         except ValueError as error:
             raise ConfigError(f"job.loader(): {error}") from None
         self._share_batch_sampler()
-        self.seed, self._normalization = seed, normalization_of(normalization, context.exact)
+        self.seed, self._normalization = seed, _normalization_of(normalization)
         num_replicas = self._given_shards(num_replicas, context)
         size = (batch_size or 1) * accumulate * (num_replicas or context.first_world_size)
         division = Division(
-            self.batch_size, accumulate, max_batch_size, size, seed, *context.replica,
-            context.exact, whole_batches or batch_size is None, equal_batches, context.is_shared,
+            batch_size=self.batch_size,
+            accumulate=accumulate,
+            max_batch_size=max_batch_size,
+            global_batch_size=size,
+            seed=seed,
+            replica=context.replica[0],
+            num_replicas=context.replica[1],
+            whole_batches=whole_batches or batch_size is None,
+            equal_batches=equal_batches,
+            is_shared=context.is_shared,
             is_summed=self._normalization is Normalization.STEP,
-            fills_steps=isinstance(self, FrameworkLoader), lookahead=num_later,
-        )  # fmt: skip
+            fills_steps=fills_steps,
+            seeds_each_load=seeds_each_load,
+            lookahead=num_later,
+        )
+        context.hooks.passes.has_seeded_loads = seeds_each_load
         _check_division(division, is_stream(dataset))
         self._pin = functools.partial(_pin, self._shared)
-        # A stream reads its batches together with the other ranks. With `exact`, the work of the
-        # prefetcher must follow the seed of its own microbatch.
-        self._reads_ahead = prefetcher is not None and not is_stream(dataset) and not context.exact
+        # A stream reads its batches together with the other ranks. If each load has a seed, the
+        # work of the prefetcher must follow the seed of its own microbatch.
+        self._reads_ahead = prefetcher is not None and not (is_stream(dataset) or seeds_each_load)
         self.source: Source
+        self._indexed: Indexed | None = None  # the source, unless the data is iterable
         if is_stream(dataset):
+            from resilient.data.stream import Stream
+
             self.source = Stream(
                 splitter,
                 division,
@@ -247,8 +214,12 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             # Scripts for DDP call `sampler.set_epoch` at the beginning of each epoch.
             self.sampler.set_epoch = lambda epoch: None  # type: ignore[attr-defined]
         else:
+            from resilient.data.indexed import Indexed
+
             ahead = prefetcher if self._reads_ahead else None
-            self.source = Indexed(self, self._shared, division, context.hooks, ahead, self._pin)
+            self.source = self._indexed = Indexed(
+                self, self._shared, division, context.hooks, ahead, self._pin
+            )
         self._hooks, self._is_size_given = context.hooks, num_replicas is not None
         self._note_changes = context.note_changes
         if num_replicas is None and (saved := self._saved_size(context.saved)):
@@ -291,8 +262,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         Raises:
             TypeError: the data is iterable, and has no length.
         """
-        if isinstance(self.source, Indexed):
-            length = len(self.source)
+        if self._indexed is not None:
+            length = len(self._indexed)
             return length if self.wrapper is None else self.wrapper.length(length)
         size = self.source.division.global_batch_size
         return -(-len(self.dataset) // size) * self.source.num_per_step  # type: ignore[arg-type]
@@ -305,8 +276,15 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     @property
     def is_beside(self) -> bool:
-        """Whether the loader repeats beside another one, which ends the epoch."""
         return self._hooks.passes.is_beside
+
+    @property
+    def has_prepared_order(self) -> bool:
+        return self._indexed is not None and self._indexed.is_prepared
+
+    @property
+    def is_padded_stream(self) -> bool:
+        return self._indexed is None
 
     @property
     def batch_weight(self) -> float:
@@ -336,7 +314,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if not self._hooks.protected:
             return self.num_restored
         num_done = (self._num_taken - self._hooks.has_unused_batch) * self.source.num_per_step
-        return min(num_done, len(self.source)) if isinstance(self.source, Indexed) else num_done
+        return min(num_done, len(self._indexed)) if self._indexed is not None else num_done
 
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         if self._gives_lists and self.would_read_ahead:
@@ -357,8 +335,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         generator = self.generator or torch.default_generator
         seed = torch.empty((), dtype=torch.int64, device=generator.device)
         seed.random_(generator=generator)
-        if isinstance(self.source, Indexed):
-            self.source.base_seed = int(seed)
+        if self._indexed is not None:
+            self._indexed.base_seed = int(seed)
 
     def _batches(self) -> Iterator[Any]:
         hooks = self._hooks
@@ -400,9 +378,9 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         hooks, moments = self._hooks, dict(self._hooks.writes.moments)
         try:
             yield self._place(self._peek())
-            if self._gives_lists or not isinstance(self.source, Indexed):
+            if self._gives_lists or self._indexed is None:
                 raise ConfigError(READ_TWICE)
-            later = self.source.look_on()
+            later = self._indexed.look_on()
             while True:
                 hooks.ask_to_look()
                 with hooks.writes.reading():
@@ -428,8 +406,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         for name, value in self._read_settings().items():
             if value != self._settings[name]:
                 raise ConfigError(f"a built loader cannot get another {name}{_KEEP}")
-        if isinstance(self.source, Indexed):  # Lightning sets it after the loader is created
-            self._follow_worker_init_fn(self.source)
+        if self._indexed is not None:  # Lightning sets it after the loader is created
+            self._follow_worker_init_fn(self._indexed)
         while self._hooks.ask() and not self.is_at_end:
             position = Position(self._hooks.epoch, self._num_taken)
             batch = self._batch_at(position)
@@ -451,9 +429,9 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if self.batch_size:
             batches: Any = self.batch_sampler
             found["sampler"] = id(batches.sampler)
-            if not isinstance(self.source, Indexed):
+            if self._indexed is None:
                 found["batch size"] = batches.batch_size
-        if not isinstance(self.source, Indexed):
+        if self._indexed is None:
             found["num_workers for a stream"] = self.num_workers
         elif self.persistent_workers:  # torch ignores any other number after the first pass
             found["num_workers with persistent_workers=True"] = bool(self.num_workers)
@@ -463,7 +441,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._substitute = self._next_substitute()
         if not position.num_before:
             self._first_substitute, self._first_num_later = self._substitute, self._num_later(0)
-        writes, is_indexed = self._hooks.writes, isinstance(self.source, Indexed)
+        writes, is_indexed = self._hooks.writes, self._indexed is not None
         is_resumed, self._has_read = not self._has_read, self._hooks.protected
         with writes.reading(is_batch=not is_indexed):
             if not position.num_before or writes.missing:
@@ -482,8 +460,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
             if self._gives_lists:
                 return self.source.load_list(position, microbatch, self._num_later(index))
             data = self.source.load(position, microbatch)
-        shares = self.would_read_ahead and getattr(self.source, "shares_generator", False)
-        if shares and not self.source.division.exact:
+        shares_generator = self._indexed is not None and self._indexed.shares_generator
+        if shares_generator and self.would_read_ahead and not self.source.division.seeds_each_load:
             self._hooks.refuse_unless_handled(
                 "the data would get other random numbers than under torchrun, because it shares a "
                 f"generator with the training, and Accelerate loads a batch one step early{_KEEP}"
@@ -498,11 +476,11 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     def _check_late_writes(self) -> None:
         """Raise ConfigError if a step has changed what torch would still read in this pass."""
-        writes, source = self._hooks.writes, self.source
+        writes, source = self._hooks.writes, self._indexed
         parts = {key: writes.watch.place_of(key)[0] for key in writes.changed_since(PASS)}
         if ".batch_sampler.batch_size" in parts and self.batch_size and not self.drop_last:
             raise ConfigError(f"a built loader gets another batch size only between epochs{_KEEP}")
-        if isinstance(source, Indexed):
+        if source is not None:
             late = [key for key, part in parts.items() if source.reads_early(part)]
         else:
             late = [
@@ -532,7 +510,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     def _weighted(self, batch: GlobalBatch, normalization: Normalization | None) -> GlobalBatch:
         """Return a step with the weights for this kind of loss. None: it is probably a mean."""
-        division, is_iterable = self.source.division, isinstance(self.source, Stream)
+        division, is_iterable = self.source.division, self._indexed is None
         if normalization is Normalization.STEP:
             return batch.with_weight(1.0, division.num_replicas)
         weights = [microbatch.num_samples for microbatch in batch.microbatches]
@@ -552,7 +530,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         Raises:
             ConfigError: a batch sampler gives such batches within the epoch.
         """
-        if isinstance(self.source, Indexed) and not batch.is_last:
+        if self._indexed is not None and not batch.is_last:
             self._hooks.refuse(f"the job has another number of ranks, but {UNEQUAL_BATCHES}")
         warn(
             "joined batches",
@@ -604,93 +582,84 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
 
     def close(self, *, is_final: bool = True) -> None:
         """Stop the data workers of map-style data. Persistent ones stop only if `is_final`."""
-        if isinstance(self.source, Indexed):
-            self.source.end_pass(is_final=is_final)
+        if self._indexed is not None:
+            self._indexed.end_pass(is_final=is_final)
 
     def watch_writes(self, name: str, protected: dict[int, Any]) -> None:
-        """Begin `Hooks.writes`, because the loader is being protected."""
         names = "dataset", "collate_fn", "sampler", "batch_sampler"
         pipeline = {key: getattr(self, key) for key in names}
         pipeline["prefetcher"] = self.prefetcher and self.prefetcher.iterable
-        if isinstance(self.source, Indexed):
+        self._hooks.writes.is_stream = self._indexed is None
+        if self._indexed is not None:
             pipeline["settings"] = self._shared
-        self._hooks.writes.is_stream = not isinstance(self.source, Indexed)
-        if isinstance(self.source, Indexed):
-            self.source.watch_writes()
+            self._indexed.watch_writes()
         self._hooks.writes.begin(name, pipeline, protected)
 
     def resume(self) -> None:
         """Compare the data with that before the fault, after the restore. Collective."""
-        if isinstance(self.source, Indexed):
-            self._follow_worker_init_fn(self.source)
-            self.source.resume(Position(self._hooks.epoch, self._num_taken))
+        if self._indexed is not None:
+            self._follow_worker_init_fn(self._indexed)
+            self._indexed.resume(Position(self._hooks.epoch, self._num_taken))
+
+    def begin_training(self, name: str, *, is_over: bool = False) -> None:
+        if not is_over:
+            self.resume()
+
+    def starts_over(self) -> bool:
+        return starts_over(self)
 
     def release(self) -> None:
-        """Stop all data workers, because the call of the train function is over."""
         self.close()
 
     def take_back(self) -> None:
-        """Return to the position before the last global batch, because no step has used it."""
         self._num_taken, self.is_at_end = self._num_taken - 1, False
-        if isinstance(self.source, Indexed):
-            self.source.take_back()
+        if self._indexed is not None:
+            self._indexed.take_back()
 
     def describe_batch(self, name: str) -> str:
-        """Return in words this rank's share of the newest global batch. name: of this loader."""
         position = Position(self._hooks.epoch, self._num_taken - 1)
         return f"{self.source.describe(position)} of {name} in epoch {position.epoch}"
 
     def why_fixed(self) -> str:
-        """Say why this loader can serve no other size, as the rest of a sentence that begins with
-        its name. Return "" if it can, or if only a trial could tell. A trial is made
-        only at the start of a job that may change its size."""
+        # A sampler may have to draw other shards, which is worth its time only at a start.
         is_start = not self._hooks.step or self._note_changes is not None
         tries = is_start and self._hooks.may_resize
-        return self.source.why_fixed(tries=tries) if isinstance(self.source, Indexed) else ""
+        return self._indexed.why_fixed(tries=tries) if self._indexed is not None else ""
 
     def compare_data(self, has_peers: bool) -> bool:
-        """Return whether all ranks seem to have the same data. Only then must the data be the same
-        after a fault. Collective. A stream compares its batches instead."""
-        return not isinstance(self.source, Indexed) or self.source.compare_data(has_peers)
+        # A stream compares its batches instead.
+        return self._indexed is None or self._indexed.compare_data(has_peers)
 
     def end_epoch(self) -> None:
-        """Skip the remaining batches, because the next epoch begins, unless the pass goes on."""
         if not self._hooks.passes.end_epoch():
             self.restart()
         self._hooks.writes.end_epoch()
 
     def restart(self) -> None:
-        """See `Repeatable`, as for the next two methods."""
-        if isinstance(self.source, Indexed) and self._num_taken:
+        if self._indexed is not None and self._num_taken:
             with self._hooks.writes.reading(is_batch=False):
-                self.source.load_prefetched(self._num_taken)
+                self._indexed.load_prefetched(self._num_taken)
         self._num_taken, self.is_at_end, self._loop = 0, False, None
         self.source.end_epoch()
 
     def check_cycled(self) -> None:
         is_plain = not (self._gives_lists or self.prefetcher or self.wrapper)
-        if not is_plain or not isinstance(self.source, Indexed) or self.source.has_lost_draws:
+        if not is_plain or self._indexed is None or self._indexed.has_lost_draws:
             raise ConfigError(
                 f"a recovery could not load the batches of {self._hooks.writes.name} again that a "
                 f"cycle has kept. Either {NO_CYCLE}, or pass your own DataLoader with rebuild=False"
             )
 
     def earlier_batches(self) -> list[Any]:
-        assert isinstance(self.source, Indexed)
+        assert self._indexed is not None
         with self._hooks.writes.reading(is_batch=False):
-            return [self._pin(data) for data in self.source.load_earlier(self._num_earlier)]
+            return [self._pin(data) for data in self._indexed.load_earlier(self._num_earlier)]
 
     def steps_until(self, num_epochs: int) -> int | None:
-        """Return the number of steps until `num_epochs` epochs are complete, if it is known."""
         per_epoch = self.source.steps_per_epoch
         return per_epoch and (num_epochs - self._hooks.epoch) * per_epoch - self._num_taken
 
     def largest_batch(self, num_replicas: int | None = None) -> int:
-        """Return the number of samples in the largest local batch that any replica gets.
-
-        Args:
-            num_replicas: the number of replicas that share a global batch. None: the current one.
-        """
         if self.source.division.batch_size is None:
             raise ConfigError("job.pipeline() needs a loader with a batch_size")
         return self.source.largest_batch(num_replicas or self.source.division.num_replicas)
@@ -761,7 +730,7 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         self._first_num_later = state["first_num_later"]
         self._hooks.passes.restore(state.get(_PASSES, b""))
         # The saved positions of iterable data count batches, so other batches begin without them.
-        if not changes or (has_same_data and isinstance(self.source, Indexed)):
+        if not changes or (has_same_data and self._indexed is not None):
             self.source.load_state_dict(state)
 
     def _has_same_steps(self, state: dict[str, Any]) -> bool:
@@ -772,8 +741,8 @@ class JobLoader(WithPrefetcher, DataLoader, Replicated):
         if state["batch_size"] is None or division.batch_size is None:
             return False
         has_same_shards = _per_replica(state) == _per_replica(self._identity())
-        if isinstance(self.source, Indexed):
-            return has_same_shards or self.source.is_even
+        if self._indexed is not None:
+            return has_same_shards or self._indexed.is_even
         return has_same_shards and self.num_workers <= 1  # several workers take turns by batches
 
     def _adopt_size(self, state: dict[str, Any]) -> None:
@@ -809,17 +778,6 @@ def _pin(settings: DataLoader, data: Any) -> Any:
 def _per_replica(identity: Mapping[str, Any]) -> int:
     """Return the number of samples that one of the first replicas gets in a step."""
     return int((identity["batch_size"] or 1) * identity["accumulate"])
-
-
-def arguments_of(loader: DataLoader) -> tuple[Any, int | None, dict[str, Any]]:
-    """Return the dataset, the batch size and the other arguments of a DataLoader."""
-    names = (*WORKER_OPTIONS, "collate_fn", "pin_memory", "persistent_workers", "generator")
-    options = {name: getattr(loader, name) for name in (*names, "in_order")}
-    if is_stream(loader.dataset):
-        return loader.dataset, loader.batch_size, options
-    if loader.batch_size is None and loader.batch_sampler is not None:
-        return loader.dataset, 1, options | {"batch_sampler": loader.batch_sampler}
-    return loader.dataset, loader.batch_size, options | {"sampler": loader.sampler}
 
 
 def _class_of(loader: DataLoader) -> type[DataLoader]:
@@ -860,7 +818,7 @@ def _largest_num_later(lookahead: int | None, prefetcher: Prefetcher | None) -> 
 
 
 def _check_division(division: Division, is_iterable: bool) -> None:
-    is_whole = division.exact or division.whole_batches
+    is_whole = division.whole_batches
     if division.equal_batches and (is_whole or is_iterable or division.batch_size is None):
         raise ConfigError(
             "equal_batches=True needs a map-style dataset and a batch_size, and works neither "
@@ -870,19 +828,11 @@ def _check_division(division: Division, is_iterable: bool) -> None:
         raise ConfigError("with batch_sampler=, pass whole_batches=True instead of max_batch_size=")
 
 
-def normalization_of(name: str | None, exact: bool) -> Normalization | None:
+def _normalization_of(name: str | None) -> Normalization | None:
     """Return the meaning of this argument of `Job.loader`, or raise ConfigError."""
     if name not in (None, "batch", "step"):
         raise ConfigError(f'normalization must be "batch" or "step", not {name!r}')
-    if exact and name == "step":
-        raise ConfigError(f'with exact=True, remove normalization="step", {_EXACT_TOKENS}')
     return None if name is None else Normalization(name)
-
-
-def check_numbers(**numbers: int | None) -> None:
-    for name, value in numbers.items():
-        if value is not None and (type(value) is not int or value < 1):
-            raise ConfigError(f"{name} must be a whole number of at least 1, not {value!r}")
 
 
 class FrameworkLoader(JobLoader):
@@ -898,8 +848,10 @@ class FrameworkLoader(JobLoader):
         to_device: function that moves a batch, if the framework's own loader would do so.
     """
 
+    is_of_framework = True
+
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
+        super().__init__(*arguments, fills_steps=True, **options)
         self.is_read_ahead = False
         self.mask: Callable[[Any], Any] | None = None
         self.to_device: Callable[[Any], Any] = lambda data: data

@@ -83,7 +83,7 @@ class LoadRequest(NamedTuple):
         seed: seed for the random numbers that are drawn while it is loaded. None: the generators
             continue.
         indices: indices of its samples in the data set, or the index of a ready batch.
-        is_checked: the data set must return the same samples twice, because of `exact=True`.
+        is_checked: the data set must return the same samples twice for this seed.
         generators: the data worker returns to these states first; see `WorkerRandom.states`.
     """
 

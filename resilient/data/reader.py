@@ -20,7 +20,6 @@ The log is a part of the small state of its rank. Nothing here is a collective.
 
 from __future__ import annotations
 
-import enum
 import gc
 import threading
 import zlib
@@ -36,7 +35,8 @@ from msgspec.structs import replace
 
 from resilient.data import libraries
 from resilient.data.contents import BatchChecksum, copy_batch
-from resilient.data.interfaces import Hooks
+from resilient.data.interfaces import Hooks, Way
+from resilient.data.kinds import is_builtin_iterator
 from resilient.data.lookahead import BatchQueue
 from resilient.data.variables import Values, Variables, encoded
 from resilient.errors import CheckpointCorrupt, ConfigError
@@ -67,19 +67,6 @@ _OPENING = -1  # the index of the call of `iter`
 _MAX_CHANGES, _MAX_CHANGED_BYTES = 4096, 96 << 10  # of one input in one pass
 _MAX_EARLIER_BYTES, _MAX_PASSES = 64 << 10, 512
 _CLOSE_WAIT_S, _EXIT_WAIT_S = 1.0, 60.0
-
-
-class Way(enum.IntEnum):
-    """The place from which a loader is read again, in the order of the attempts.
-
-    Attributes:
-        STATE: its own newest state.
-        PASS: the beginning of the pass that has the newest batch.
-        START: the beginning of the training.
-        NONE: nothing is read. This is possible only between two epochs, with `mark_handled`.
-    """
-
-    STATE, PASS, START, NONE = range(4)
 
 
 class OtherBatches(Exception):
@@ -781,11 +768,6 @@ class LoaderReader:
                 self._random.write(Generators(**{key: value}))
             else:
                 self.variables.assign(key, value)
-
-
-def is_builtin_iterator(loader: Any) -> bool:
-    """Return whether each pass goes on where the last one has ended, as with a generator."""
-    return isinstance(loader, Iterator) and not hasattr(loader, "__dict__")
 
 
 def _checksum(batch: Any) -> BatchChecksum:

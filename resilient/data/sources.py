@@ -260,20 +260,3 @@ class _KeptBatch:
 
 Shards = dict[int, OpenShard]
 """The open shards of one stream in this process."""
-
-
-class ShardCache:
-    """Keeps the open shards of protected streams from one generation to the next."""
-
-    def __init__(self) -> None:
-        self._streams: dict[str, Shards] = {}
-
-    def claim(self, key: str) -> Shards:
-        """Return the open shards of the stream that has this key in each generation."""
-        return self._streams.setdefault(key, {})
-
-    def close(self) -> None:
-        for shards in self._streams.values():
-            for shard in shards.values():
-                shard.close()
-        self._streams.clear()

@@ -10,44 +10,24 @@ from __future__ import annotations
 
 import copy
 import functools
-import inspect
 import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate, get_worker_info
 
 from resilient.data.contents import checksum_of
+from resilient.data.kinds import WORKER_OPTIONS, takes
 from resilient.data.libraries import is_stateful
 from resilient.data.processes import sendable
 from resilient.errors import ConfigError
 from resilient.gradients.batches import mix
 from resilient.state.small_state.rng import set_seed
 
-WORKER_OPTIONS = (
-    "num_workers", "drop_last", "timeout", "worker_init_fn", "prefetch_factor",
-    "multiprocessing_context",
-)  # fmt: skip
-"""The arguments of a DataLoader that the DataLoader of each shard gets as they are."""
-
 _MAX_SEARCHED = 1000
 """A longer container in a data set holds its samples or files, and no further data sets."""
-
-
-def is_stream(dataset: Any) -> bool:
-    """Return whether the data can only be read forwards."""
-    return isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__")
-
-
-def takes(function: Any, *arguments: Any) -> bool:
-    """Return whether a function can be called with these arguments."""
-    with suppress(TypeError, ValueError):
-        inspect.signature(function).bind(*arguments)
-        return True
-    return False
 
 
 class ShardBatch(NamedTuple):

@@ -160,20 +160,20 @@ class Stream:
                 raise ConfigError(f"the data of job.loader() is empty in epoch {position.epoch}")
             return None
         num_rounds = division.accumulate
-        if not sums.num_unfinished and not (division.fills_steps or division.exact):
+        if not sums.num_unfinished and not division.fills_steps:
             longest = max(record.length or 0 for record in self._records.values())
             num_rounds = longest - position.num_before * division.accumulate
         self._contents = self._grouped([batches[:num_rounds] for batches in by_shard])
         self._num_rounds, size = num_rounds, self.num_per_step // division.accumulate * num_rounds
         groups = self._contents + [[]] * (size - len(self._contents))
         first = self._numbers.start * division.accumulate
-        runs = runs_of(division.num_replicas, division.num_shards) if division.exact else ()
+        runs = runs_of(division.num_replicas, division.num_shards, division.accumulate)
         return GlobalBatch(
             tuple(Microbatch(first + i, i, i + 1, len(group)) for i, group in enumerate(groups)),
             division.num_shards,
             not sums.num_unfinished,
             batch_seed(division.seed, *position),
-            tuple(run * division.accumulate for run in runs),
+            runs if division.whole_batches else (),
             tuple(sum(batch.num_samples for batch in group) for group in groups),
             is_ragged=sums.num_ragged > 0,
         )
@@ -307,7 +307,7 @@ class Stream:
                 encoded = msgspec.msgpack.encode(records if self._is_first_of_replica else {})
                 found = map(_decoder.decode, gather(encoded, None))
                 records = {number: record for its in found for number, record in its.items()}
-        if sums.mismatch and not is_group_fake():  # a rehearsal has only its own part of the sum
+        if sums.mismatch and not is_group_fake():  # such a group adds nothing of other ranks
             raise ConfigError(
                 "the iterable data of job.loader() gives other samples each time, or on each rank. "
                 "Give its shuffling a fixed seed, and create its generators in __iter__. If it "

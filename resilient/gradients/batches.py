@@ -52,8 +52,8 @@ class GlobalBatch(NamedTuple):
             loss by `accumulate`.
         is_last: the epoch has no further global batch.
         seed: depends only on the seed of the loader and on the position in the data.
-        runs: with `exact=True`, the length of the run of each rank. The further microbatches of a
-            rank are padding.
+        runs: with `whole_batches`, the length of the run of each rank. The further microbatches of
+            a rank are padding.
         sizes: the real number of samples for which each microbatch counts, if its weight has
             another unit.
         is_ragged: some rank joins batches of different sizes. One factor for the joined batch
@@ -193,10 +193,10 @@ def run_of(rank: int, world_size: int, num_microbatches: int) -> tuple[int, int]
     return start, start + each + (rank < rest)
 
 
-def runs_of(world_size: int, num_microbatches: int) -> tuple[int, ...]:
-    """Return the length of the run of each rank."""
-    each, rest = divmod(num_microbatches, world_size)
-    return (each + 1,) * rest + (each,) * (world_size - rest)
+def runs_of(world_size: int, num_pieces: int, per_piece: int = 1) -> tuple[int, ...]:
+    """Return the length of the run of each rank, if each piece has so many microbatches."""
+    each, rest = divmod(num_pieces, world_size)
+    return ((each + 1) * per_piece,) * rest + (each * per_piece,) * (world_size - rest)
 
 
 def mix(*numbers: int) -> int:

@@ -16,13 +16,14 @@ from typing import Any
 import torch
 
 from resilient.checks.suspicions import is_covered
+from resilient.data.base import READ_TWICE
 from resilient.data.beside.consumers import IteratorCall, Place, is_in_body
 from resilient.data.beside.passes import Passes
-from resilient.data.kept import AnyLoader, KeptLoader, starts_over
-from resilient.data.loader import READ_TWICE, JobLoader
+from resilient.data.interfaces import Way
+from resilient.data.kept import AnyLoader, KeptLoader
+from resilient.data.kinds import is_stream
+from resilient.data.loader import JobLoader
 from resilient.data.processes import FirstPasses
-from resilient.data.reader import Way
-from resilient.data.splitting import is_stream
 from resilient.data.variables import REMAKE, Writes
 from resilient.devices.device import chain
 from resilient.devices.generation import GenerationContext
@@ -260,7 +261,7 @@ class BatchHooks:
         if self.passes.is_beside:
             return False
         first = self._epochs.first_positions.setdefault(self.name, self.loader.num_done)
-        return self.loader.num_done > first and starts_over(self.loader)
+        return self.loader.num_done > first and self.loader.starts_over()
 
     def is_in_loop(self) -> bool:
         frames = (its for its, _ in traceback.walk_stack(sys._getframe(1)))

@@ -29,8 +29,9 @@ from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader
 from resilient.data import libraries, samples
+from resilient.data.base import SAME_DATA, LoaderContext
 from resilient.data.kept import AnyLoader, KeptLoader
-from resilient.data.loader import SAME_DATA, JobLoader, LoaderContext
+from resilient.data.loader import JobLoader
 from resilient.data.processes import FirstPasses
 from resilient.data.sources import Shards
 from resilient.devices import groups
@@ -304,7 +305,6 @@ class TrainCall:
             hooks,
             generation_context.replica,
             generation_context.is_first_of_replica,
-            context.exact,
             next((its.first_world_size for its in self.epochs.loaders), context.first_world_size),
             self.saved_objects,
             claim_shards,
@@ -948,8 +948,7 @@ class TrainCall:
         self.evidence.close()
         self.fills.close()
         ddp.end_generation()
-        for adapter in adapters.active():
-            adapter.end_call()
+        adapters.end_call()
         self.steps.close()
         self.epochs.close()
         self.epochs.at_ended_loop.clear()

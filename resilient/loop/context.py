@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 import torch
 
 from resilient import extensions
-from resilient.data.sources import ShardCache
+from resilient.data.base import ShardCache
 from resilient.errors import Interrupted
 from resilient.ext.arena.fills import Record
 from resilient.ext.inject.injector import Injector

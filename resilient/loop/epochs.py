@@ -137,8 +137,7 @@ class Epochs(Replicated):
         self.loaders: list[AnyLoader] = []
         self.new_loaders = NewLoaders(steps, context.protected.rank_state)
         self.passes = PassGroup(
-            lambda: self._is_in_epoch and steps.phase is not StepPhase.BEFORE_BATCHES,
-            exact=context.exact,
+            lambda: self._is_in_epoch and steps.phase is not StepPhase.BEFORE_BATCHES
         )
         self.first_positions: dict[str, int] = {}
         self._forbidden: tuple[str, int] | None = None  # see `forbid_training`

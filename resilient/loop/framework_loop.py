@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 from resilient import migration
 from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
-from resilient.data.kept import is_standard, plain_sampler_of
+from resilient.data.kinds import is_standard, plain_sampler_of
 from resilient.data.loader import FrameworkLoader
 from resilient.devices import nccl
 from resilient.errors import ConfigError

@@ -222,7 +222,7 @@ def train(
             with groups.made_already() if init_process_group else nullcontext():
                 try:
                     adapters.begin_call(call.place._replace(loop=FrameworkLoop(call, {})))
-                    libraries.begin_call(call.steps.check, is_rehearsal=call.is_rehearsal)
+                    libraries.begin_call(call.steps.check)
                     result = _call_or_repeat(call, lambda: fn(Job(call), *args, **kwargs))
                     call.context.has_result = result is not None
                 except BaseException as error:

@@ -71,8 +71,6 @@ DEFAULT_PRELOAD = (
     "pdb",  # each worker patches it
     "resilient.process.first_step",
     "resilient.process.program",
-    "resilient.frameworks.accelerate",
-    "resilient.frameworks.fabric",
 )
 WRITER_MODULE = "resilient_run.helpers.writer_process"
 NODE_TEST_MODULE = "resilient_run.ext.machines.node_testing.program"

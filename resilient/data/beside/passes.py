@@ -81,9 +81,9 @@ class PassGroup:
         is_in_steps: returns whether the batches of the current epoch have begun.
     """
 
-    def __init__(self, is_in_steps: Callable[[], bool], *, exact: bool) -> None:
+    def __init__(self, is_in_steps: Callable[[], bool]) -> None:
         self.members: list[Passes] = []
-        self.is_in_steps, self.exact = is_in_steps, exact
+        self.is_in_steps = is_in_steps
         self.epoch: int | None = None
         self.head: Place | None = None
         self.before_epoch: list[Any] = []
@@ -130,11 +130,13 @@ class Passes:
         is_at_head: the `for` statement of the steps makes this request.
         was_read, has_led: the script has read the loader in this epoch, without or as a leader.
         cycle: the iterator of the newest pass, if a cycle has read all of it.
+        has_seeded_loads: each load of the loader seeds the global generators.
     """
 
     def __init__(self) -> None:
         self.name = ""
         self.is_beside = self.is_look = self.is_at_head = self.was_read = self.has_led = False
+        self.has_seeded_loads = False
         self.cycle: _CycledPass | None = None
         self._group: PassGroup | None = None
         self._pass = _SavedPass()
@@ -382,7 +384,7 @@ class _WatchedPass(Iterator[Any]):
             passes.begin(self, request)
             self._batches = passes.as_cycled(self._batches)
         passes.is_at_head = request.place == group.head
-        if not (group.exact and passes.has_leader):
+        if not (passes.has_seeded_loads and passes.has_leader):
             return self._read()
         generators = RandomState()  # the load must not replace the seed of the leader's batch
         before = generators.read()

@@ -25,11 +25,16 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
-from resilient.data.kept import StandIn, in_own_loader, is_own_loader, iterator_of
-from resilient.data.loader import arguments_of
+from resilient.data.base import StandIn
+from resilient.data.kinds import (
+    arguments_of,
+    in_own_loader,
+    is_builtin_iterator,
+    is_own_loader,
+    iterator_of,
+)
 from resilient.data.lookahead import BatchQueue, as_lists, check_lookahead
 from resilient.data.prefetch import Prefetcher, WithPrefetcher
-from resilient.data.reader import is_builtin_iterator
 from resilient.data.sampling import Shuffler
 from resilient.devices import groups
 from resilient.ext.inject.recorder import Recorder, simplify_layers

@@ -28,10 +28,11 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
+from resilient.data.base import StandIn
 from resilient.data.contents import checksum_of, leaves_of
-from resilient.data.kept import AnyLoader, KeptLoader, StandIn
+from resilient.data.kept import AnyLoader, KeptLoader
+from resilient.data.kinds import is_stream
 from resilient.data.loader import JobLoader
-from resilient.data.splitting import is_stream
 from resilient.devices.device import is_capturing
 from resilient.errors import ConfigError
 from resilient.ext.services.versions import Versions

@@ -6,7 +6,7 @@ import pytest
 from torch.utils.data import DataLoader
 
 from resilient.adapter.kept import KeptFrameworkLoader
-from resilient.data.loader import LoaderContext
+from resilient.data.base import LoaderContext
 from resilient.data.sources import Shards
 from tests.components.data.loaders import Hooks
 
@@ -16,7 +16,7 @@ def begin_call(hooks: Hooks, damaged: int, state: dict | None, looks_ahead: bool
         assert number != damaged
         return number
 
-    context = LoaderContext(hooks, (0, 1), True, False, 1, {}, Shards)
+    context = LoaderContext(hooks, (0, 1), True, 1, {}, Shards)
     loader = KeptFrameworkLoader(context, DataLoader(range(5), None, collate_fn=collate))
     loader.looks_ahead = looks_ahead
     loader.load_state_dict(state or loader.state_dict())

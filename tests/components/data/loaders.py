@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from resilient.data.base import LoaderContext
 from resilient.data.beside.passes import Passes
 from resilient.data.kept import KeptLoader
-from resilient.data.loader import JobLoader, LoaderContext
+from resilient.data.loader import JobLoader
 from resilient.data.sources import Shards
 from resilient.data.variables import Writes
 from resilient.errors import ConfigError, Interrupted
+from resilient.ext.exact.loading import exact_options
 from resilient.gradients.batches import GlobalBatch
 from resilient.protocol.anomalies import StepSpans, next_run
 from resilient.state.small_state.rng import RandomState, set_seed
@@ -111,9 +113,9 @@ def make_loader(
     """
     kept = {} if shards is None else shards
     context = LoaderContext(
-        hooks or Hooks(), (rank, world_size), True, exact, world_size, {}, lambda: kept
+        hooks or Hooks(), (rank, world_size), True, world_size, {}, lambda: kept
     )._replace(is_shared=is_shared)
-    return JobLoader(context, dataset, batch_size, **options)
+    return JobLoader(context, dataset, batch_size, **(exact_options(options) if exact else options))
 
 
 def steps_of(loader: JobLoader, num_epochs: int = 1) -> Iterator[list[Any]]:
@@ -176,7 +178,7 @@ class KeptTraining:
         self.hooks.way = 0
         while True:
             set_seed(0)
-            context = LoaderContext(self.hooks, (0, 1), True, False, 1, {}, dict)
+            context = LoaderContext(self.hooks, (0, 1), True, 1, {}, dict)
             loader = KeptLoader(context, self._make(), **self._options)
             try:
                 found = list(self._call(loader, num_epochs, step))

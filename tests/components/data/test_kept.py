@@ -18,7 +18,8 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from resilient.data import kept
 from resilient.data.contents import BatchChecksum
-from resilient.data.reader import END, LoaderReader, Way
+from resilient.data.interfaces import Way
+from resilient.data.reader import END, LoaderReader
 from resilient.errors import ConfigError
 from tests.components.data.loaders import KeptTraining
 from tests.components.data.test_prefetch import Noisy, Preloading, Priming, Threaded, Wrapper

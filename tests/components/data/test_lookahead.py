@@ -15,8 +15,8 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
+from resilient.data.base import LoaderContext
 from resilient.data.kept import KeptLoader
-from resilient.data.loader import LoaderContext
 from resilient.errors import ConfigError
 from resilient.ext.inject.plain_job import PlainKeptLoader, PlainLoader
 from resilient.state.small_state.rng import set_seed
@@ -58,7 +58,7 @@ def train_on(batches: list[torch.Tensor]) -> Any:
 
 
 def kept(iterable: Any, hooks: Hooks, **options: Any) -> KeptLoader:
-    return KeptLoader(LoaderContext(hooks, (0, 1), True, False, 1, {}, dict), iterable, **options)
+    return KeptLoader(LoaderContext(hooks, (0, 1), True, 1, {}, dict), iterable, **options)
 
 
 class Counted:

@@ -17,7 +17,7 @@ from typing import Any
 import torch
 
 from resilient.data import libraries
-from resilient.data.reader import Way
+from resilient.data.interfaces import Way
 from resilient.errors import ConfigError
 from tests.components.data.loaders import KeptTraining, make_loader
 from tests.jobs.recovery.libraries import pipelines
