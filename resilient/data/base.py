@@ -15,7 +15,7 @@ from resilient.errors import ConfigError
 from resilient.state.objects.protectable import Replicated
 
 if TYPE_CHECKING:
-    from resilient.data.sources import Shards
+    from resilient.data.streams.shards import Shards
 
 READ_TWICE = (
     "the script reads the protected loader a second time in the same epoch, but it may train on it "

@@ -157,7 +157,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
         )
         has_sampler = any(options.get(name) is not None for name in ("sampler", "batch_sampler"))
         if is_stream(dataset):
-            from resilient.data.splitting import Splitter
+            from resilient.data.streams.splitting import Splitter
 
             splitter = Splitter(dataset, options, kind)
             if has_sampler:
@@ -201,7 +201,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
         self.source: Source
         self._indexed: Indexed | None = None  # the source, unless the data is iterable
         if is_stream(dataset):
-            from resilient.data.stream import Stream
+            from resilient.data.streams.stream import Stream
 
             self.source = Stream(
                 splitter,

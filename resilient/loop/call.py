@@ -33,7 +33,7 @@ from resilient.data.base import SAME_DATA, LoaderContext
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.data.loader import JobLoader
 from resilient.data.processes import FirstPasses
-from resilient.data.sources import Shards
+from resilient.data.streams.shards import Shards
 from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import is_fully_sharded

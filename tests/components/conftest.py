@@ -46,7 +46,7 @@ def suspected(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
     """Return the reasons for which the loaders suspect values from now on, by name."""
     found: dict[str, str] = {}
     of_data = "beside.passes", "indexed", "kept", "lookahead", "processes", "variables"
-    for module in "checks.script", *(f"data.{name}" for name in of_data):
+    for module in "ext.script_checks.script", *(f"data.{name}" for name in of_data):
         monkeypatch.setattr(
             f"resilient.{module}.suspect", lambda name, why, _: found.update({name: why})
         )

@@ -220,7 +220,7 @@ MUTANTS = {
         killer=SAMPLERS + "test_each_sample_has_the_weight_that_it_has_under_torchrun[{}-2]",
     ),
     "a stream continues without comparing its checksum": Mutant(
-        "resilient/data/stream.py",
+        "resilient/data/streams/stream.py",
         old="if expected in (None, sums.checksum):",
         new="if True:",
         killer=STREAMS

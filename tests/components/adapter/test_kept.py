@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader
 
 from resilient.adapter.kept import KeptFrameworkLoader
 from resilient.data.base import LoaderContext
-from resilient.data.sources import Shards
+from resilient.data.streams.shards import Shards
 from tests.components.data.loaders import Hooks
 
 

@@ -9,7 +9,7 @@ from resilient.data.base import LoaderContext
 from resilient.data.beside.passes import Passes
 from resilient.data.kept import KeptLoader
 from resilient.data.loader import JobLoader
-from resilient.data.sources import Shards
+from resilient.data.streams.shards import Shards
 from resilient.data.variables import Writes
 from resilient.errors import ConfigError, Interrupted
 from resilient.ext.exact.loading import exact_options

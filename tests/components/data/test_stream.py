@@ -20,10 +20,10 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from resilient.data import sources as sources_module
-from resilient.data import stream as stream_module
 from resilient.data.loader import JobLoader
-from resilient.data.sources import MAX_DEATHS, Shards
+from resilient.data.streams import shards as shards_module
+from resilient.data.streams import stream as stream_module
+from resilient.data.streams.shards import MAX_DEATHS, Shards
 from resilient.errors import ConfigError, Interrupted
 from tests.components.data.loaders import Hooks, hand_over, joined, make_loader, steps_of
 from tests.components.data.sources import (
@@ -539,7 +539,7 @@ def test_an_exception_of_the_data_set_arrives(kind, tmp_path):
 @pytest.mark.usefixtures("torch_never_looks", "short_first_check")
 @pytest.mark.parametrize("kind", ["loader-1", "stateful-1"])
 def test_an_abort_ends_the_wait_for_data_and_the_loader_lives_on(kind, tmp_path, monkeypatch):
-    monkeypatch.setattr(sources_module, "_HANGS_S", 1000.0)  # no wait is long
+    monkeypatch.setattr(shards_module, "_HANGS_S", 1000.0)  # no wait is long
     making, shards, hooks = harmed(kind, "hang until told", tmp_path / "m", 1), Shards(), Hooks()
     whole = as_lists(stream(Making(kind), num_replicas=1), epochs=1)
     loader = stream(making, hooks, shards=shards, num_replicas=1)
@@ -555,7 +555,7 @@ def test_an_abort_ends_the_wait_for_data_and_the_loader_lives_on(kind, tmp_path,
 
 @pytest.mark.usefixtures("torch_never_looks", "short_first_check")
 def test_a_data_worker_that_hangs_is_ended_at_once(tmp_path, monkeypatch):
-    monkeypatch.setattr(sources_module, "_HANGS_S", 1000.0)
+    monkeypatch.setattr(shards_module, "_HANGS_S", 1000.0)
     shards, hooks = Shards(), Hooks()
     making = harmed("loader-2", "hang", tmp_path / "m", 9)
     loader = stream(making, hooks, shards=shards, num_replicas=1)
@@ -570,7 +570,7 @@ def test_a_data_worker_that_hangs_is_ended_at_once(tmp_path, monkeypatch):
 
 @pytest.mark.usefixtures("short_first_check")
 def test_what_was_waited_for_long_is_made_anew(tmp_path, monkeypatch):
-    monkeypatch.setattr(sources_module, "_HANGS_S", 0.0)  # every wait is long
+    monkeypatch.setattr(shards_module, "_HANGS_S", 0.0)  # every wait is long
     making, shards, hooks = harmed("loader-1", "hang", tmp_path / "m", 1), Shards(), Hooks()
     whole = as_lists(stream(Making("loader-1"), num_replicas=1), epochs=1)
     loader = stream(making, hooks, shards=shards, num_replicas=1)
@@ -607,7 +607,7 @@ def test_one_loader_for_every_epoch_keeps_its_data_workers():
 def test_a_script_ends_at_once_though_its_data_workers_hang():
     script = PATIENT + textwrap.dedent(
         """
-        from resilient.data import stream
+        from resilient.data.streams import stream
         from tests.components.data.loaders import make_loader
         stream._NUM_COMPARED = 1
         def make(shard, num_shards, epoch):

@@ -36,8 +36,8 @@ from msgspec.structs import replace
 from resilient.data.contents import copy_batch, copy_containers
 from resilient.data.interfaces import Division, Hooks, Position
 from resilient.data.lookahead import own_copy
-from resilient.data.sources import OpenShard, ReadOptions, Saved, Shards
-from resilient.data.splitting import Cut, ShardBatch, Splitter
+from resilient.data.streams.shards import OpenShard, ReadOptions, Saved, Shards
+from resilient.data.streams.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch, batch_seed, mix, run_of, runs_of
 from resilient.state.gather import add_words, gather

@@ -29,7 +29,7 @@ from resilient.data.contents import checksum_of, leaves_of
 from resilient.data.interfaces import Hooks
 from resilient.data.libraries import is_at_its_end
 from resilient.data.processes import MAX_DEATHS
-from resilient.data.splitting import Cut, ShardBatch, Splitter
+from resilient.data.streams.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import ConfigError, Interrupted
 from resilient.gradients.batches import mix
 from resilient.notices import warn

@@ -1,0 +1,101 @@
+"""What a job does not use costs nothing: none of its processes imports it, and it sets no patch.
+
+The job needs a new interpreter, because the warm server has imported the whole product.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.support import commands
+
+HERE = Path(__file__).resolve().parent
+ROOT = HERE.parents[2]
+
+MAX_SHARE = 2 / 3
+"""The largest share of the product's lines that a plain job may load."""
+
+ON_BY_DEFAULT = {"arena", "machines", "nan", "outages", "script_checks", "trainings", "updates"}
+"""All other extensions are off unless an option or a call of the script asks for them."""
+
+LOADERS = {
+    "indexed": ("resilient.data.indexed",),
+    "stream": ("resilient.data.streams",),
+    "kept": ("resilient.data.kept", "resilient.data.reader", "resilient.data.same_samples"),
+}
+ADAPTERS = ("resilient.frameworks", "resilient.adapter.data", "resilient.adapter.kept")
+BACK_ENDS = ("resilient_run.rendezvous.etcd", "resilient_run.rendezvous.tcp")
+
+
+class Footprint(NamedTuple):
+    """The modules that any process of a job has imported, and those that have set a patch."""
+
+    imported: set[str]
+    patching: set[str]
+
+
+def product() -> dict[str, Path]:
+    """Return the file of each module."""
+    return {
+        ".".join(path.relative_to(top).with_suffix("").parts).removesuffix(".__init__"): path
+        for top, package in ((ROOT, "resilient"), (ROOT / "launcher", "resilient_run"))
+        for path in (top / package).rglob("*.py")
+    }
+
+
+def footprint_of(kind: str, directory: Path) -> Footprint:
+    notes = directory / "notes"
+    launcher = [sys.executable, HERE / "footprint_launcher.py", notes]
+    job = ["--nproc-per-node=2", HERE / "footprint_script.py", kind]
+    result = commands.run([*launcher, *job], cwd=directory, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    pairs = [line.split() for line in notes.read_text().splitlines()]
+    return Footprint(
+        imported={module for what, module in pairs if what == "import"} & product().keys(),
+        patching={module for what, module in pairs if what == "patch"},
+    )
+
+
+def within(modules: Iterable[str], places: Iterable[str]) -> list[str]:
+    """Return the modules that are one of these modules, or belong to one of these packages."""
+    prefixes = tuple(f"{place}." for place in places)
+    return sorted(module for module in modules if f"{module}.".startswith(prefixes))
+
+
+def extensions_that_are_off() -> list[str]:
+    parts = (module.split(".") for module in product())
+    return [".".join(p) for p in parts if p[1:-1] == ["ext"] and p[-1] not in ON_BY_DEFAULT]
+
+
+def other_loaders(kind: str) -> list[str]:
+    return [place for other, places in LOADERS.items() if other != kind for place in places]
+
+
+def test_a_plain_job_loads_only_what_it_uses(tmp_path):
+    plain = footprint_of("indexed", tmp_path)
+    files, off = product(), extensions_that_are_off()
+    unused = [*off, *other_loaders("indexed"), *ADAPTERS, *BACK_ENDS]
+    assert off and set(unused) <= files.keys()
+    assert {"resilient_run.commands.run", *LOADERS["indexed"]} <= plain.imported
+
+    # The factories of an extension say that it is off, and all processes know all messages.
+    needed = {*off, *(f"{package}.messages" for package in off)}
+    assert within(plain.imported - needed, unused) == []
+    assert plain.patching and within(plain.patching, unused) == []
+
+    lines = {module: len(path.read_text().splitlines()) for module, path in files.items()}
+    assert sum(lines[module] for module in plain.imported) / sum(lines.values()) <= MAX_SHARE
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["stream", "kept"])
+def test_a_job_loads_only_its_own_kind_of_loader(tmp_path, kind):
+    imported = footprint_of(kind, tmp_path).imported
+    assert set(LOADERS[kind]) <= imported
+    assert within(imported, other_loaders(kind)) == []
+    assert ("resilient.data.loader" in imported) == (kind != "kept")
