@@ -1,6 +1,7 @@
 """The `Job` object, which gives a train function its rank, its data, and its recovery from faults.
 
-This file has only the public calls and their documentation. call.py has the work behind them.
+This file has only the public calls and their documentation. resilient/loop and the extensions have
+the work behind them. A method imports its extension only when it is called.
 
 If the generation is aborted, the next call of a method raises `Interrupted`, which ends the train
 function. In the training loop, the method first commits the step in progress, if the optimizer has
@@ -21,20 +22,21 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from resilient.api.framework_loop import FrameworkLoop, adapt, services_of
 from resilient.checks import suspicions
 from resilient.data.kinds import in_own_loader, is_builtin_iterator, is_own_loader, is_standard
 from resilient.errors import ConfigError
-from resilient.ext.services.orders import Service
-from resilient.ext.services.versions import Versions, WeightVersion
 from resilient.gradients.pipeline import Pipeline
 from resilient.loop.between_steps.call_sites import site_of
 from resilient.loop.call import TrainCall
-from resilient.loop.framework_loop import adapt
+from resilient.loop.protect import protect
 from resilient.loop.sections import Task
 from resilient.setup.build import name_of
 
 if TYPE_CHECKING:
     from resilient.data.kept import AnyLoader
+    from resilient.ext.services.orders import Service
+    from resilient.ext.services.versions import Versions, WeightVersion
 
 Result = TypeVar("Result")
 
@@ -303,8 +305,11 @@ class Job:
             ConfigError: an argument is wrong, or `protect` was already called. A later call raises
                 it if the ranks have different tensors, as the stages of a pipeline do.
         """
-        options: Any = {"keep": keep, "every": every, "dtype": dtype, "directory": directory}
-        return self._call.add_versions(Versions(model, **options))
+        from resilient.ext.services.versions import Versions
+
+        versions = Versions(model, keep=keep, every=every, dtype=dtype, directory=directory)
+        services_of(self._call).add_versions(versions)
+        return versions
 
     def service(
         self,
@@ -331,7 +336,7 @@ class Job:
         Raises:
             ConfigError: this node has no such service, or `loaded` is missing.
         """
-        return self._call.service(name, load, loaded, timeout_s)
+        return services_of(self._call).service(name, load, loaded, timeout_s)
 
     def adapt(self, trainer: Any, *, rebuild: bool | None = None, **objects: Any) -> None:
         """Add fault recovery to a `Trainer` of Hugging Face, TRL or Lightning.
@@ -373,7 +378,7 @@ class Job:
         Raises:
             ConfigError: no loader was passed to `protect`.
         """
-        self._call.return_if_left_for_stop()
+        self._call.stopping.return_if_left_for_stop()
         return self._call.epochs.numbers(num_epochs, max_steps, sys._getframe(1).f_lineno)
 
     def protect(self, *unnamed: Any, **objects: Any) -> None:
@@ -398,7 +403,7 @@ class Job:
                 shapes differ from those of the state that is restored.
         """
         given = {name: value for name, value in objects.items() if value is not None}
-        self._call.protect(given, has_unnamed=bool(unnamed))
+        protect(self._call, given, FrameworkLoop(self._call, {}), has_unnamed=bool(unnamed))
         self._call.context.client.ask_for_stop_notice(always=False)
         self._call.context.client.defer_exits()
 
@@ -464,7 +469,9 @@ class Job:
             ConfigError: `protect` was not called, `num_steps` is negative, or `skip` is empty or
                 has gaps.
         """
-        self._call.roll_back(num_steps, skip)
+        from resilient.ext.nan.call import Anomalies
+
+        self._call.extensions[Anomalies].roll_back(num_steps, skip)
 
     @property
     def is_skipped(self) -> bool:
@@ -474,8 +481,9 @@ class Job:
         it the batch of another step. A spike detector or a running loss should ignore it. To save
         its time, call `skip` and then `continue`.
         """
-        self._call.steps.has_asked_for_skip = True
-        return self._call.steps.is_skipped
+        from resilient.ext.nan.skipping import Skipping
+
+        return self._call.extensions[Skipping].ask()
 
     def log(self, **values: Any) -> None:
         """Record numbers for the step in progress, such as `loss=0.7`.
@@ -509,7 +517,7 @@ class Job:
             TimeoutError: the limit has passed. This counts as an error of the service.
             ConfigError: an argument is wrong, or the caller is another thread or a data worker.
         """
-        return self._call.services.wait(future, name, timeout_s)
+        return services_of(self._call).waits.wait(future, name, timeout_s)
 
     def section(self, name: str, timeout_s: float | None = None) -> AbstractContextManager[None]:
         """Mark work between two steps, such as an evaluation that uses collectives.
@@ -568,7 +576,7 @@ class Job:
         After the first call, a signal no longer interrupts the ranks at once. They have half of
         `--shutdown-timeout` to save their files and to return. The job then ends with exit code 75.
         """
-        return self._call.stop_requested()
+        return self._call.stopping.is_requested()
 
     def stop(self) -> None:
         """Stop the whole job after the step in progress, for example at a time limit of the script.
@@ -579,7 +587,7 @@ class Job:
         holds if the script leaves its loop directly after the call. If it goes on, and the train
         function returns after this step, the training is finished, and the exit code is 0.
         """
-        self._call.stop()
+        self._call.stopping.stop()
 
 
 def call_of(job: object) -> TrainCall | None:

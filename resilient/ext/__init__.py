@@ -3,18 +3,18 @@ Begin to read at __init__.py.
 """
 
 ORDER = (
-    "inject",
     "trainings",
-    "updates",
-    "storage",
     "arena",
+    "updates",
     "rehearsal",
     "exact",
     "diloco",
-    "script_checks",
-    "verify",
     "nan",
     "services",
+    "script_checks",
+    "storage",
+    "verify",
+    "inject",
     "outages",
 )
 """The order in which the hooks of the extensions are called. Hooks run collectives, so all ranks

@@ -5,12 +5,9 @@ There are three cases:
 * The script has wrapped the module in `DistributedDataParallel`, or FSDP has sharded it. Then torch
   averages the gradients, and only the weights of the microbatches are applied here. The same holds
   for the framework of a `Shard`, and for whatever a script with `mesh=` does.
-* With `exact=True`, exact.py takes the place of DDP's reducer.
+* An extension has set a `CustomAveraging`, which changes how DDP modules exchange their gradients.
 * The module is one stage or one tensor-parallel part of a model, which `job.protect` finds among
   its objects. allreduce.py averages its gradients over the replicas of this part.
-
-With `exact=True`, the random numbers must not depend on the rank that computes a microbatch. So the
-generators get a seed before each microbatch, and one that is equal on all ranks after the last one.
 
 The job and its loaders use only the class `Gradients`, which is the same in all cases.
 
@@ -26,6 +23,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.distributed import ProcessGroup
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
@@ -33,32 +31,55 @@ from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import find_expert, is_averaged_by_fsdp
 from resilient.devices.step_clock import StepClock
 from resilient.errors import ConfigError
-from resilient.ext.exact.averaging import DeterministicReducer
-from resilient.ext.exact.checks import SelfCheck, check_arithmetic
 from resilient.gradients.allreduce import AllreduceReducer
 from resilient.gradients.backward import BackwardHooks, DdpWatch
-from resilient.gradients.batches import GlobalBatch, mix
+from resilient.gradients.batches import GlobalBatch
 from resilient.gradients.bucket_order import BucketOrder
 from resilient.gradients.weight_checks import WeightChecks
 from resilient.gradients.weights import LossWeights
-from resilient.notices import warn
-from resilient.state.small_state.rng import set_seed
-from resilient.torch_private.ddp import bypass_reducer, describe_wrapper
+from resilient.torch_private.ddp import describe_wrapper
 from resilient.torch_private.tensors import count_nodes, fsdp_modules
+
+
+class CustomAveraging:
+    """Changes how the DDP modules average their gradients. Each trained parameter must be in one.
+
+    Attributes:
+        group: the process group of DDP. None: it has all replicas.
+        is_ordered: the gradient of each microbatch has a fixed place in the sum.
+    """
+
+    group: ProcessGroup | None = None
+    is_ordered = False
+
+    def check(self, ddp: DistributedDataParallel) -> None:
+        """Raise ConfigError if a new DDP module is not supported."""
+
+    def replace_reducer(self, ddp: DistributedDataParallel) -> BackwardHooks | None:
+        """Return what takes the place of the reducer of a new DDP module, or None to keep it."""
+        return None
+
+    def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
+        """The loop receives the microbatch with this index among those of this rank."""
+
+    def end_microbatches(self) -> None:
+        """The gradients of the step are complete. This may be called again in the same step."""
+
+    def close(self) -> None:
+        """Remove all hooks, before the reducers are detached."""
 
 
 class Gradients:
     """Averages the gradients of all data-parallel modules in one generation.
 
     Attributes:
-        group: the process group of DDP, if the ranks train in groups; see ext/diloco/rounds.py.
+        custom: an extension may set it before the first DDP module is created.
         weights: applies the weight of the current microbatch.
         wrappers: the newest DDP module of each model that the script may wrap again.
         forms: the result of `describe_wrapper` for each of them. The tuple is replaced.
         bucket_orders: one for each DDP module whose reducer exchanges the gradients.
 
     Args:
-        exact: the argument of `@resilient.train`.
         has_own_mesh: the script has passed `mesh=`.
         clock: measures how long this rank waits in the reducer of DDP.
     """
@@ -68,13 +89,12 @@ class Gradients:
         generation_context: GenerationContext,
         device: torch.device,
         *,
-        exact: bool,
         has_own_mesh: bool = False,
         clock: StepClock,
     ) -> None:
         self._generation_context, self._device = generation_context, device
-        self._exact, self._clock = exact, clock
-        self.group: Any = None
+        self._clock = clock
+        self.custom: CustomAveraging | None = None
         self.wrappers: list[DistributedDataParallel] = []
         self.forms: tuple[str, ...] = ()
         self.bucket_orders: list[BucketOrder] = []
@@ -83,12 +103,15 @@ class Gradients:
         self._wrapped: set[int] = set()  # the identities of the parameters in DDP modules
         self.weights = LossWeights(generation_context.replica[1])
         self.weights.weighs_losses = self._has_own_mesh = has_own_mesh
-        self._weight_checks = WeightChecks(generation_context.replica[1], exact=exact)
+        self._weight_checks = WeightChecks(generation_context.replica[1])
         self._num_nodes = -1  # of autograd, when the loop got the newest microbatch
-        self._self_checks: list[SelfCheck] = []
-        self._seed: int | None = None  # with `exact`: the seed of the step in progress
         self._untrained: list[tuple[str, nn.Parameter]] = []  # nobody averages their gradients
         self._optimizers: list[torch.optim.Optimizer] = []
+
+    @property
+    def group(self) -> ProcessGroup | None:
+        """The process group of DDP, unless it has all replicas."""
+        return None if self.custom is None else self.custom.group
 
     @property
     def are_watched(self) -> bool:
@@ -120,9 +143,9 @@ class Gradients:
             ConfigError: only some of its parameters were already added, or it is not supported.
         """
         context, module = self._generation_context, ddp.module
-        rank, world_size = context.replica
-        if self.group is not None and ddp.process_group is not self.group:
-            raise ConfigError("diloco= chooses the ranks of DDP: remove process_group=")
+        _, world_size = context.replica
+        if self.custom is not None:
+            self.custom.check(ddp)
         if self.group is None and ddp.process_group.size() != world_size and not self._has_own_mesh:
             raise ConfigError(
                 f"DistributedDataParallel must average over all {world_size} replicas: remove "
@@ -137,14 +160,8 @@ class Gradients:
                     "each parameter once, for example with one module that holds both"
                 )
         self._wrapped.update(id(param) for param in module.parameters() if param.requires_grad)
-        if self._exact:
-            bypass_reducer(ddp)
-            if not self._reducers and world_size > 1:
-                check_arithmetic(rank, self._device)
-            exact = DeterministicReducer(module, context.replica)
-            self._reducers.append(exact)
-            if context.generation == 0 or context.resume_point.step == 0:
-                self._self_checks.append(SelfCheck(exact, self._device))
+        if self.custom is not None and (reducer := self.custom.replace_reducer(ddp)):
+            self._reducers.append(reducer)
             return
         self.weights.add(module, is_stage=context.mesh is not None)
         self.bucket_orders.append(BucketOrder(ddp))
@@ -224,12 +241,12 @@ class Gradients:
                 self.weights.add(module, is_stage=True)
 
     def check_covers(self, objects: Mapping[str, Any]) -> None:
-        """With `exact` or a `group`, raise ConfigError if DDP lacks a parameter that is trained.
+        """With a custom averaging, raise ConfigError if DDP lacks a parameter that is trained.
 
         Args:
             objects: the protected objects, by name.
         """
-        if not self._exact and self.group is None:
+        if self.custom is None:
             return
         names = {
             id(param): f"{name}.{path}"
@@ -258,7 +275,10 @@ class Gradients:
         self, batch: GlobalBatch, index: int, keep_size: Callable[[str], None]
     ) -> None:
         """Show a protected microbatch to weight_checks.py, before `begin_microbatch`."""
-        self._weight_checks.begin_microbatch(batch, index, self.has_run, keep_size)
+        is_ordered = self.custom is not None and self.custom.is_ordered
+        self._weight_checks.begin_microbatch(
+            batch, index, self.has_run, keep_size, is_ordered=is_ordered
+        )
 
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         """Prepare the backward pass of the microbatch with this index among those of this rank."""
@@ -268,9 +288,8 @@ class Gradients:
         for reducer in self._reducers:
             reducer.begin_microbatch(batch, index)
         self._num_nodes = count_nodes()
-        if self._exact:
-            self._seed = batch.seed
-            set_seed(mix(batch.seed, microbatch.number))
+        if self.custom is not None:
+            self.custom.begin_microbatch(batch, index)
 
     def _refuse_wrong_weight(self) -> None:
         """Raise ConfigError if the losses of the last microbatch did not get its weight just once.
@@ -349,31 +368,23 @@ class Gradients:
         self.weights.settle()
 
     def _end_microbatches(self) -> None:
-        """Check the weights. With `exact`, also check once that the modules are deterministic, and
-        set the common seed."""
         self._refuse_wrong_weight()
         self._weight_checks.end_microbatches()
-        seed, self._seed = self._seed, None
-        if seed is None:
-            return
-        checks, self._self_checks = self._self_checks, []
-        for check in checks:
-            if note := check.run():
-                warn("self-check", note)
-        set_seed(mix(seed, -1))
+        if self.custom is not None:
+            self.custom.end_microbatches()
 
     def detach(self) -> None:
         """Remove all hooks from the modules, because the generation has ended."""
-        for check in self._self_checks:
-            check.close()
+        if self.custom is not None:
+            self.custom.close()
         for reducer in (*self._reducers, *self._timers):
             reducer.detach()
         for order in self.bucket_orders:
             order.close()
         self.weights.detach()
         self._weight_checks.close()
-        self._self_checks, self._reducers, self._untrained, self._optimizers = [], [], [], []
-        self.group, self._timers, self.wrappers, self.bucket_orders = None, [], [], []
+        self._reducers, self._untrained, self._optimizers = [], [], []
+        self.custom, self._timers, self.wrappers, self.bucket_orders = None, [], [], []
 
 
 def _ids_in(optimizers: list[torch.optim.Optimizer]) -> set[int]:

@@ -21,6 +21,56 @@ from resilient.torch_private.tensors import (
     with_local_tensor,
 )
 
+See = Callable[[str, Tensor], Tensor]
+"""Gets the name of a parameter and this rank's part of its gradient, and returns the tensor with
+which the backward pass goes on."""
+
+
+class GradientObservers:
+    """Shares one set of hooks among several observers. The hooks exist only while there is one.
+
+    Attributes:
+        modules: the protected modules, by name.
+        before_hooking: is called before the hooks are added, to register others ahead of them.
+
+    Args:
+        is_training: returns whether the running backward pass belongs to a step.
+    """
+
+    def __init__(self, is_training: Callable[[], bool]) -> None:
+        self.modules: dict[str, nn.Module] = {}
+        self.before_hooking: Callable[[], None] | None = None
+        self._is_training = is_training
+        self._observers: list[See] = []
+        self._hooks: LocalGradients | None = None
+
+    def add(self, see: See, *, changes: bool = False) -> None:
+        """Show each further gradient to an observer. One that changes them comes first."""
+        if see not in self._observers:
+            self._observers.insert(0 if changes else len(self._observers), see)
+        if self._hooks is None:
+            if self.before_hooking is not None:
+                self.before_hooking()
+            self._hooks = LocalGradients(self.modules, self._see)
+
+    def remove(self, see: See) -> None:
+        if see in self._observers:
+            self._observers.remove(see)
+        if not self._observers and self._hooks is not None:
+            self._hooks.close()
+            self._hooks = None
+
+    def _see(self, name: str, gradient: Tensor) -> Tensor:
+        if self._is_training():
+            for see in self._observers:
+                gradient = see(name, gradient)
+        return gradient
+
+    def close(self) -> None:
+        for see in self._observers.copy():
+            self.remove(see)
+        self.modules, self.before_hooking = {}, None
+
 
 class LocalGradients:
     """Hooks on the parameters of some modules. They are outside of compiled code, so they change no
@@ -28,13 +78,9 @@ class LocalGradients:
 
     Args:
         modules: by their names.
-        see: gets the name of a parameter and this rank's part of its gradient, and returns the
-            tensor with which the backward pass goes on.
     """
 
-    def __init__(
-        self, modules: Mapping[str, nn.Module], see: Callable[[str, Tensor], Tensor]
-    ) -> None:
+    def __init__(self, modules: Mapping[str, nn.Module], see: See) -> None:
         self._see = see
         self._handles: list[Any] = []
         self._hooked: set[Tensor] = set()

@@ -46,8 +46,8 @@ _COUNTS = (
 class WeightChecks:
     """Follows the microbatches of one call of the train function."""
 
-    def __init__(self, world_size: int, *, exact: bool) -> None:
-        self._world_size, self._exact = world_size, exact
+    def __init__(self, world_size: int) -> None:
+        self._world_size = world_size
         self._num_steps = 0
         self._reads_ahead = True  # in each step so far. Any script may leave out single batches.
         self._counts = False
@@ -59,7 +59,13 @@ class WeightChecks:
         self._patches = ExitStack()
 
     def begin_microbatch(
-        self, batch: GlobalBatch, index: int, has_run: bool, keep_size: Callable[[str], None]
+        self,
+        batch: GlobalBatch,
+        index: int,
+        has_run: bool,
+        keep_size: Callable[[str], None],
+        *,
+        is_ordered: bool,
     ) -> None:
         """Note a protected microbatch. has_run: the script has trained on the one before."""
         share = batch.microbatches[index].num_samples / batch.num_samples
@@ -73,8 +79,8 @@ class WeightChecks:
                 self._watch_collectives()
         elif not has_run:
             self._is_ahead = True
-            # With `exact`, the gradients would also get the wrong place in the sum.
-            is_lost = not math.isclose(last, share) or (self._exact and is_resized and index > 0)
+            # In an ordered sum, the gradients would also get the wrong place.
+            is_lost = not math.isclose(last, share) or (is_ordered and is_resized and index > 0)
             self._has_lost_weight |= is_lost and (self._num_steps > 0 or index > 0)
 
     def end_microbatches(self) -> None:

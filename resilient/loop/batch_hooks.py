@@ -11,7 +11,8 @@ import sys
 import traceback
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Protocol
 
 import torch
 
@@ -28,21 +29,53 @@ from resilient.data.variables import REMAKE, Writes
 from resilient.devices.device import chain
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
-from resilient.ext.script_checks.reads import NUM_STEPS
 from resilient.gradients.batches import GlobalBatch
 from resilient.imports import is_script_module
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.epochs import Epochs, is_left_by_script
+from resilient.loop.extension import CallExtensions
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol import events as ev
 from resilient.protocol import wire
-from resilient.protocol.anomalies import Rereading, next_run
+from resilient.protocol.anomalies import Rereading
 from resilient.protocol.model import BadBatch
 from resilient.state.gather import maxima, reduce_words
 from resilient.torch_private import ddp
 
 _PACKAGES = ("resilient.data", "resilient.data.beside", "resilient.loop")
 _BLAMED = "_resilient_batch"  # the attribute of an error that `BatchHooks.blame` sets
+
+NUM_STEPS = 3
+"""A pass that gives batches in so many steps is a part of the training."""
+
+
+class StepInputs(Protocol):
+    """Sees what the protected loaders give the loop in a step, and may replace it."""
+
+    def deliver(self, loader: str, numbers: tuple[float, ...], *batch: Any) -> tuple[Any, ...]:
+        """Return the numbers and the batch with which the loop goes on."""
+
+    def take_back(self, loader: str) -> None:
+        """Forget the batches of this loader, because the script has only looked at them."""
+
+
+@dataclass
+class LoaderLinks:
+    """What the hooks of all loaders of one call share.
+
+    Attributes:
+        at_first_request: is called when the script requests its first protected batch.
+        verify: lets the extensions check the state.
+        handled: the arguments of `job.mark_handled`.
+        inputs: an extension may set it for the step in progress.
+    """
+
+    extensions: CallExtensions
+    at_first_request: Callable[[], None]
+    verify: Callable[[], None]
+    first_passes: FirstPasses
+    handled: Collection[str]
+    inputs: StepInputs | None = None
 
 
 class BatchHooks:
@@ -52,11 +85,6 @@ class BatchHooks:
         name: the name of the loader in `job.protect`; "" if it is not protected.
         is_on_trial: the loader counts as protected, but the steps do not know it yet.
         has_tail: the ranks with further batches train on them after the batches of this epoch.
-
-    Args:
-        at_first_request: is called when the script requests its first protected batch.
-        verify: compares the state of the ranks, if the user has asked for that.
-        handled: the arguments of `job.mark_handled`.
     """
 
     loader: AnyLoader
@@ -67,10 +95,7 @@ class BatchHooks:
         epochs: Epochs,
         context: ProcessContext,
         generation_context: GenerationContext,
-        at_first_request: Callable[[], None],
-        verify: Callable[[], None],
-        first_passes: FirstPasses,
-        handled: Collection[str],
+        links: LoaderLinks,
     ) -> None:
         self.name, self.trains, self.is_on_trial = "", True, False
         self.passes, self.has_tail = Passes(), False
@@ -80,8 +105,7 @@ class BatchHooks:
         self._context, self._generation_context = context, generation_context
         self._keeps_size = generation_context.resume_point.precautions.keeps_size
         self._rank_state = context.protected.rank_state
-        self._at_first_request, self._verify = at_first_request, verify
-        self.writes, self._first_passes, self._handled = Writes(), first_passes, handled
+        self.writes, self._links = Writes(), links
         self._place = ""  # the lines of the script that have begun the current pass
         self._reader: Place | None = None  # the instruction that has made its first request
         self._steps_of_pass: set[int] = set()  # those in which this pass has given a batch
@@ -167,7 +191,7 @@ class BatchHooks:
         self._steps.leave_with(ConfigError(line))
 
     def is_handled(self, name: str = "") -> bool:
-        return is_covered(name or self.name, self._handled)
+        return is_covered(name or self.name, self._links.handled)
 
     def refuse_unless_handled(self, line: str) -> None:
         if self.protected and not self.is_on_trial and not self.is_handled():
@@ -185,8 +209,7 @@ class BatchHooks:
 
     def end_trial(self) -> None:
         """Let the batches of the epoch begin, because the script trains on this pass."""
-        if self._steps.rounds is not None:  # a group may have left out the first batches
-            self._steps.rounds.num_batches += self._num_on_trial - 1
+        self._steps.strategy.count_batches(self._num_on_trial - 1)  # those that it has left out
         self.is_on_trial, self._num_on_trial = False, 0
         self._epochs.first_positions[self.name] = 0
         self._epochs.may_train(self._place)
@@ -279,10 +302,10 @@ class BatchHooks:
             raise ConfigError(READ_TWICE)
 
     def is_first_pass(self) -> bool:
-        return isinstance(self.loader, JobLoader) and self._first_passes.is_first(self.loader)
+        return isinstance(self.loader, JobLoader) and self._links.first_passes.is_first(self.loader)
 
     def must_not_draw(self, dataset: Any) -> bool:
-        return self._first_passes.must_not_draw(dataset)
+        return self._links.first_passes.must_not_draw(dataset)
 
     def end_pass(self) -> None:
         if self.passes.is_beside:
@@ -311,9 +334,9 @@ class BatchHooks:
         # The error of a read drops the iterators in the same instruction as the end of a `zip`.
         if steps.has_failed_read or not is_left_by_script(sys._getframe(1)):
             return
-        if steps.rounds is not None and self.loader.num_done > 1:
+        if self.loader.num_done > 1:
             with suppress(Interrupted, RuntimeError):  # see below
-                steps.rounds.agree_on_last_batch()
+                steps.strategy.leave_loop()
         self._take_back()
         if not self.loader.num_done:
             self._epochs.has_only_looked(self._place)
@@ -326,7 +349,7 @@ class BatchHooks:
             steps.end_batches()
             self._verify_state()
             # A vote could wait for a rank that has left, so each rank looks only at its own state.
-            steps.leave_with(self._context.protected.poison.in_objects(steps.step))
+            steps.check_own_state()
         steps.forbid_saves()
 
     def leave_step(self) -> None:
@@ -340,14 +363,14 @@ class BatchHooks:
             return False
         self._steps.take_back(self)
         self.loader.take_back()
-        if (inputs := self._context.repetitions.inputs) is not None:
+        if (inputs := self._links.inputs) is not None:
             inputs.take_back(self.name)
         return True
 
     def _verify_state(self) -> None:
         """Verify the state after the last batch, because scripts often save the model there."""
         self._steps.check()
-        self._verify()
+        self._links.verify()
 
     # ------------------------------------------------------------ uneven inputs
 
@@ -357,7 +380,11 @@ class BatchHooks:
         if not (isinstance(loader, KeptLoader) and self.has_peers and ddp.may_join()):
             return False
         is_last = loader.is_at_end or self._epochs.has_made(steps.step + 1)
-        return steps.is_made and steps.rounds is None and not (is_last or self.passes.is_beside)
+        return (
+            steps.is_made
+            and steps.strategy.ends_with_update
+            and not (is_last or self.passes.is_beside)
+        )
 
     def meet_joining(self, *, has_ended: bool) -> bool:
         # A rank in `join()` casts no vote. So the later optimizer steps of the others cannot be
@@ -387,8 +414,8 @@ class BatchHooks:
             self._ask_beside()
             return True
         self.has_tail &= steps.is_after_batches
-        if steps.rounds is not None and (steps.rounds.is_due or self.loader.is_at_end):
-            steps.end_round()
+        if not steps.strategy.ends_with_update:
+            steps.strategy.before_request(is_at_end=self.loader.is_at_end)
         steps.end_step()
         if self in steps.pending and steps.is_after_batches:
             raise ConfigError(
@@ -399,7 +426,7 @@ class BatchHooks:
         if self in steps.pending:
             steps.extend_step(ends_epoch=self.loader.is_at_end)
             return True
-        self._at_first_request()
+        self._links.at_first_request()
         steps.go_on()
         return not self._epochs.has_made(steps.step)
 
@@ -410,7 +437,7 @@ class BatchHooks:
             steps.check_in_evaluation()
         elif not steps.pending or steps.is_made:
             steps.end_step()
-            self._at_first_request()
+            self._links.at_first_request()
             steps.go_on()
 
     def _check_unprotected(self) -> None:
@@ -491,10 +518,9 @@ class BatchHooks:
             self._steps.gradients.weights.weigh(*inputs.deliver(self.name, own)[0])
 
     @property
-    def _inputs(self) -> Any:
-        """The inputs of a step that `--verify-every` repeats, or None."""
+    def _inputs(self) -> StepInputs | None:
         is_training = self.protected and not self.is_on_trial
-        return self._context.repetitions.inputs if is_training else None
+        return self._links.inputs if is_training else None
 
     def deliver(self, data: Any, weight: float = 1.0) -> tuple[Any, float]:
         if (inputs := self._inputs) is None:
@@ -519,8 +545,21 @@ class BatchHooks:
 
     @property
     def next_skips(self) -> range:
-        is_skipped = self.protected and not self.passes.is_cycled  # it would keep the substitute
-        return next_run(self._context.protected.skipped.steps if is_skipped else (), self.step)
+        if self.protected and not self.passes.is_cycled:  # a cycle would keep the substitute
+            return self._substituted_steps()
+        return range(0)
+
+    def _substituted_steps(self) -> range:
+        step = self.step
+        for extension in self._links.extensions:
+            if steps := extension.substituted_steps(step):
+                return steps
+        return range(0)
+
+    @property
+    def has_substitute(self) -> bool:
+        """Whether the step in progress has got the batch of another one."""
+        return 0 in self._substituted_steps() and not self._steps.is_in_section
 
     def blame(self, error: Exception, samples: str, num_ahead: int | None = 0) -> None:
         if not self.protected:
@@ -558,5 +597,6 @@ def bad_batch_of(error: BaseException, steps: Steps) -> BadBatch | None:
             return batch
     if not isinstance(error, Exception) or steps.is_after_batches or not _pending(steps):
         return None
-    step = None if steps.is_made else _pending(steps)[0].step_to_skip()
-    return BadBatch("a substitute" if steps.is_skipped else describe_batches(steps), step)
+    hooks = _pending(steps)[0]
+    step = None if steps.is_made else hooks.step_to_skip()
+    return BadBatch("a substitute" if hooks.has_substitute else describe_batches(steps), step)

@@ -36,6 +36,7 @@ from typing import Any
 import torch
 from msgspec.structs import replace
 from torch.nn.modules.module import register_module_forward_pre_hook
+from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from resilient.checks.liveness import has_return, loops_around
@@ -43,10 +44,9 @@ from resilient.data.beside.passes import PassGroup
 from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
-from resilient.ext.storage.final_weights import Result
-from resilient.gradients.batches import batch_seed
 from resilient.imports import instruction_at
 from resilient.loop.context import ProcessContext
+from resilient.loop.extension import CallExtensions, StepHooks
 from resilient.loop.new_loaders import NewLoaders
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol.model import ResumeKind
@@ -55,7 +55,7 @@ from resilient.state import settings
 from resilient.state.gather import distinct_words
 from resilient.state.objects.protectable import Replicated
 from resilient.state.small_state.record import EpochStart
-from resilient.state.small_state.rng import set_seed
+from resilient.state.small_state.rng import Generators
 from resilient.stderr import say
 
 NAME = "job.epochs"
@@ -104,7 +104,7 @@ class CountedEpochNumbers(EpochNumbers):
         return self.length
 
 
-class Epochs(Replicated):
+class Epochs(Replicated, StepHooks):
     """The loops over `job.epochs` in one call of the train function. This is a protected object.
 
     Attributes:
@@ -116,8 +116,7 @@ class Epochs(Replicated):
             epoch began in this call.
         has_returned: the train function has returned on every rank after the committed step.
         may_have_returned: the script has left the current epoch, and its loop has a `return`.
-        at_ended_loop: functions that are called in place of a loop whose train function has
-            returned before. They may raise `AlreadyReturned`.
+        is_finished: the training has ended in an earlier job, and runs only for its result.
         has_told_of_stop: `job.stop_requested` has returned True.
         has_ended_pass: a loop over a protected loader has come to its end in the current epoch.
         repeated_step: while the code before the batches runs again, the value that `job.step` had
@@ -130,14 +129,14 @@ class Epochs(Replicated):
         context: ProcessContext,
         generation_context: GenerationContext,
         steps: Steps,
-        result: Result,
+        extensions: CallExtensions,
     ) -> None:
-        self._result = result
+        self._extensions = extensions
         self.num_ended = 0
         self.loaders: list[AnyLoader] = []
         self.new_loaders = NewLoaders(steps, context.protected.rank_state)
         self.passes = PassGroup(
-            lambda: self._is_in_epoch and steps.phase is not StepPhase.BEFORE_BATCHES
+            lambda: self.is_in_epoch and steps.phase is not StepPhase.BEFORE_BATCHES,
         )
         self.first_positions: dict[str, int] = {}
         self._forbidden: tuple[str, int] | None = None  # see `forbid_training`
@@ -146,7 +145,7 @@ class Epochs(Replicated):
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected, self._rank_state = context.protected, context.protected.rank_state
         self._replay, self._changes = context.protected.replay, context.protected.changes
-        self._is_in_epoch = False
+        self.is_in_epoch = False
         self.is_in_loop = False  # the script has not asked for the epoch after the current one
         self._was_left = False  # the train function has returned without asking for it
         self._is_over = False  # it has done so for good, also in an earlier job
@@ -157,8 +156,7 @@ class Epochs(Replicated):
         self._lines: list[int] = []  # the line of each loop of the job in the script
         self._restored_loop = 0  # the loop in which the restored step was made
         self.has_returned = self.has_ended_pass = self.has_told_of_stop = False
-        self.may_have_returned = False
-        self.at_ended_loop: list[Callable[[], None]] = []
+        self.may_have_returned = self.is_finished = False
         self._knew_of_stop: bool | None = None  # at the `break` that has ended the current epoch
         self._start: EpochStart | None = None  # of the current epoch
         self._forward_hook: RemovableHandle | None = None
@@ -173,7 +171,7 @@ class Epochs(Replicated):
     @property
     def newest(self) -> int:
         """The number of the current epoch. After the loop, it is that of the last one."""
-        return max(self.num_ended - (not self._is_in_epoch), 0)
+        return max(self.num_ended - (not self.is_in_epoch), 0)
 
     @property
     def are_ahead(self) -> bool:
@@ -225,7 +223,7 @@ class Epochs(Replicated):
 
     @property
     def _next_epoch(self) -> int:
-        return self.num_ended + (self._is_in_epoch and not self._is_cut_short)
+        return self.num_ended + (self.is_in_epoch and not self._is_cut_short)
 
     def numbers(self, num_epochs: int | None, max_steps: int | None, line: int) -> Iterator[int]:
         """Return the iterator of `job.epochs`.
@@ -273,12 +271,12 @@ class Epochs(Replicated):
                 return
             if self.has_returned:
                 self._skip_the_rest()
-                self._call_at_ended_loop()
-                self._result.end_loop()
+                self._skip_loop()
+                self._end_loop(is_sure=True)
                 return
             if stays_ended:
                 self._end_loop(is_sure=True)
-                self._call_at_ended_loop()
+                self._skip_loop()
                 return
         while self._continues(num_epochs, max_steps):
             self._end()
@@ -290,9 +288,9 @@ class Epochs(Replicated):
             self.is_in_loop = False
         self._end_loop(is_sure=True)
 
-    def _call_at_ended_loop(self) -> None:
-        for call in self.at_ended_loop:
-            call()
+    def _skip_loop(self) -> None:
+        for extension in self._extensions:
+            extension.skip_loop()
 
     def _stays_ended(self, num_epochs: int | None, max_steps: int | None) -> bool:
         """Return whether the script has left the restored loop for good, and with these limits."""
@@ -308,12 +306,8 @@ class Epochs(Replicated):
                 self._end_loop(is_sure=False)
 
     def _end_loop(self, *, is_sure: bool) -> None:
-        """Keep the result, because the code after the loop may overwrite it."""
-        if self._protected.context.checkpoint_directory is None:
-            return
-        if self._is_in_epoch:
-            self._steps.end_batches()
-        self._result.end_loop(is_sure=is_sure)
+        for extension in self._extensions:
+            extension.end_loop(is_sure=is_sure)
 
     def _continues(self, num_epochs: int | None, max_steps: int | None) -> bool:
         num_steps = self._steps.step + self._steps.is_made
@@ -337,7 +331,7 @@ class Epochs(Replicated):
         The restored state has the changes of the code after the loop. So this code runs again only
         if the script needs a return value.
         """
-        own = (int(self._context.has_result or self._context.has_sequel),)
+        own = (int(self._context.has_result or self.is_finished),)
         if (1,) not in (distinct_words(own, None) if self._generation_context.has_peers else {own}):
             raise AlreadyReturned
 
@@ -369,7 +363,7 @@ class Epochs(Replicated):
 
     def _begin(self) -> None:
         """Prepare for the code between `for epoch` and the loop over the batches."""
-        self._is_in_epoch, self.has_returned, self.has_ended_pass = True, False, False
+        self.is_in_epoch, self.has_returned, self.has_ended_pass = True, False, False
         self._is_over = self.may_have_returned = False
         self._knew_of_stop, self.first_positions = None, {}
         self._steps.begin_epoch()
@@ -377,8 +371,8 @@ class Epochs(Replicated):
         self.passes.begin_epoch(self.num_ended)
         self._protected.result.forget()
         self._replay.watch_writes()
-        if self._context.exact:  # the generators are not a part of the state then
-            set_seed(batch_seed(self.loaders[0].seed, self.num_ended, -1))
+        for extension in self._extensions:
+            extension.begin_epoch(self.num_ended)
         start = self._rank_state.epoch_start if self._is_within_batches else None
         if start is None:
             self._start = self._replay.read_epoch_start(self._context.step)
@@ -396,10 +390,33 @@ class Epochs(Replicated):
         # A hook of the model itself would also get into its copies, and into pickles of it.
         hook = self._forward_hook = register_module_forward_pre_hook(note_use)
 
-    def begin_repetition(self) -> None:
-        """Prepare for the code between `job.protect` and the first loop, which has run before."""
+    def begin_repetition(self, generators: Generators) -> None:
+        """Prepare for the code between `job.protect` and the first loop, which has run before.
+
+        Args:
+            generators: those at the end of the set-up. This code may draw a fixed random tensor.
+                `job.epochs` then sets the generators to those of the restored step.
+        """
+        self._context.random_state.write(generators)
+        self._replay.expect_repetition(is_unknown=self.repeats_later_code)
+        self._replay.drop_added_groups()
         if not self._generation_context.resume_point.is_start:  # it may only export the model
             self._skip_saves()
+
+    def approach_loop(self) -> None:
+        """Prepare for the first loop over `job.epochs`, at the end of `job.protect`."""
+        self._rank_state.before_record.append(self.new_loaders.keep_writes)
+        self._replay.watch_writes()
+
+    def before_vote(self) -> None:
+        self.new_loaders.adopt()
+
+    def before_optimizer(self, optimizer: Optimizer | None) -> None:
+        if self.passes.members and (optimizer is not None or not self._steps.optimizers):
+            self.passes.before_optimizer()
+
+    def before_commit(self) -> None:
+        self.check_untrained()
 
     def _skip_saves(self) -> None:
         """Keep the code that runs again from saving the newer model, until `close`."""
@@ -424,9 +441,9 @@ class Epochs(Replicated):
         Raises:
             ConfigError: the script is not in a loop over `job.epochs`.
         """
-        if self._loop and not self._is_in_epoch:  # the loop had ended before this call
+        if self._loop and not self.is_in_epoch:  # the loop had ended before this call
             return False
-        if not self._is_in_epoch:
+        if not self.is_in_epoch:
             raise ConfigError(
                 "the loop over the protected loader must be in a loop over job.epochs(), so that "
                 "training continues with the right epoch after a fault: write `for epoch in "
@@ -449,10 +466,8 @@ class Epochs(Replicated):
     def forbid_training(self, name: str) -> None:
         """Allow no further optimizer step in this epoch, because the script has dropped its pass
         over this loader, and begins another one. An epoch has only one position in the data."""
-        steps = self._steps
         if self._forbidden is None:
-            self._forbidden = name, steps.num_updates
-            steps.before_commit.append(self.check_untrained)
+            self._forbidden = name, self._steps.num_updates
         self.check_untrained()
 
     def check_untrained(self) -> None:
@@ -513,7 +528,7 @@ class Epochs(Replicated):
 
     def _end(self, *, has_returned: bool = False, is_stopped: bool = False) -> None:
         """End the epoch that has begun, if there is one."""
-        if not self._is_in_epoch:
+        if not self.is_in_epoch:
             return
 
         def advance(is_any_stopped: bool) -> None:
@@ -525,16 +540,14 @@ class Epochs(Replicated):
                 for loader in self.loaders:
                     loader.end_epoch()
                 self.new_loaders.end_epoch()
-            self._is_in_epoch, self.has_returned = False, has_returned
+            self.is_in_epoch, self.has_returned = False, has_returned
             self._is_over = self._was_left and not is_any_stopped
 
         self.close()
         self._replay.check_unseen_writes()
         self.check_untrained()
         self._steps.end_epoch(advance, flag=is_stopped)
-        if self._forbidden is not None:
-            self._forbidden = None
-            self._steps.before_commit.remove(self.check_untrained)
+        self._forbidden = None
         if not has_returned:
             self._steps.check()
             self._steps.run_between_steps()
@@ -592,7 +605,7 @@ class Epochs(Replicated):
         self.new_loaders.load_state_dict(state)
         # A job that is started again from its last checkpoint may want to train for longer.
         is_same_job = self._generation_context.resume_point.kind is not ResumeKind.DISK
-        self.has_returned = (state["has_returned"] and is_same_job) or self._context.has_sequel
+        self.has_returned = (state["has_returned"] and is_same_job) or self.is_finished
         self._restored_loop, self._lines = state["loop"], state["lines"]
         if self._loop < self._restored_loop:
             self._total, self._total_steps = state["total"], state["total_steps"]

@@ -1,9 +1,9 @@
 """The interface through which an extension takes part in one call of the train function.
 
-The factory `call_extension(call)` of each extension creates its `CallExtension`. The hooks are
-listed in the order in which a call reaches them, and each does nothing by default. All ranks call
-the extensions in the order of `resilient.ext.ORDER`, so a hook that says "all ranks" may run
-collectives. A hook ends the generation with `Steps.leave_with`.
+The factory `call_extension(call)` of each extension returns one `CallExtension` or several.
+The hooks are listed in the order in which a call reaches them, and each does nothing by default.
+All ranks call the extensions in the order of `resilient.ext.ORDER`, so a hook that says "all ranks"
+may run collectives. A hook ends the generation with `Steps.leave_with`.
 """
 
 from __future__ import annotations
@@ -108,6 +108,9 @@ class CallExtension(StepHooks):
 
     # ------------------------------------------------------------ the set-up
 
+    def begin_call(self) -> None:
+        """All ranks come here just before the train function."""
+
     def saved_objects(self) -> Objects:
         """Return the small values of a stored state, which a script needs before the restore."""
         return {}
@@ -118,6 +121,9 @@ class CallExtension(StepHooks):
 
     def before_broadcast(self, tensors: list[Tensor]) -> None:
         """The constructor of DDP is about to broadcast these tensors."""
+
+    def after_broadcast(self, changed: list[Tensor]) -> None:
+        """This broadcast has changed these tensors on this rank."""
 
     def use_first_weights(self) -> None:
         """No restore will overwrite the parameters, because a framework loads its checkpoint."""
@@ -170,6 +176,10 @@ class CallExtension(StepHooks):
     def begin_task(self, step: int) -> None:
         """All ranks come here in the section of a task of `job.every`, before its function."""
 
+    def ignores_stop(self) -> bool:
+        """Return whether a call of `job.stop` has no effect now."""
+        return False
+
     def skip_loop(self) -> None:
         """The script comes to a loop over `job.epochs` that has ended before this call."""
 
@@ -200,11 +210,21 @@ class CallExtension(StepHooks):
         return None
 
     def explain_error(self, error: BaseException) -> Finding | None:
-        """Return what has caused an error that the script has raised in a step, if that is known."""
+        """Return what has caused an error that the script has raised in a step, or None."""
         return None
 
     def close(self) -> None:
         """Remove all patches, and release the objects of the script. This comes in any case."""
+
+
+class AfterCommit(CallExtension):
+    """Calls a function after each commit."""
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        self._function = function
+
+    def after_commit(self) -> None:
+        self._function()
 
 
 class CallExtensions:
@@ -227,6 +247,10 @@ class CallExtensions:
     def get(self, kind: type[Kind]) -> Kind | None:
         """Return the extension of this class, or None if it is off."""
         return next((extension for extension in self._all if isinstance(extension, kind)), None)
+
+    def __getitem__(self, kind: type[Kind]) -> Kind:
+        """Return the extension of this class, which must be on."""
+        return next(extension for extension in self._all if isinstance(extension, kind))
 
 
 def _position(extension: CallExtension) -> int:

@@ -65,7 +65,7 @@ class NewLoaders:
         """Note a loader that the script has just created."""
         steps = self._steps
         if steps.optimizers and steps.phase is StepPhase.BEFORE_BATCHES:
-            if steps.rounds is not None and not self._hooks:  # no vote precedes an inner step
+            if not steps.strategy.ends_with_update and not self._hooks:  # no vote precedes it
                 self._hooks = [
                     optimizer.register_step_pre_hook(lambda *_: self.adopt())
                     for optimizer in steps.optimizers

@@ -17,12 +17,11 @@ from typing import Any
 
 from resilient.devices.streams import side_streams
 from resilient.errors import ConfigError
-from resilient.gradients.batches import mix
 from resilient.loop.context import ProcessContext
+from resilient.loop.extension import CallExtensions
 from resilient.loop.votes import VotePlace, Votes
 from resilient.protocol.activity import Activity
 from resilient.state.objects.protectable import Replicated
-from resilient.state.small_state.rng import set_seed
 
 NAME = "job.every"
 """Name of the `Recurring` object among the protected objects."""
@@ -80,14 +79,22 @@ class Sections:
     """Runs the sections and tasks of one generation.
 
     Attributes:
-        after_section: functions that all ranks call when a `job.section` has changed the step.
         is_of_script: this rank is in a `job.section`, and not in a task.
         is_amending: this section changes the committed step.
+
+    Args:
+        after_section: all ranks call it when a `job.section` has changed the step.
     """
 
-    def __init__(self, context: ProcessContext, votes: Votes) -> None:
+    def __init__(
+        self,
+        context: ProcessContext,
+        votes: Votes,
+        extensions: CallExtensions,
+        after_section: Callable[[], None],
+    ) -> None:
         self.recurring = Recurring()
-        self.after_section: list[Callable[[], None]] = []
+        self._extensions, self._after_section = extensions, after_section
         self.is_of_script = self.is_amending = False
         self._context, self._votes = context, votes
 
@@ -131,15 +138,15 @@ class Sections:
                 is_complete = section.end(place=VotePlace.SECTION_END, is_copied=is_copied)
             finally:
                 self.is_of_script = self.is_amending = False
-        for call in self.after_section if is_complete else ():
-            call()
+        if is_complete:
+            self._after_section()
 
     def do_due(self, step: int) -> None:
         """Run the tasks that are due after this step."""
         for task in self.recurring.due(step):
             with self.begin(task.name, task.timeout_s) as section:
-                if self._context.exact:  # the task must always draw the same random numbers
-                    set_seed(mix(step))
+                for extension in self._extensions:
+                    extension.begin_task(step)
                 task.call()
                 self.recurring.mark(task, step)
                 section.end()

@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 
 from resilient.ext.updates.shelf import Shelf
 from resilient.loop.call import TrainCall
+from resilient.loop.extension import CallExtension
 from resilient.protocol import startup
 
 _TABLE, _VARIABLE = "runs of MLflow", "MLFLOW_RUN_ID"
@@ -36,16 +37,17 @@ def continuing_run(call: TrainCall, training: int) -> Iterator[None]:
         return
     shelf, key = Shelf(paths), f"{training} {place.rank}"
 
-    def note() -> None:
-        if run := _active_run():
-            with suppress(OSError):
-                shelf.put(_TABLE, {key: run}, replaces=True)
+    class NoteRun(CallExtension):
+        def end_set_up(self) -> None:
+            if run := _active_run():
+                with suppress(OSError):
+                    shelf.put(_TABLE, {key: run}, replaces=True)
 
     if place.generation and (old := shelf.text(_TABLE, key)):
         os.environ.setdefault(_VARIABLE, old)
         # MLflow refuses other parameters for an old run. The attempt after that gets a new one.
         shelf.put(_TABLE, {key: ""}, replaces=True)
-    call.after_set_up.append(note)
+    call.extensions.add(NoteRun())
     try:
         yield
     except BaseException:

@@ -32,6 +32,7 @@ from msgspec.structs import replace
 
 from resilient import imports
 from resilient.adapter import registry as adapters
+from resilient.api.framework_loop import FrameworkLoop
 from resilient.api.job import Job
 from resilient.checks import suspicions
 from resilient.data import libraries
@@ -49,11 +50,14 @@ from resilient.errors import (
 )
 from resilient.ext.arena import fills
 from resilient.ext.arena.arena import Arena
+from resilient.ext.arena.call import DeferredInitialization
 from resilient.ext.arena.node_arenas import NodeArenas
+from resilient.ext.diloco.call import DiLoCoCall
 from resilient.ext.diloco.rounds import DiLoCo
 from resilient.ext.inject.injector import Injector
 from resilient.ext.nan import roll_backs
 from resilient.ext.rehearsal.rehearsal import Rehearsed, rehearse
+from resilient.ext.script_checks.call import CheckedCall
 from resilient.ext.script_checks.evidence import recomputation
 from resilient.ext.script_checks.unsaved.variables import GlobalVariables
 from resilient.ext.services.orders import OrderBook
@@ -61,6 +65,7 @@ from resilient.ext.services.waiting import service_of
 from resilient.ext.storage import checkpoint_writer, starts
 from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name
 from resilient.ext.storage.checkpoint_reader import step_to_resume
+from resilient.ext.trainings.call import SkippedLoop
 from resilient.ext.trainings.calls import Call
 from resilient.ext.trainings.early_return import EarlyReturn
 from resilient.ext.trainings.sequence import IN_TRAINER, Behind, Trainings, note_finish
@@ -71,7 +76,7 @@ from resilient.loop.between_steps.call_sites import site_of_error
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.epochs import AlreadyReturned
-from resilient.loop.framework_loop import FrameworkLoop
+from resilient.loop.extension import AfterCommit
 from resilient.loop.metrics import MetricsLog
 from resilient.notices import warn
 from resilient.outages import outage_of
@@ -217,7 +222,9 @@ def train(
         def function(call: TrainCall) -> None:
             nonlocal result
             result = None  # free the value of an earlier call
-            call.use_diloco(diloco)
+            if diloco is not None and not call.is_rehearsal:  # DDP warms up the same kernels
+                call.extensions.add(DiLoCoCall(call, diloco))
+            call.begin()
             pid = os.getpid()
             with groups.made_already() if init_process_group else nullcontext():
                 try:
@@ -276,7 +283,8 @@ def _refusal_of_exit(error: SystemExit, call: TrainCall) -> ConfigError:
         return refusal.with_traceback(error.__traceback__)
     frames = traceback.extract_tb(error.__traceback__)
     advice = "Use `return` to end the function, or raise an exception"
-    if failure.exit_code_of(error) and not call.is_on_probation:
+    probation = call.generation_context.resume_point.probation
+    if failure.exit_code_of(error) and not (probation and call.context.step < probation.end_step):
         advice = "The job ends with this exit code"
     if frames and frames[-1].filename == argparse.__file__:
         advice = "Parse the arguments before you call the train function"
@@ -469,7 +477,7 @@ def _call_or_repeat(call: TrainCall, function: Callable[[], Any]) -> Any:
     """Call the train function. If it has returned from within its loop before, it ends at this loop
     with the same value."""
     early = EarlyReturn(_trainings.num_passed + 1, call.generation_context.rank)
-    call.epochs.at_ended_loop.append(lambda: early.repeat(call.steps.step, call.device))
+    call.extensions.add(SkippedLoop(lambda: early.repeat(call.steps.step, call.device)))
     try:
         value = function()
     except AlreadyReturned as returned:
@@ -750,7 +758,7 @@ def _abort_collectives(call: TrainCall | None, error: BaseException) -> None:
     if call is not None and call.context.protected.context.verdict is not None:
         is_own = not failure.is_in_collective(error, call.steps.has_lost_connection)
         if is_own and not isinstance(error, Interrupted):
-            call.steps.wait_before_abort()
+            call.steps.commits.wait_before_abort()
     nccl.aborts.begin()
 
 
@@ -908,7 +916,7 @@ class _Worker:
         self._first_store = self._first_store or (last.store_host, last.store_port)
         client.enter(start.generation, self._first_store, start.world_size)
         self._entry = start, call
-        call.global_variables = self._global_variables
+        call.extensions[CheckedCall].global_variables = self._global_variables
         call.seed_generators((), start.seed)
         libraries.begin_call(call.steps.check)
         return call
@@ -1012,7 +1020,7 @@ class _Worker:
             self._entry = start, call
             call.seed_generators(self._unseeded, start.seed)
             if FILLS.is_usable():
-                call.fills.begin()
+                call.extensions[DeferredInitialization].fills.begin()
             with self._continuing(start):
                 self._has_called = True
                 self._call(call)
@@ -1070,9 +1078,11 @@ class _Worker:
 
     def _call(self, call: TrainCall) -> None:
         call.first_values = self.first_values
-        call.global_variables = None if call.is_rehearsal else self._global_variables
+        call.extensions[CheckedCall].global_variables = (
+            None if call.is_rehearsal else self._global_variables
+        )
         if self._inherits_stop and not call.is_rehearsal:
-            call.stop()
+            call.stopping.stop()
         with self.first_values.calling() if self.first_values else nullcontext():
             self._call_like_the_first(call)
 
@@ -1194,7 +1204,7 @@ class _Worker:
             context.axes_of(start.mesh),
         )
         call = TrainCall(context, generation_context, device)
-        call.steps.after_commit.append(functools.partial(self._note_needed_memory, device))
+        call.extensions.add(AfterCommit(functools.partial(self._note_needed_memory, device)))
         return call
 
     def _note_needed_memory(self, device: torch.device) -> None:
@@ -1381,7 +1391,8 @@ class _Worker:
         if isinstance(error, RecordsLost):
             return ErrorInfo("", "", lost_records=error.request)
         steps, finding = call.steps, call.steps.finding
-        cause = call.services.cause_of_abort or steps.votes.cause_of_abort
+        causes = (extension.cause_of_abort() for extension in call.extensions)
+        cause = next(filter(None, causes), steps.votes.cause_of_abort)
         if finding is None and cause is not None:
             info = failure.describe(cause)
             return replace(info, frame=failure.describe(error).frame)
@@ -1390,11 +1401,8 @@ class _Worker:
         )
         is_of_step = finding is None and is_own and steps.is_protected
         if is_of_step and not failure.is_in_collective(error, steps.has_lost_connection):
-            # Many scripts raise an error at a loss of NaN, which an earlier step has caused.
-            poison, repetitions = self._context.protected.poison, self._context.repetitions
-            finding = poison.in_committed() or repetitions.after_error(
-                error, call.generation_context
-            )
+            explanations = (extension.explain_error(error) for extension in call.extensions)
+            finding = next(filter(None, explanations), None)
         match finding:
             case None | ConfigError():
                 return None
@@ -1487,7 +1495,7 @@ class _Worker:
             caller = next(filter(imports.is_of_script, frames), sys._getframe())
             _raise_at(refusal, caller, call, is_on_all=False)
         call.finish()
-        self._process.must_stop = call.must_stop
+        self._process.must_stop = call.stopping.must_stop
 
     def _finished(self, start: wire.Start, call: TrainCall) -> None:
         """Report that the train function has returned."""

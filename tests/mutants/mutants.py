@@ -201,8 +201,8 @@ MUTANTS = {
         + "test_all_ranks_go_back_for_a_loss_that_the_script_has_not_accepted[handled2]",
     ),
     "the ranks do not vote before the optimizer": Mutant(
-        "resilient/loop/steps.py",
-        old="\n        self.vote_for_step(optimizer, is_gated=is_gated, may_pause=may_pause)",
+        "resilient/loop/optimizer_hooks.py",
+        old="\n        steps.vote_for_step(optimizer, is_gated=is_gated, may_pause=may_pause)",
         new="",
         killer=STEPS + "test_no_shard_is_stepped_unless_all_ranks_come_to_the_optimizer",
     ),

@@ -1,3 +1,17 @@
 """Keeps the state in memory that outlives its process, and skips its initialization.
-Begin to read at __init__.py.
+Begin to read at call.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient.loop.call import TrainCall
+    from resilient.loop.extension import CallExtension
+
+
+def call_extension(call: TrainCall) -> CallExtension:
+    from resilient.ext.arena.call import DeferredInitialization
+
+    return DeferredInitialization(call)

@@ -27,7 +27,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
-from resilient.state.gather import distinct_words, gather_words
+from resilient.state.gather import gather_words
 from resilient.state.objects.optimizers import keeper_of
 from resilient.state.protect import Protected
 
@@ -70,15 +70,13 @@ class Rounds:
     Attributes:
         group: the process group in which DDP averages the gradients.
         num_batches: the global batches that the loop has received in the round in progress.
-        has_stepped: an inner optimizer has stepped since the loop received the newest one of them.
-        is_over: the outer optimizer has stepped, and the round is not committed yet.
     """
 
     NAME = "job.outer_optimizer"
 
     def __init__(self, options: DiLoCo, protected: Protected) -> None:
         self._options, self._protected = options, protected
-        self.num_batches, self.has_stepped, self.is_over = 0, False, False
+        self.num_batches = 0
         self._error: RuntimeError | None = None
         node, rank = int(os.environ.get("GROUP_RANK", "0")), dist.get_rank()
         ranks = [other for other, its in enumerate(gather_words([node], None)) if its == [node]]
@@ -106,13 +104,6 @@ class Rounds:
         groups = [group for optimizer in self._inner for group in optimizer.param_groups]
         return {param for group in groups for param in group["params"] if param.requires_grad}
 
-    def begin_batch(self) -> None:
-        self.num_batches, self.has_stepped = self.num_batches + 1, False
-
-    def agree_on_last_batch(self) -> None:
-        """Count the newest batch as used if any group has stepped for it. Collective."""
-        self.has_stepped = (1,) in distinct_words([self.has_stepped], None)
-
     @property
     def is_due(self) -> bool:
         """Whether the round has all its batches. The optimizer steps are not counted, because a
@@ -127,10 +118,13 @@ class Rounds:
                 "out a batch, and job.every() for work between two rounds"
             )
 
-    def end(self) -> None:
+    def end(self, *, has_stepped: bool) -> None:
         """End the round in progress. All ranks have the same parameters then.
 
         Collective. Each rank has the same weight, so a group counts for its number of ranks.
+
+        Args:
+            has_stepped: an inner optimizer has used the last batch.
 
         Raises:
             ConfigError: the script trains a parameter that the groups do not exchange.
@@ -144,14 +138,14 @@ class Rounds:
                 "with diloco=, a parameter that was frozen or missing in job.protect() is never "
                 "averaged: let it require a gradient from the start, and freeze it afterwards"
             )
-        if not self.has_stepped:
+        if not has_stepped:
             _refuse_accumulation(self._outer.param_groups[0]["params"])
         try:
             self._exchange()
         except RuntimeError as error:  # it is lost if a `break` has ended the round
             self._error = error
             raise
-        self.num_batches, self.is_over = 0, True
+        self.num_batches = 0
 
     @torch.no_grad()
     def _exchange(self) -> None:

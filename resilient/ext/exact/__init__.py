@@ -1,3 +1,19 @@
 """Makes the results independent of the number of ranks.
-Begin to read at __init__.py.
+Begin to read at call.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient.loop.call import TrainCall
+    from resilient.loop.extension import CallExtension
+
+
+def call_extension(call: TrainCall) -> CallExtension | None:
+    if not call.context.exact:
+        return None
+    from resilient.ext.exact.call import ExactCall
+
+    return ExactCall(call)

@@ -1,3 +1,19 @@
 """Handles values that are not finite, skipped steps and rollbacks.
-Begin to read at __init__.py.
+Begin to read at call.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient.loop.call import TrainCall
+    from resilient.loop.extension import CallExtension
+
+
+def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
+    from resilient.ext.nan.call import Anomalies
+    from resilient.ext.nan.skipping import Skipping
+
+    skipping = Skipping(call)
+    return skipping, Anomalies(call, skipping)

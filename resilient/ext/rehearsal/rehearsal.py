@@ -38,6 +38,7 @@ from resilient.ext.services.orders import OrderBook
 from resilient.imports import user_line
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
+from resilient.loop.extension import CallExtension, Objects
 from resilient.patches import around, patch
 from resilient.protocol import wire
 from resilient.protocol.model import DEVICE_LOST_EXIT_CODE, ResumeKind, ResumePoint
@@ -131,18 +132,25 @@ def _may_interrupt(frame: FrameType | None, function: Callable[..., None]) -> bo
     return False
 
 
+class _UntilFirstStep(CallExtension):
+    """Exchanges no gradients, and ends the rehearsal at its first commit."""
+
+    def __init__(self, end: Callable[[], None]) -> None:
+        self._end = end
+
+    def before_loop(self, objects: Objects) -> None:
+        ddp.exchange_nothing()
+
+    def after_commit(self) -> None:
+        self._end()  # a step may have no optimizer step
+
+
 class _RehearsedCall(TrainCall):
     """A call that protects its state as if it were the only rank, because no other rank answers."""
 
     is_rehearsal = True
-    end: Callable[[], None]
 
-    def protect(self, objects: dict[str, Any], **options: Any) -> None:
-        super().protect(objects, **options)
-        ddp.exchange_nothing()
-        self.steps.after_commit.insert(0, self.end)  # a step may have no optimizer step
-
-    def _restore(self, objects: dict[str, Any], mesh: Any) -> int:
+    def restore(self, objects: dict[str, Any], mesh: Any) -> int:
         point = self.generation_context.resume_point
         if mesh is not None:
             objects = {}  # a shard can only be protected together with the other shards
@@ -225,7 +233,7 @@ def _call(
     join_fake_group(order.rank, order.world_size)
     patch(sys, "excepthook", lambda _: excepthook)  # torch has added the rank to it
     call = _RehearsedCall(context, generation, device)
-    call.end = director.end
+    call.extensions.add(_UntilFirstStep(director.end))
     with keeping_only_portable_code(), ExitStack() as patches:
         patch(dist.ProcessGroup, "recv", around(_receive_ones), until=patches)
         patch(dist, "recv_object_list", lambda _: _refuse_objects, until=patches)

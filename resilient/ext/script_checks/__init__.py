@@ -1,3 +1,18 @@
 """Refuses a script that a recovery could not repeat, and verifies doubtful recoveries.
-Begin to read at __init__.py.
+Begin to read at call.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient.loop.call import TrainCall
+    from resilient.loop.extension import CallExtension
+
+
+def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
+    from resilient.ext.script_checks.call import CheckedCall
+    from resilient.ext.script_checks.evidence.recomputation import Evidence
+
+    return (CheckedCall(call),) if call.is_rehearsal else (Evidence(call), CheckedCall(call))

@@ -9,19 +9,15 @@ import threading
 import weakref
 from collections.abc import Collection
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
 from resilient.data.variables import Writes
 from resilient.errors import ConfigError
+from resilient.loop.batch_hooks import NUM_STEPS
+from resilient.loop.steps import Steps
 from resilient.torch_private.data_loader import before_each_read
-
-if TYPE_CHECKING:
-    from resilient.loop.steps import Steps
-
-NUM_STEPS = 3
-"""A pass that gives batches in so many steps is a part of the training."""
 
 
 class OtherReads:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
@@ -22,6 +22,7 @@ from resilient.checks.suspicions import suspect
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.ext.script_checks.carried import CarriedVariables, refusal_of
+from resilient.loop.steps import Steps
 from resilient.state.objects.marks import items_of
 from resilient.state.objects.optimizers import keeper_of
 from resilient.state.objects.plain import Fields, State
@@ -30,9 +31,6 @@ from resilient.state.objects.shard import OptimizerView
 from resilient.state.objects.walk import OPAQUE
 from resilient.torch_private.ddp import comm_hook_states
 from resilient.torch_private.tensors import scale_of
-
-if TYPE_CHECKING:
-    from resilient.loop.steps import Steps
 
 _WITHOUT_OPTIMIZERS = (
     nn.Module, Optimizer, LRScheduler, torch.amp.GradScaler, Replicated, Fields, State, list, dict,
@@ -74,15 +72,14 @@ class ScriptChecks:
         self._hook = None
         if all(isinstance(value, _WITHOUT_OPTIMIZERS) for value in objects.values()):
             self._hook = register_optimizer_step_pre_hook(self._check_optimizer)
-        steps.between_steps.append(self._between_steps)
-        steps.after_batches.append(self._between_steps)
 
     def close(self) -> None:
         """Stop to watch the optimizers of the process."""
         if self._hook is not None:
             self._hook.remove()
 
-    def _between_steps(self) -> None:
+    def look(self) -> None:
+        """Run the checks that are due after this step."""
         if self._steps.step == 1 and not self._has_checked_first_step:
             self._has_checked_first_step = True
             self._check_forgotten()

@@ -212,7 +212,7 @@ class Versions(Protectable):
             raise ConfigError("job.versions() needs directory= in a job without resilient-run")
         self._refuse_copies(context.protected.live.registry)
         if self._first < 0:
-            steps.check_finite()
+            steps.check_state()
             with steps.sections.begin(name) as section:  # it amends the step
                 self._take(steps.step)
                 self._first = steps.step
@@ -230,16 +230,17 @@ class Versions(Protectable):
             return steps.step
 
         own_writer = writer(Path(parent, name), outlives_node=bool(self._directory))
-        self._cache = _Published(own_writer, steps.check_finite, step)
+        self._cache = _Published(own_writer, steps.check_state, step)
         context.protected.live.known_writes.learn(late=True)
-        steps.before_commit.append(take_if_due)
-        steps.between_steps.insert(0, self._publish)  # a task of `job.every` may give orders
-        steps.after_batches.insert(0, self._publish)
-        steps.before_section.append(self._publish)
+        self._take_if_due = take_if_due
         self._cache.adopt({step: self._cached_names.get(step, "") for step in self._steps})
-        self._publish()
+        self.publish()
 
-    def _publish(self) -> None:
+    def take_if_due(self) -> None:
+        """Copy the weights of the step that is made, if it gets a version."""
+        self._take_if_due()
+
+    def publish(self) -> None:
         """Write the files of the versions that have none. Collective."""
         cache = self._cache
         assert cache is not None

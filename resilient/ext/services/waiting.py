@@ -55,10 +55,10 @@ class ServiceWaits:
         cause_of_abort: the error to report if a wait may have caused the timeout of a collective.
     """
 
-    def __init__(self, context: ProcessContext, steps: Steps) -> None:
+    def __init__(self, context: ProcessContext, steps: Steps, caller: tuple[int, int]) -> None:
         self.cause_of_abort: Exception | None = None
         self._context, self._steps = context, steps
-        self._caller = os.getpid(), threading.get_ident()
+        self._caller = caller
         self._patches = ExitStack()
 
     def wait(self, future: futures.Future[Result], name: str, timeout_s: float | None) -> Result:

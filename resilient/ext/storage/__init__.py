@@ -1,3 +1,20 @@
 """Writes checkpoints to a disk or a bucket, and resumes from them.
-Begin to read at __init__.py.
+Begin to read at call.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient.loop.call import TrainCall
+    from resilient.loop.extension import CallExtension
+
+
+def call_extension(call: TrainCall) -> tuple[CallExtension, ...] | None:
+    if (options := call.context.checkpoints) is None:
+        return None
+    from resilient.ext.storage.call import StoredCall
+    from resilient.ext.storage.final_weights import FinalWeights
+
+    return StoredCall(call, options), FinalWeights(call)

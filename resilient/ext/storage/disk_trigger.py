@@ -18,6 +18,7 @@ import time
 
 from resilient.devices.generation import GenerationContext
 from resilient.ext.storage.state import WRITE_TIMEOUT_S, DiskSurvey
+from resilient.loop.between_steps.monitors import DurableCopies
 from resilient.loop.context import ProcessContext
 from resilient.loop.steps import Steps
 from resilient.notices import warn
@@ -27,7 +28,7 @@ from resilient.protocol.setbacks import disk_interval_s, is_time_for_disk
 _POLL_S = 0.1
 
 
-class DiskTrigger:
+class DiskTrigger(DurableCopies):
     """The checkpoints on disk in one call of the train function."""
 
     def __init__(
@@ -41,19 +42,20 @@ class DiskTrigger:
         self._deferred_step: int | None = None  # see `write_deferred`
         self._is_overdue = False  # the newest checkpoint lacks a section, or it is time
         self._timer: _Timer | None = None  # None: only steps count
+        self._only_every = 0
 
-    def attach(self) -> None:
-        """Begin to look at the time, after the state was restored."""
-        options, steps = self._options, self._steps
+    def begin(self, *, only_every: int) -> None:
+        """Begin to look at the time, after the state was restored.
+
+        Args:
+            only_every: only multiples of this number of steps may be written. 0: any step.
+        """
+        options, self._only_every = self._options, only_every
         if options is None or options.every_s == 0:
             return
         self._timer = _Timer(self._context, self._generation_context, options.every_s)
-        if self._protected.context.verify_every:
-            return
-        if self._generation_context.world_size > 1:
-            steps.votes.request = self._at_vote
-        else:
-            steps.before_commit.append(self._without_vote)
+        if not only_every and self._generation_context.world_size > 1:
+            self._steps.votes.request = self._at_vote
 
     def _at_vote(self, was_requested: bool) -> bool:
         """Take the request of the vote before, and return whether this rank makes one now."""
@@ -66,16 +68,18 @@ class DiskTrigger:
             num_ahead=2, is_granted=self._is_overdue
         )
 
-    def _without_vote(self) -> None:
-        assert self._timer is not None
-        self._is_overdue |= self._timer.asks(num_ahead=1, is_granted=self._is_overdue)
+    def before_commit(self) -> None:
+        """Look at the time if this is the only rank, which casts no votes."""
+        if self._timer and not self._only_every and self._generation_context.world_size == 1:
+            self._is_overdue |= self._timer.asks(num_ahead=1, is_granted=self._is_overdue)
 
     def may_write(self, step: int) -> bool:
         """Return whether `write_if_due` may write this step. It is the same on all ranks."""
         if self._options is None:
             return False
-        verify_every = self._protected.context.verify_every
-        is_checked = self._timer is not None and verify_every > 0 and step % verify_every == 0
+        is_checked = (
+            self._timer is not None and self._only_every > 0 and step % self._only_every == 0
+        )
         is_regular = step > 0 and step == self._options.newest_regular(step)
         return is_regular or is_checked or self._is_overdue
 
@@ -111,7 +115,7 @@ class DiskTrigger:
         else:
             self._persist(step)
 
-    def write_deferred(self, *_: object) -> None:
+    def write_deferred(self) -> None:
         """Begin the checkpoint that has waited for the end of the body of the loop. Collective."""
         step, self._deferred_step = self._deferred_step, None
         if step == self._context.step:
@@ -119,7 +123,7 @@ class DiskTrigger:
 
     def _newest_timed(self, timer: _Timer, step: int) -> int:
         """Return the newest step that the time has made due. Collective after a recovery."""
-        is_verified = self._protected.context.verify_every > 0
+        is_verified = self._only_every > 0
         if (is_verified or not timer.has_agreed) and timer.agree(looks_ahead=is_verified):
             self._may_lack_checkpoint = True
             timer.announce(step)

@@ -20,34 +20,31 @@ from typing import Any
 
 from torch import nn
 
-from resilient.devices.generation import GenerationContext
-from resilient.loop.context import ProcessContext
-from resilient.loop.steps import StepPhase, Steps
+from resilient.loop.call import TrainCall
+from resilient.loop.extension import CallExtension, Objects
+from resilient.loop.steps import StepPhase
 from resilient.patches import around, patch
 from resilient.state.gather import distinct_words
 
 
-class Result:
+class FinalWeights(CallExtension):
     """The result of one call of the train function. Without a checkpoint directory, nothing is set
     aside."""
 
-    def __init__(
-        self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
-    ) -> None:
-        self._context, self._protected, self._steps = context, context.protected, steps
-        self._has_peers = generation_context.has_peers
+    def __init__(self, call: TrainCall) -> None:
+        self._context, self._protected = call.context, call.context.protected
+        self._steps, self._epochs = call.steps, call.epochs
+        self._has_peers = call.generation_context.has_peers
         self._loop_ended_at = -1  # the step after which the newest loop has ended
         self._section_ended_at = -1  # the step after which the newest `job.section` has ended
         self._loads: dict[int, int] = {}  # the first step with a load, by its place in the script
         self._undo = ExitStack()
 
-    def watch_loads(self) -> None:
+    def before_loop(self, objects: Objects) -> None:
         """Notice the calls of `load_state_dict` until `close`.
 
         A hook of the model itself would also get into its copies, and into pickles of it.
         """
-        if self._protected.context.checkpoint_directory is None:
-            return
 
         def load_state_dict(original: Any, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
             if self._trains(module):
@@ -58,9 +55,8 @@ class Result:
         for optimizer in self._steps.optimizers:
             hook = optimizer.register_load_state_dict_pre_hook(lambda *_: self._before_load())
             self._undo.callback(hook.remove)
-        self._steps.sections.after_section.append(self._note_section)
 
-    def _note_section(self) -> None:
+    def after_section(self) -> None:
         self._section_ended_at = self._steps.step
 
     def _before_load(self) -> None:
@@ -93,32 +89,28 @@ class Result:
         trained = {id(param) for group in groups for param in group["params"]}
         return any(id(param) in trained for param in module.parameters())
 
-    def end_loop(self, *, is_sure: bool = True) -> None:
-        """Set the state aside, because a training loop has ended.
-
-        Args:
-            is_sure: False: the script has left the loop, perhaps after it has loaded other weights.
-        """
+    def end_loop(self, *, is_sure: bool) -> None:
+        """Set the state aside, because the code after the loop may overwrite it."""
+        if self._epochs.is_in_epoch:
+            self._steps.end_batches()
         self._loop_ended_at = self._steps.step
         self._keep(is_sure=is_sure)
 
     def _keep(self, *, is_sure: bool) -> None:
         steps = self._steps
-        if self._protected.context.checkpoint_directory is not None:
-            steps.settle()
+        steps.settle()
         is_open = steps.is_made or steps.is_after_batches or steps.sections.is_amending
         self._protected.result.keep(is_committed=not is_open, is_sure=is_sure)
 
-    def begin_return(self) -> None:
+    def begin_return(self, *, is_stopped: bool) -> None:
         """Let the next commit take the result, because the train function has returned."""
-        self._protected.result.is_returning = True
         if self._protected.result.is_overwritten():
             # The restored state lacks these weights, so the code after the loop must run again.
             self._context.has_result = True
         elif self._loop_ended_at != self._steps.step:  # the script has put its weights back
             self._protected.result.forget()
 
-    def undo_sections(self) -> None:
+    def end_return(self, *, is_stopped: bool) -> None:
         """Return to the result if a section after the last step has committed other weights.
         Collective."""
         if self._section_ended_at != self._steps.step:

@@ -1,3 +1,19 @@
 """Lets a script run several trainings, one after another.
 Begin to read at sequence.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient.loop.call import TrainCall
+    from resilient.loop.extension import CallExtension
+
+
+def call_extension(call: TrainCall) -> CallExtension | None:
+    if not call.context.has_sequel:
+        return None
+    from resilient.ext.trainings.call import FinishedTraining
+
+    return FinishedTraining(call)

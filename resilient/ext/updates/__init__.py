@@ -4,3 +4,23 @@ Begin to read at loading.py.
 The agent and the interpreter of an unmodified script use the code versions, so their modules import
 no torch.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient.loop.call import TrainCall
+    from resilient.loop.extension import CallExtension
+
+
+def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
+    from resilient.ext.updates.call import CodeOfCall, KeepForUpdate, Probation
+
+    point = call.generation_context.resume_point
+    parts: list[CallExtension] = [CodeOfCall()]
+    if point.only_keeps:
+        parts.append(KeepForUpdate(call))
+    if point.probation is not None:
+        parts.append(Probation(call))
+    return tuple(parts)

@@ -1,3 +1,19 @@
 """Detects silent data corruption by comparing replicas and repeating steps.
-Begin to read at __init__.py.
+Begin to read at call.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient.loop.call import TrainCall
+    from resilient.loop.extension import CallExtension
+
+
+def call_extension(call: TrainCall) -> CallExtension | None:
+    if call.is_rehearsal:
+        return None
+    from resilient.ext.verify.call import VerifyIfAgreed
+
+    return VerifyIfAgreed(call)

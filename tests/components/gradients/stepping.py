@@ -13,6 +13,7 @@ from torch import nn
 
 from resilient.devices.generation import GenerationContext
 from resilient.devices.step_clock import StepClock
+from resilient.ext.exact.call import ExactAveraging
 from resilient.gradients.averaging import Gradients
 from resilient.gradients.batches import Dealer, GlobalBatch, Microbatch, batch_seed, runs_of
 from resilient.protocol.model import ResumeKind, ResumePoint
@@ -101,9 +102,10 @@ class Stepper:
         self.gradients = Gradients(
             context,
             CPU,
-            exact=exact,
             clock=StepClock(Mock(), CPU, world_size),
         )
+        if exact:
+            self.gradients.custom = ExactAveraging(context, CPU)
         group = dist.group.WORLD
         for module in modules:
             if exact:

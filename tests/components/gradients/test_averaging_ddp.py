@@ -48,7 +48,7 @@ OPTIONS = [
 def generation(*, is_first: bool = True, clock: Any = None) -> Iterator[Gradients]:
     rank, world_size = dist.get_rank(), dist.get_world_size()
     context = GenerationContext(0, rank, rank, world_size, ResumePoint(ResumeKind.INITIAL, 0))
-    gradients = Gradients(context, CPU, exact=False, clock=clock or Mock())
+    gradients = Gradients(context, CPU, clock=clock or Mock())
     ddp.begin_generation(
         begin=lambda: None,
         broadcast=lambda tensors, group, send: send(tensors if is_first else []),

@@ -16,6 +16,8 @@ import torch
 from torch import nn
 
 from resilient.errors import Interrupted
+from resilient.ext.inject.call import InjectedFaults
+from resilient.ext.inject.injector import Injector
 from resilient.protocol.anomalies import Rereading
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.snapshot import MAX_DOUBLED_BYTES
@@ -57,6 +59,7 @@ class GatedProcess(Process):
         with self.enter(point) as self.job:
             self.training, self.steps = training, self.job._call.steps
             self.job.protect(**vars(training))
+            self._vote_hook = next(iter(training.optimizer._optimizer_step_pre_hooks))
             while self.job.step < 3:
                 training.step()
                 self.job.commit()
@@ -70,8 +73,9 @@ class GatedProcess(Process):
 
     def make_step(self, *, is_good: bool) -> None:
         self.steps.settle()
-        self.steps._hooks[0].remove()  # the test casts the vote
-        self.steps._prepare_step = lambda optimizer: None
+        # The test casts the vote.
+        self.training.optimizer._optimizer_step_pre_hooks.pop(self._vote_hook, None)
+        self.steps.strategy._prepare_step = lambda optimizer: None
         verdict, optimizer = self.vote(is_good=is_good), self.training.optimizer
         with mock.patch.dict(vars(optimizer), found_inf=1.0 - verdict.on_device):
             self.training.step()
@@ -182,9 +186,9 @@ WAYS_OUT = {
     "a copy": lambda process: process.context.protected.live.part_to_store(4, 0),
     "a stored record": lambda process: process.context.protected.memory.store_record(4),
     "a section": lambda process: process.steps.sections.begin("evaluation"),
-    "a scan": lambda process: process.steps.check_finite(),
+    "a scan": lambda process: process.steps.check_state(),
     "a finding": lambda process: process.steps.leave_with(Rereading(4, 1, "")),
-    "a stop": lambda process: process.steps.request_stop(),
+    "a stop": lambda process: process.steps.commits.request_stop(),
     "the end of the batches": lambda process: process.steps.end_batches(),
     "the end of the function": lambda process: process.job._call.finish(),
     "an injected fault": lambda process: process.steps.reached("batch"),
@@ -195,7 +199,9 @@ WAYS_OUT = {
 def test_nothing_provisional_leaves_the_process(way):
     process = GatedProcess()
     with process.train(Training()):
-        process.context.injector.arm(("raise:rank=0,step=4",), rank=0, generation=0)
+        call, injector = process.job._call, Injector(None)
+        injector.arm(("raise:rank=0,step=4",), rank=0, generation=0)
+        call.extensions.add(InjectedFaults(call, injector))
         process.make_step(is_good=False)
         process.steps.end_step()
         with pytest.raises(Interrupted):

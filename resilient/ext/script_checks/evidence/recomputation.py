@@ -28,16 +28,16 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from msgspec.structs import replace
+from torch.optim import Optimizer
 
 from resilient.checks import suspicions
-from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.ext.script_checks.carried.late_reads import read_after_batches
 from resilient.ext.script_checks.evidence import checksums, files
@@ -45,8 +45,9 @@ from resilient.ext.script_checks.evidence.files import StoredSuspicions
 from resilient.ext.script_checks.evidence.history import TrainingHistory
 from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient.ext.updates.loading import CODE
+from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
-from resilient.loop.steps import Steps
+from resilient.loop.extension import CallExtension, Objects
 from resilient.notices import warn
 from resilient.patches import around, patch
 from resilient.protocol import startup
@@ -93,13 +94,17 @@ def _joined(messages: Collection[bytes]) -> _Knowledge:
     )
 
 
-class Evidence:
+class Evidence(CallExtension):
     """The part of one call of the train function in a recomputation."""
 
-    def __init__(
-        self, context: ProcessContext, place: GenerationContext, steps: Steps, device: torch.device
-    ) -> None:
-        self._context, self._place, self._steps, self._device = context, place, steps, device
+    def __init__(self, call: TrainCall) -> None:
+        context, place = call.context, call.generation_context
+        self._context, self._place, self._steps, self._device = (
+            context,
+            place,
+            call.steps,
+            call.device,
+        )
         self._protected, self._point = context.protected, place.resume_point
         self._order = self._point.precautions.recomputation
         self._running = self._point.precautions.running_recomputation  # until its conclusion
@@ -122,12 +127,14 @@ class Evidence:
         if path := _path_of(context, CODE.digest):
             suspicions.listen("file", partial(files.append, path))
 
-    @property
-    def repeats_last_start(self) -> bool:
-        """Whether the ranks repeat steps of an earlier start, which may have ended in a stop."""
+    def ignores_stop(self) -> bool:
+        """The repeated steps may ask for the stop with which an earlier start has ended."""
         return self._running is not None and (self._running.is_start or self._point.is_start)
 
     # ------------------------------------------------------------ in the restore
+
+    def own_objects(self, objects: Objects, unwrap: Callable[[Any], Any]) -> Objects:
+        return {self.history.NAME: self.history}
 
     def _has_suspicion(self) -> bool:
         """Return whether this rank has one. The ranks exchange this with their small state."""
@@ -138,7 +145,7 @@ class Evidence:
         self._stored = self._read_files()
         return bool(self._own().suspicions)
 
-    def decide(self) -> bool:
+    def keeps_older_copies(self) -> bool:
         """Return whether this generation ends after its restore, so that older copies must stay.
         Call this when all ranks have the state. Collective if any of them has a suspicion."""
         point, order, ranks = self._point, self._order, self._protected.context
@@ -219,25 +226,19 @@ class Evidence:
             is_start=point.is_start,
         )
 
-    def attach(self) -> None:
-        """Leave the generation if `decide` has said so, or else add the comparison to the steps."""
-        steps, running = self._steps, self._running
+    def begin_training(self, objects: Objects) -> None:
+        """Leave the generation if the restore has found a reason, or prepare to compare."""
+        running = self._running
         if self._finding is not None:
             self._leave(self._finding)
         self._protected.disk.after_persist.append(self._store_in_background)
-        if self._problem or running is not None:
-            steps.after_commit.insert(0, self._after_commit)
         if running is None and self._is_open:
-            steps.before_optimizer.append(self._at_first_vote)
             suspicions.listen("recovery", self._note_late)
             for suspicion in self._own().suspicions[:1]:
                 self._note_late(suspicion)
         if running is None:
             return
         self._protected.sections.after_end.append(self._read_values)
-        steps.between_steps.insert(0, self._between_steps)
-        steps.before_optimizer.insert(0, self._before_optimizer)
-        steps.after_batches.append(self._after_batches)
         if running.mesh != self._place.sizes:
             self._end(replace(running, problem="the number of ranks or the mesh has changed"))
         elif self._point.step < running.first_step:
@@ -264,12 +265,6 @@ class Evidence:
             self._num_stored = len(suspicions.found)
             start_thread("resilient-suspicions", keep_for_next_start, self._context)
 
-    def _at_first_vote(self, _: Any) -> None:
-        """Let further suspicions count only for the next recovery."""
-        hooks = self._steps.before_optimizer  # the steps iterate over this list
-        self._steps.before_optimizer = [its for its in hooks if its != self._at_first_vote]
-        suspicions.listen("recovery", None)
-
     # ------------------------------------------------------------ in the repeated steps
 
     def _keep_files(self) -> None:
@@ -287,7 +282,7 @@ class Evidence:
 
         patch(torch, "load", around(load), until=self._skipped_saves)
 
-    def _after_commit(self) -> None:
+    def after_commit(self) -> None:
         if self._problem:
             self._warn()
         if self._running is not None:
@@ -313,16 +308,19 @@ class Evidence:
         if running is not None and is_due and live.rank_state.num_sections <= running.num_sections:
             self._values = checksums.read(live)
 
-    def _between_steps(self) -> None:
+    def between_steps(self) -> None:
         running, num_sections = self._running, self._protected.rank_state.num_sections
         if running and (self._context.step, num_sections) >= (running.step, running.num_sections):
             self._compare(running)
 
-    def _before_optimizer(self, _: Any) -> None:
+    def before_optimizer(self, optimizer: Optimizer | None) -> None:
+        if self._is_open:  # further suspicions count only for the next recovery
+            self._is_open = False
+            suspicions.listen("recovery", None)
         if self._running is not None and self._context.step >= self._running.step:
             self._compare(self._running)
 
-    def _after_batches(self) -> None:
+    def after_batches(self) -> None:
         self._has_ended_batches = True
 
     def begin_return(self, *, is_stopped: bool) -> None:
@@ -330,10 +328,10 @@ class Evidence:
         if not is_stopped:  # the state has the changes of the code after the loop
             self.history.first_step = self._steps.step + self._steps.is_made + 1
 
-    def finish(self, *, is_stopped: bool) -> None:
+    def end_return(self, *, is_stopped: bool) -> None:
         """Compare, if the train function has returned within the repeated steps. Collective."""
         if (running := self._running) is not None:
-            may_be_old_stop = self.repeats_last_start
+            may_be_old_stop = self.ignores_stop()
             (has_stopped,) = self._protected.context.reduce([is_stopped])
             if self._values is not None or not has_stopped:
                 self._compare(running)

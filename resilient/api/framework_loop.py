@@ -17,6 +17,8 @@ from resilient.data.kinds import is_standard, plain_sampler_of
 from resilient.data.loader import FrameworkLoader
 from resilient.devices import nccl
 from resilient.errors import ConfigError
+from resilient.loop.call import TrainCall
+from resilient.loop.protect import protect
 from resilient.loop.sections import Section
 from resilient.notices import warn
 from resilient.protocol.model import ResumeKind
@@ -24,7 +26,14 @@ from resilient.state.settings import differences
 from resilient.stderr import say
 
 if TYPE_CHECKING:
-    from resilient.loop.call import TrainCall
+    from resilient.ext.services.call import Services
+
+
+def services_of(call: TrainCall) -> Services:
+    """Return the extension for services, and turn it on if this is its first use."""
+    from resilient.ext.services.call import Services
+
+    return call.extensions.get(Services) or call.extensions.add(Services(call))
 
 
 def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any], rebuild: bool | None) -> None:
@@ -36,8 +45,7 @@ def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any], rebuild: bool 
         what = "mesh=" if call.context.has_own_mesh else "parallel="
         what = "exact=True" if call.context.exact else what
         raise ConfigError(f"job.adapt() does not support {what}")
-    if call.global_variables is not None:
-        call.global_variables.left_out.append(trainer)
+    call.leave_out(trainer)
     adapter.adapt(FrameworkLoop(call, objects, rebuild), trainer)
 
 
@@ -83,9 +91,8 @@ class FrameworkLoop:
 
     @property
     def goes_back(self) -> bool:
-        point, options = self._call.generation_context.resume_point, self._call.context.checkpoints
-        is_asked = point.precautions.spike or (options is not None and options.must_go_back())
-        return bool(is_asked) and point.kind is not ResumeKind.INITIAL
+        kind = self._call.generation_context.resume_point.kind
+        return self._call.goes_back and kind is not ResumeKind.INITIAL
 
     def choose_once(self, name: str, choose: Callable[[Any], Any]) -> Any:
         return self._call.choose_once(name, choose)
@@ -124,7 +131,8 @@ class FrameworkLoop:
         is_newer = point.kind is ResumeKind.DISK and newest_step > point.step and not self.goes_back
         if point.kind is not ResumeKind.INITIAL and not is_newer:
             return
-        call.fills.end()  # no restore will overwrite the first weights
+        for extension in call.extensions:
+            extension.use_first_weights()
         step, self.is_start = load(), False
         place.resume_point = replace(point, kind=ResumeKind.INITIAL, step=step, is_start=False)
         if step and place.rank == 0:
@@ -136,11 +144,10 @@ class FrameworkLoop:
     def protect(self, objects: dict[str, Any]) -> None:
         for name in objects.keys() & self._objects.keys():
             raise ConfigError(f"job.adapt() uses the name {name} itself: choose another one")
-        self._call.protect(objects | self._objects)
+        protect(self._call, objects | self._objects, FrameworkLoop(self._call, {}))
 
     def leave_out(self, *objects: Any) -> None:
-        if self._call.global_variables is not None:
-            self._call.global_variables.left_out += objects
+        self._call.leave_out(*objects)
 
     def end_at_abort(self, back_end: str) -> None:
         self._call.context.client.ends_at_abort = True
@@ -151,13 +158,13 @@ class FrameworkLoop:
         )
 
     def changing_service(self, port: int) -> AbstractContextManager[None]:
-        return self._call.context.orders.changing(port)
+        return services_of(self._call).orders.changing(port)
 
     def aborting_too(self, abort: Callable[[], None]) -> AbstractContextManager[None]:
         return nccl.aborts.including(abort)
 
     def wait(self, future: Future[Any], *, name: str) -> Any:
-        return self._call.services.wait(future, name, None)
+        return services_of(self._call).waits.wait(future, name, None)
 
     def show_total(self, num_steps: int) -> None:
         self._call.context.page.set_total_steps(num_steps)
@@ -175,7 +182,7 @@ class FrameworkLoop:
         self._call.commit()
 
     def check_finite(self) -> None:
-        self._steps.check_finite()
+        self._steps.check_state()
 
     def verify(self) -> None:
         self._call.monitors.verify()
@@ -197,4 +204,5 @@ class FrameworkLoop:
         self._steps.end_epoch(advance)
 
     def end_training(self) -> None:
-        self._call.result.end_loop()
+        for extension in self._call.extensions:
+            extension.end_loop(is_sure=True)

@@ -1,0 +1,47 @@
+"""Records each optimizer step, and stops or ends the run, as `resilient check` asks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from resilient.ext.inject.recorder import Recorder
+from resilient.loop.call import TrainCall
+from resilient.loop.epochs import AlreadyReturned
+from resilient.loop.extension import CallExtension, Objects
+from resilient.protocol.check_records import CUT, TrialRun
+
+
+class RecordedCall(CallExtension):
+    """One call of the train function in a run of `resilient check`."""
+
+    def __init__(self, call: TrainCall, trial: TrialRun) -> None:
+        self._call, self._trial = call, trial
+        self._recorder: Recorder | None = None
+
+    def before_loop(self, objects: Objects) -> None:
+        context, place, steps = self._call.context, self._call.generation_context, self._call.steps
+        name = f"{place.generation}-{place.rank}"
+        recorder = self._recorder = Recorder(self._trial, objects, name, lambda: steps.step)
+        has_mesh = context.parallel is not None
+        recorder.begin(steps.step, place.world_size, is_exact=context.exact, has_mesh=has_mesh)
+
+    def reached(self, point: str) -> None:
+        call, trial, recorder = self._call, self._trial, self._recorder
+        if point != "between-steps" or recorder is None:
+            return
+        # A kill or a stop comes next. If it interrupted another rank in the last step, the job
+        # would go back, and the trial would test a recovery to another step in each run.
+        call.steps.votes.wait_for_all()
+        if trial.lists_paths and call.generation_context.rank == 0:
+            recorder.write_paths(call.context.protected.rank_state.fates())
+        if trial.stop_step is not None and call.steps.step >= trial.stop_step:
+            call.stopping.stop_now()
+        if recorder.last_step + 1 >= trial.num_steps:
+            Path(trial.directory, CUT).touch()
+            raise AlreadyReturned
+
+    def close(self) -> None:
+        """Release the objects of the script."""
+        if self._recorder is not None:
+            self._recorder.close()
+        self._recorder = None

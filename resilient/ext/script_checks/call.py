@@ -1,0 +1,61 @@
+"""Adds the checks of a script to one call of the train function."""
+
+from __future__ import annotations
+
+from resilient.ext.script_checks.reads import OtherReads
+from resilient.ext.script_checks.script import ScriptChecks
+from resilient.ext.script_checks.unsaved.variables import GlobalVariables
+from resilient.loop.call import TrainCall
+from resilient.loop.extension import CallExtension, Objects
+from resilient.state.manifest import Mesh
+
+
+class CheckedCall(CallExtension):
+    """The checks of the script, of its loaders and of its global variables.
+
+    Attributes:
+        global_variables: None in a rehearsal, and without an agent.
+    """
+
+    def __init__(self, call: TrainCall) -> None:
+        self._call = call
+        self.global_variables: GlobalVariables | None = None
+        self._checks: ScriptChecks | None = None
+        self._other_reads: OtherReads | None = None
+
+    def leave_out(self, *objects: object) -> None:
+        if self.global_variables is not None:
+            self.global_variables.left_out += objects
+
+    def before_restore(self, objects: Objects, mesh: Mesh | None) -> None:
+        """Let a recovery compare the global variables, except for what the loaders look after."""
+        self._call.context.protected.rank_state.unrestored.variables = self.global_variables
+        for hooks in self._call.loaders.protected:
+            self.leave_out(*hooks.writes.watch.parts.values())
+
+    def begin_training(self, objects: Objects) -> None:
+        call = self._call
+        is_restored = call.context.protected.rank_state.is_restored_tensor
+        self._checks = ScriptChecks(
+            objects, call.generation_context, call.steps, is_restored, call.handled_names
+        )
+
+    def before_loop(self, objects: Objects) -> None:
+        call = self._call
+        if call.steps.has_loaders:
+            watched = call.epochs.new_loaders.watched
+            self._other_reads = OtherReads(watched, call.steps, call.handled_names)
+
+    def between_steps(self) -> None:
+        if self._checks is not None:
+            self._checks.look()
+
+    def after_batches(self) -> None:
+        self.between_steps()
+
+    def close(self) -> None:
+        if self._checks is not None:
+            self._checks.close()
+        if self._other_reads is not None:
+            self._other_reads.close()
+        self._checks = self._other_reads = None

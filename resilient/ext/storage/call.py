@@ -1,0 +1,60 @@
+"""Connects the checkpoint directory with one call of the train function."""
+
+from __future__ import annotations
+
+from torch.optim import Optimizer
+
+from resilient.ext.storage import starts
+from resilient.ext.storage.checkpoint_reader import newest_objects
+from resilient.ext.storage.disk_trigger import DiskTrigger
+from resilient.loop.call import TrainCall
+from resilient.loop.extension import CallExtension, Objects
+from resilient.protocol.startup import CheckpointOptions
+from resilient.stderr import say
+
+
+class StoredCall(CallExtension):
+    """Reads and writes the checkpoints on disk."""
+
+    def __init__(self, call: TrainCall, options: CheckpointOptions) -> None:
+        self._call, self._options, self._place = call, options, call.generation_context
+        self._trigger = DiskTrigger(call.context, call.generation_context, call.steps)
+        call.monitors.durable = self._trigger
+
+    def saved_objects(self) -> Objects:
+        """Return the metadata of the newest checkpoint up to the resume point."""
+        point = self._place.resume_point
+        running = point.precautions.running_recomputation  # it needs the seed of the training
+        step = point.step or (running.step if running and running.is_saved else 0)
+        return newest_objects(self._options.directory, step) if step else {}
+
+    def goes_back(self) -> bool:
+        return self._options.must_go_back()
+
+    def restored(self, objects: Objects, step: int) -> None:
+        if self._place.rank == 0:
+            starts.leave_newer(self._options, self._place.resume_point)
+
+    def begin_training(self, objects: Objects) -> None:
+        schedule = self._call.monitors.schedule
+        self._trigger.begin(only_every=0 if schedule is None else schedule.every)
+
+    def before_optimizer(self, optimizer: Optimizer | None) -> None:
+        self._trigger.write_deferred()
+
+    def before_commit(self) -> None:
+        self._trigger.before_commit()
+
+    def after_section(self) -> None:
+        if self._call.monitors.schedule is None:
+            self._trigger.write_again()
+
+    def finish(self) -> None:
+        point, steps, epochs = self._place.resume_point, self._call.steps, self._call.epochs
+        is_idle = point.is_start and steps.is_protected and not steps.has_committed
+        if is_idle and self._place.rank == 0 and not epochs.is_finished:
+            say(
+                f"no step was left to make after the checkpoint of step {point.step}. To train "
+                f"further, {epochs.advice_for_more()}. To begin a new training, choose "
+                "another --checkpoint-dir"
+            )

@@ -1,0 +1,36 @@
+"""Lets a training that has finished in an earlier job run again only for its result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from resilient.errors import ConfigError
+from resilient.loop.call import TrainCall
+from resilient.loop.extension import CallExtension
+
+
+class FinishedTraining(CallExtension):
+    """A training whose result a later one has used."""
+
+    def __init__(self, call: TrainCall) -> None:
+        call.epochs.is_finished = True
+        self._has_steps = call.generation_context.resume_point.step > 0
+
+    def before_commit(self) -> None:
+        if self._has_steps:
+            raise ConfigError(
+                "this training has finished before, and a later one has used its result, but now "
+                "it makes a further step. Keep its number of steps, and test a condition for an "
+                "early stop at the top of the loop, from protected state"
+            )
+
+
+class SkippedLoop(CallExtension):
+    """Calls a function in place of a loop whose train function has returned before. The function
+    may raise `AlreadyReturned`."""
+
+    def __init__(self, repeat: Callable[[], None]) -> None:
+        self._repeat = repeat
+
+    def skip_loop(self) -> None:
+        self._repeat()
