@@ -54,3 +54,9 @@ class ByType:
     def __getitem__(self, kind: type[T]) -> T:
         """Return the first object of this class, which must exist."""
         return self.all(kind)[0]
+
+
+def modules(package: str, name: str) -> list[ModuleType]:
+    """Import the module with this name from each extension that has one, and return them."""
+    names = [f"{extension.__name__}.{name}" for extension in installed(package).values()]
+    return [importlib.import_module(name) for name in names if importlib.util.find_spec(name)]

@@ -15,6 +15,7 @@ ORDER = (
     "storage",
     "verify",
     "inject",
+    "machines",
     "outages",
 )
 """The order in which the hooks of the extensions are called. Hooks run collectives, so all ranks

@@ -13,6 +13,9 @@ from msgspec import Struct
 from resilient.protocol.activity import ServiceUse
 from resilient.protocol.anomalies import Poison, StepSpans, describe_steps
 from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.messages import Effect as Effect
+from resilient.protocol.messages import Event as Event
+from resilient.protocol.messages import FromAgent, FromWorker
 from resilient.protocol.model import (
     ErrorInfo,
     Fault,
@@ -35,16 +38,10 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Spans, check_spans
 
-
-class Message(Struct, frozen=True, tag=True):
-    """Base class of events, effects, changes and the other messages of the workers. The name of the
-    class is the `type` of the encoded message."""
-
-
 # ---------------------------------------------------------------- events
 
 
-class NodeJoined(Message, frozen=True):
+class NodeJoined(Event, frozen=True):
     """A node has joined the job, with the workers that run on it.
 
     Attributes:
@@ -84,7 +81,7 @@ class NodeJoined(Message, frozen=True):
     node_rank: int = 0
 
 
-class NodeLeft(Message, frozen=True):
+class NodeLeft(Event, frozen=True):
     """A node has left the job.
 
     Attributes:
@@ -99,7 +96,7 @@ class NodeLeft(Message, frozen=True):
     certain: bool = True
 
 
-class StoreOpened(Message, frozen=True):
+class StoreOpened(Event, frozen=True):
     """The TCPStore listens that OpenStore has asked for."""
 
     generation: int
@@ -107,7 +104,7 @@ class StoreOpened(Message, frozen=True):
     port: int
 
 
-class WorkerReady(Message, frozen=True):
+class WorkerReady(Event, FromWorker, frozen=True):
     """The worker has reached the train function for the first time.
 
     Attributes:
@@ -124,7 +121,7 @@ class WorkerReady(Message, frozen=True):
     code: str = ""
 
 
-class WorkerJoined(Message, frozen=True):
+class WorkerJoined(Event, FromWorker, frozen=True):
     """The worker has created the process groups of the generation.
 
     has_device: it trains on a device of its own, such as a GPU.
@@ -135,7 +132,7 @@ class WorkerJoined(Message, frozen=True):
     has_device: bool = False
 
 
-class WorkerRestored(Message, frozen=True):
+class WorkerRestored(Event, FromWorker, frozen=True):
     """The worker has the state of the resume point, and begins to train.
 
     set_up_s: the time from the call of the train function to `job.protect`. Only rank 0 reports it,
@@ -153,7 +150,7 @@ class WorkerRestored(Message, frozen=True):
     has_own_checkpoints: bool = False
 
 
-class WorkerStepped(Message, frozen=True):
+class WorkerStepped(Event, FromWorker, frozen=True):
     """The worker has committed its first step of the generation, or `ResumePoint.report_step`. A
     node reports this for only one of its workers.
 
@@ -167,7 +164,7 @@ class WorkerStepped(Message, frozen=True):
     state_bytes: int = 0
 
 
-class SizeFixed(Message, frozen=True):
+class SizeFixed(Event, FromWorker, frozen=True):
     """The worker has found that the script works only with the size and the mesh of its generation.
     A node reports this for only one of its workers.
 
@@ -179,7 +176,7 @@ class SizeFixed(Message, frozen=True):
     why: str = ""
 
 
-class WorkerInterrupted(Message, frozen=True):
+class WorkerInterrupted(Event, FromWorker, frozen=True):
     """The worker has left its train function because of an abort, and waits.
 
     Attributes:
@@ -200,7 +197,7 @@ class WorkerInterrupted(Message, frozen=True):
         return self.step - self.is_open
 
 
-class WorkerFailed(Message, frozen=True):
+class WorkerFailed(Event, FromWorker, frozen=True):
     """The train function raised an exception before the worker had noticed any abort.
 
     The worker waits. If it can no longer use its device, it ends.
@@ -236,7 +233,7 @@ class WorkerFailed(Message, frozen=True):
         return FaultKind.COLLECTIVE if self.in_collective else FaultKind.RAISED
 
 
-class WorkerFinished(Message, frozen=True):
+class WorkerFinished(Event, FromWorker, frozen=True):
     """The train function has returned, and the worker waits for the other ranks."""
 
     worker: Worker
@@ -250,7 +247,7 @@ class WorkerFinished(Message, frozen=True):
         return self.step
 
 
-class WorkerExited(Message, frozen=True):
+class WorkerExited(Event, frozen=True):
     """The process has ended.
 
     Attributes:
@@ -283,7 +280,7 @@ class WorkerExited(Message, frozen=True):
     finished_step: int | None = None
 
 
-class TrainingAsked(Message, frozen=True):
+class TrainingAsked(Event, FromWorker, frozen=True):
     """The script of a worker has reached a training that this job does not run.
 
     Attributes:
@@ -296,7 +293,7 @@ class TrainingAsked(Message, frozen=True):
     why: str = ""
 
 
-class CheckpointsInMemory(Message, frozen=True):
+class CheckpointsInMemory(Event, frozen=True):
     """The complete checkpoints in the memory of a node.
 
     The node reports them before it reports that a worker has left its generation or has ended.
@@ -308,7 +305,7 @@ class CheckpointsInMemory(Message, frozen=True):
     state_copies: tuple[StateCopy, ...]
 
 
-class WorkersHung(Message, frozen=True):
+class WorkersHung(Event, frozen=True):
     """Workers have made no progress during the hang timeout.
 
     Attributes:
@@ -326,7 +323,7 @@ class WorkersHung(Message, frozen=True):
     stopped: tuple[Worker, ...] = ()
 
 
-class WorkersStill(Message, frozen=True):
+class WorkersStill(Event, frozen=True):
     """Workers stand still, which need not be a fault. The node repeats this while it is true.
 
     Attributes:
@@ -344,14 +341,14 @@ class WorkersStill(Message, frozen=True):
     stopped: tuple[Worker, ...] = ()
 
 
-class ServiceAwaited(Message, frozen=True):
+class ServiceAwaited(Event, frozen=True):
     """A rank has waited for a service, and its step takes long. The node repeats this until
     ExcuseRanks answers it."""
 
     generation: int
 
 
-class ServicesUsed(Message, frozen=True):
+class ServicesUsed(Event, frozen=True):
     """The sums of `job.wait` on one node, by name. They are only written to the journal.
 
     source: identifies the agent. The event takes the place of the earlier ones from this source.
@@ -361,7 +358,7 @@ class ServicesUsed(Message, frozen=True):
     uses: tuple[tuple[str, ServiceUse], ...]
 
 
-class StacksRead(Message, frozen=True):
+class StacksRead(Event, frozen=True):
     """The answer of a node to DumpStacks. It comes before its ranks leave the generation."""
 
     generation: int
@@ -399,7 +396,7 @@ class RankWork(Struct, frozen=True):
     queued_s: float = 0.0
 
 
-class WorkMeasured(Message, frozen=True):
+class WorkMeasured(Event, frozen=True):
     """The work of the ranks on one node has changed. The journal leaves this event out.
 
     Attributes:
@@ -412,14 +409,14 @@ class WorkMeasured(Message, frozen=True):
     step: int = 0
 
 
-class NodesSilent(Message, frozen=True):
+class NodesSilent(Event, frozen=True):
     """The agents of these nodes have missed the pings of another one. The journal leaves this event
     out."""
 
     nodes: tuple[str, ...]
 
 
-class WorkerSlow(Message, frozen=True):
+class WorkerSlow(Event, frozen=True):
     """Ranks of a node, or of a pipeline stage, need more time for their work than the other ranks.
 
     Attributes:
@@ -436,7 +433,7 @@ class WorkerSlow(Message, frozen=True):
     has_followed: bool = False
 
 
-class PaceChanged(Message, frozen=True):
+class PaceChanged(Event, frozen=True):
     """A slowdown of the job has begun, changed or ended. This event is only for the journal.
 
     Attributes:
@@ -456,7 +453,7 @@ class PaceChanged(Message, frozen=True):
     cause: str = ""
 
 
-class LinksDoubted(Message, frozen=True):
+class LinksDoubted(Event, frozen=True):
     """Waits for the network have cost the job as much time as a test of its links would.
 
     Attributes:
@@ -469,33 +466,33 @@ class LinksDoubted(Message, frozen=True):
     has_stayed: bool = False
 
 
-class PaceMeasured(Message, frozen=True):
+class PaceMeasured(Event, frozen=True):
     """The usual time of a step is now about this long."""
 
     usual_step_s: float
 
 
-class RoomForSpares(Message, frozen=True):
+class RoomForSpares(Event, frozen=True):
     """The memory of a node has room for its spares again, or has none. At first, it has room."""
 
     node: str
     has_room: bool
 
 
-class HealthCheckFailed(Message, frozen=True):
+class HealthCheckFailed(Event, frozen=True):
     """A health check has failed, so the slot must not get a rank any more."""
 
     slot: Slot
     note: str
 
 
-class HealthRestored(Message, frozen=True):
+class HealthRestored(Event, frozen=True):
     """The health check that had excluded the slot passes again."""
 
     slot: Slot
 
 
-class Warned(Message, frozen=True):
+class Warned(Event, frozen=True):
     """A process of the job has given a warning. It is only written to the journal.
 
     is_logged: the process has logged it, so the leader need not print it.
@@ -506,7 +503,7 @@ class Warned(Message, frozen=True):
     is_logged: bool = False
 
 
-class HealthNoted(Message, frozen=True):
+class HealthNoted(Event, frozen=True):
     """A health check has found something that people should know. It is only written to the
     journal.
 
@@ -522,7 +519,7 @@ class HealthNoted(Message, frozen=True):
     slot: int | None = None
 
 
-class NodeTested(Message, frozen=True):
+class NodeTested(Event, frozen=True):
     """The answer of a node to the RunNodeTest with this number."""
 
     node: str
@@ -530,7 +527,7 @@ class NodeTested(Message, frozen=True):
     result: NodeResult
 
 
-class Persisted(Message, frozen=True):
+class Persisted(Event, FromWorker, frozen=True):
     """The answer to Persist and to ScanCheckpoints.
 
     Attributes:
@@ -550,7 +547,7 @@ class Persisted(Message, frozen=True):
     outage: str = ""
 
 
-class DrainRequested(Message, frozen=True):
+class DrainRequested(Event, FromWorker, frozen=True):
     """The job or a node was asked to stop after the current step, by a signal or by a notice.
 
     Attributes:
@@ -569,7 +566,7 @@ class DrainRequested(Message, frozen=True):
     evidence: str = ""
 
 
-class ReleaseRequested(Message, frozen=True):
+class ReleaseRequested(Event, frozen=True):
     """`resilient drain` asks that a node leaves, if the job can continue without it. The event
     comes again until AnswerRelease answers it.
 
@@ -584,14 +581,14 @@ class ReleaseRequested(Message, frozen=True):
     command: int
 
 
-class UpdateRequested(Message, frozen=True):
+class UpdateRequested(Event, frozen=True):
     """`resilient update` asks for this update, whose revision is the newest one that its node
     knows. The event comes again until a later revision is announced."""
 
     update: Update
 
 
-class CodeObtained(Message, frozen=True):
+class CodeObtained(Event, frozen=True):
     """A node has the code of the update with this token. problem: why it has not, for people."""
 
     node: str
@@ -599,20 +596,20 @@ class CodeObtained(Message, frozen=True):
     problem: str = ""
 
 
-class OrdersDelayed(Message, frozen=True):
+class OrdersDelayed(Event, frozen=True):
     """The last decisions have been written to the rendezvous, but this took so long."""
 
     delay_s: float
 
 
-class TimePassed(Message, frozen=True):
+class TimePassed(Event, frozen=True):
     """A time at which the decision asked to be woken has come."""
 
 
 MemberEvent = WorkerJoined | WorkerRestored | WorkerStepped | WorkerInterrupted | WorkerFinished
 
 
-class Alike(Message, frozen=True):
+class Alike(Event, frozen=True):
     """The same event of many ranks of one generation.
 
     In a world of 8,000 ranks, each phase of a recovery brings 8,000 equal events. To handle them
@@ -633,48 +630,6 @@ class Alike(Message, frozen=True):
         check_spans(self.ranks)
         check_spans(tuple(ranks for ranks, _ in self.groups or ()))
 
-
-Event = (
-    NodeJoined
-    | NodeLeft
-    | StoreOpened
-    | WorkerReady
-    | WorkerJoined
-    | WorkerRestored
-    | WorkerStepped
-    | SizeFixed
-    | WorkerInterrupted
-    | WorkerFailed
-    | WorkerFinished
-    | WorkerExited
-    | TrainingAsked
-    | CheckpointsInMemory
-    | WorkersHung
-    | WorkersStill
-    | ServiceAwaited
-    | ServicesUsed
-    | StacksRead
-    | WorkMeasured
-    | NodesSilent
-    | WorkerSlow
-    | PaceChanged
-    | LinksDoubted
-    | PaceMeasured
-    | RoomForSpares
-    | HealthCheckFailed
-    | HealthRestored
-    | HealthNoted
-    | Warned
-    | NodeTested
-    | Persisted
-    | DrainRequested
-    | ReleaseRequested
-    | UpdateRequested
-    | CodeObtained
-    | OrdersDelayed
-    | TimePassed
-    | Alike
-)
 
 ENDS_WAIT: dict[WaitKind, type[Event]] = {
     WaitKind.NODES: NodeJoined,
@@ -707,13 +662,13 @@ ENDS_WAIT: dict[WaitKind, type[Event]] = {
 # ---------------------------------------------------------------- effects
 
 
-class OpenStore(Message, frozen=True):
+class OpenStore(Effect, frozen=True):
     """Open a new TCPStore for that generation, and answer with StoreOpened."""
 
     generation: int
 
 
-class AnnouncePlan(Message, frozen=True):
+class AnnouncePlan(Effect, frozen=True):
     """Tell the nodes the intended first plan, before its workers are started.
 
     An unmodified script trains with this plan. A script with a train function waits for
@@ -723,7 +678,7 @@ class AnnouncePlan(Message, frozen=True):
     plan: Plan
 
 
-class StartWorker(Message, frozen=True):
+class StartWorker(Effect, frozen=True):
     """Start a process.
 
     Attributes:
@@ -738,13 +693,13 @@ class StartWorker(Message, frozen=True):
     code: str = ""
 
 
-class PublishPlan(Message, frozen=True):
+class PublishPlan(Effect, frozen=True):
     """Write the plan to the rendezvous, so that all nodes see it and enter its generation."""
 
     plan: Plan
 
 
-class AbortGeneration(Message, frozen=True):
+class AbortGeneration(Effect, frozen=True):
     """Let these workers abort their process groups and leave the generation."""
 
     generation: int
@@ -752,27 +707,27 @@ class AbortGeneration(Message, frozen=True):
     reason: str
 
 
-class PauseGeneration(Message, frozen=True):
+class PauseGeneration(Effect, frozen=True):
     """Let these workers leave the generation at the next point at which an abort loses no step."""
 
     generation: int
     workers: tuple[Worker, ...]
 
 
-class ExcuseRanks(Message, frozen=True):
+class ExcuseRanks(Effect, frozen=True):
     """Let all nodes count the time without progress from now, because a service has taken it."""
 
     generation: int
 
 
-class DumpStacks(Message, frozen=True):
+class DumpStacks(Effect, frozen=True):
     """Write the stacks of these workers to the log directory, and answer with StacksRead. The
     effects that follow have to wait for it, because an abort changes the stacks."""
 
     workers: tuple[Worker, ...]
 
 
-class TerminateWorker(Message, frozen=True):
+class TerminateWorker(Effect, frozen=True):
     """Send SIGTERM or another signal to the worker. KillWorker follows when the grace period is
     over."""
 
@@ -780,7 +735,7 @@ class TerminateWorker(Message, frozen=True):
     signum: int = 15
 
 
-class KillWorker(Message, frozen=True):
+class KillWorker(Effect, frozen=True):
     """Send SIGKILL to the worker and to everything that it has started.
 
     Attributes:
@@ -792,7 +747,7 @@ class KillWorker(Message, frozen=True):
     after_s: float = 0.0
 
 
-class ExcludeSlot(Message, frozen=True):
+class ExcludeSlot(Effect, frozen=True):
     """Report that the slot gets no rank any more.
 
     is_proven: a comparison with other devices has shown that this one is broken.
@@ -809,7 +764,7 @@ class ExcludeSlot(Message, frozen=True):
         return f"on node {node}, local rank {local_rank} is left out: {self.reason}"
 
 
-class RunNodeTest(Message, frozen=True):
+class RunNodeTest(Effect, frozen=True):
     """Let these nodes test their devices and their links, and answer with NodeTested.
 
     Attributes:
@@ -840,19 +795,19 @@ class RunNodeTest(Message, frozen=True):
         ]
 
 
-class MoveRanks(Message, frozen=True):
+class MoveRanks(Effect, frozen=True):
     """Report that ranks get new processes, or exchange their places. text: a line for people."""
 
     text: str
 
 
-class NameLinks(Message, frozen=True):
+class NameLinks(Effect, frozen=True):
     """Report the result of a search for a slow link that replaces no node. text: for people."""
 
     text: str
 
 
-class SkipSteps(Message, frozen=True):
+class SkipSteps(Effect, frozen=True):
     """Report that the job leaves out the batches of these steps from its next plan on."""
 
     steps: StepSpans
@@ -864,7 +819,7 @@ class SkipSteps(Message, frozen=True):
         return f"the job skips {describe_steps(self.steps)}: {self.reason}"
 
 
-class JudgeNode(Message, frozen=True):
+class JudgeNode(Effect, frozen=True):
     """Report that a node is a suspect, is excluded, or may have ranks again.
 
     is_needed: it may have ranks only because the job cannot do without it.
@@ -886,7 +841,7 @@ class JudgeNode(Message, frozen=True):
         return f"node {self.node} {what[self.standing]}: {self.evidence}"
 
 
-class ListMachine(Message, frozen=True):
+class ListMachine(Effect, frozen=True):
     """List a machine as excluded in the machine file. For the attributes, see `Machine`."""
 
     name: str
@@ -894,14 +849,14 @@ class ListMachine(Message, frozen=True):
     needs_repair: bool = False
 
 
-class ClearMachine(Message, frozen=True):
+class ClearMachine(Effect, frozen=True):
     """Take a machine off the list of the machine file. with_faults: also forget its faults."""
 
     name: str
     with_faults: bool = False
 
 
-class CountFault(Message, frozen=True):
+class CountFault(Effect, frozen=True):
     """Add a fault to the record of a machine. others: the machines that have trained with it.
 
     number: -1 takes the fault back, because it has turned out to be one of the script.
@@ -915,7 +870,7 @@ class CountFault(Message, frozen=True):
 MachineChange = ListMachine | ClearMachine | CountFault
 
 
-class Persist(Message, frozen=True):
+class Persist(Effect, FromAgent, frozen=True):
     """Let this worker write its copy of a step to the checkpoint directory, and answer with
     Persisted.
 
@@ -935,7 +890,7 @@ class Persist(Message, frozen=True):
         return tuple(its.shard for its in self.copies)
 
 
-class ScanCheckpoints(Message, frozen=True):
+class ScanCheckpoints(Effect, FromAgent, frozen=True):
     """Let this waiting worker find the newest step that is complete on disk, and answer with
     Persisted. The checkpoints of the damaged steps do not count, nor those after `last_step`."""
 
@@ -944,7 +899,7 @@ class ScanCheckpoints(Message, frozen=True):
     last_step: int | None = None
 
 
-class Close(Message, frozen=True):
+class Close(Effect, frozen=True):
     """Tell these workers that every rank has finished, so that their `main()` returns.
 
     The outcome and its reason are for a later leader.
@@ -955,7 +910,7 @@ class Close(Message, frozen=True):
     reason: str = "every rank has finished"
 
 
-class Stop(Message, frozen=True):
+class Stop(Effect, frozen=True):
     """Tell these workers that the job has failed or was asked to stop. The worker whose train
     function raised raises this error again out of `main()`, and the others exit.
 
@@ -968,7 +923,7 @@ class Stop(Message, frozen=True):
     signum: int | None = None
 
 
-class Release(Message, frozen=True):
+class Release(Effect, frozen=True):
     """Let this node kill its workers and leave the job. The job continues without it.
 
     by_command: `resilient drain` has asked for it, and no signal.
@@ -979,7 +934,7 @@ class Release(Message, frozen=True):
     by_command: bool = False
 
 
-class AnswerRelease(Message, frozen=True):
+class AnswerRelease(Effect, frozen=True):
     """Answer the ReleaseRequested with the same values.
 
     refusal: why no node leaves, as a line for people; "" if the node is released.
@@ -991,13 +946,13 @@ class AnswerRelease(Message, frozen=True):
     refusal: str = ""
 
 
-class AnnounceUpdate(Message, frozen=True):
+class AnnounceUpdate(Effect, frozen=True):
     """Tell all nodes and all later leaders this revision of an update."""
 
     update: Update
 
 
-class Finish(Message, frozen=True):
+class Finish(Effect, frozen=True):
     """End the job, because all processes have ended, or wait for the next training.
 
     Attributes:
@@ -1008,32 +963,3 @@ class Finish(Message, frozen=True):
     root_cause: Fault | None
     reason: str
     next_training: Training | None = None
-
-
-Effect = (
-    OpenStore
-    | AnnouncePlan
-    | StartWorker
-    | PublishPlan
-    | AbortGeneration
-    | PauseGeneration
-    | ExcuseRanks
-    | DumpStacks
-    | TerminateWorker
-    | KillWorker
-    | ExcludeSlot
-    | RunNodeTest
-    | MoveRanks
-    | NameLinks
-    | SkipSteps
-    | JudgeNode
-    | MachineChange
-    | Persist
-    | ScanCheckpoints
-    | Close
-    | Stop
-    | Release
-    | AnswerRelease
-    | AnnounceUpdate
-    | Finish
-)

@@ -20,6 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
+from resilient.protocol import installed
 from resilient.protocol.anomalies import (
     Anomaly,
     EmptyPass,
@@ -237,6 +238,7 @@ class ErrorInfo(Struct, frozen=True):
     outage: str = ""
     service: str = ""
     recomputation: Recomputation | None = None
+    extras: installed.Extras = ()
 
     @property
     def is_outage(self) -> bool:
@@ -573,6 +575,7 @@ class ResumePoint(Struct, frozen=True):
     follows_update: bool = False
     setbacks: Setbacks = Setbacks()
     unreported: Spans = ()
+    extras: installed.Extras = ()
 
     def __post_init__(self) -> None:
         check_spans(self.unreported)
@@ -686,6 +689,7 @@ class Plan(Struct, frozen=True, dict=True):
     seed: int = 0
     racks: tuple[int, ...] = ()
     code: str = ""
+    extras: installed.Extras = ()
 
     def __post_init__(self) -> None:
         if min((run.length for run in self.runs), default=1) < 1 or self.world_size > MAX_RANKS:
@@ -1028,6 +1032,7 @@ class Config(Struct, frozen=True):
     skipped_steps: StepSpans = ()
     time_between_faults_s: float = 0.0
     training: Training = Training()
+    extras: installed.Extras = ()
 
     @property
     def start_s(self) -> float:

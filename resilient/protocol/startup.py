@@ -13,6 +13,7 @@ import msgspec
 
 from resilient.errors import CheckpointUnreadable
 from resilient.ext.storage.places import Place, place_of
+from resilient.protocol import installed
 from resilient.protocol.anomalies import StepSpans
 from resilient.protocol.desk import ServiceSetting
 from resilient.protocol.model import Config
@@ -155,6 +156,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     kill_timeout_s: float = Config().kill_timeout_s
     desk_path: str = ""
     services: dict[str, ServiceSetting] = {}
+    extras: installed.Extras = ()
 
 
 class Handover(msgspec.Struct, frozen=True):

@@ -10,13 +10,15 @@ Nothing is pickled.
 
 from __future__ import annotations
 
-from typing import Union
+import functools
 
 import msgspec
 
 from resilient.errors import ResilientError
-from resilient.protocol import events
-from resilient.protocol.events import Message as Message
+from resilient.protocol import installed
+from resilient.protocol.messages import FromAgent as FromAgent
+from resilient.protocol.messages import FromWorker as FromWorker
+from resilient.protocol.messages import Message as Message
 from resilient.protocol.model import ResumePoint, Worker
 
 MAX_MESSAGE_BYTES = 160_000
@@ -45,32 +47,32 @@ class WireError(ResilientError):
 # ---------------------------------------------------------------- worker -> agent
 
 
-class TrainsOn(Message, frozen=True):
+class TrainsOn(FromWorker, frozen=True):
     """Rank 0 describes its device and its back end, for the line at the start of a job."""
 
     description: str
 
 
-class HandlesStop(Message, frozen=True):
+class HandlesStop(FromWorker, frozen=True):
     """The script reacts to these signals by itself. It needs a `StopNotice`, and some time."""
 
     signums: tuple[int, ...]
 
 
-class CollectiveFound(Message, frozen=True):
+class CollectiveFound(FromWorker, frozen=True):
     """The answer to `FindCollective`: a name such as "all_reduce", or "" if none is known."""
 
     name: str
 
 
-class Imported(Message, frozen=True):
+class Imported(FromWorker, frozen=True):
     """The modules that the script has imported, and the environment variables that it has set."""
 
     modules: tuple[str, ...]
     environment: dict[str, str] = msgspec.field(default_factory=dict)
 
 
-class NetworkVariables(Message, frozen=True):
+class NetworkVariables(FromWorker, frozen=True):
     """The environment variables for the network that the script has set before its train function.
     The node test needs them."""
 
@@ -80,7 +82,7 @@ class NetworkVariables(Message, frozen=True):
 CACHE_VARIABLES = ("TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TRITON_HOME")
 
 
-class CacheVariables(Message, frozen=True):
+class CacheVariables(FromWorker, frozen=True):
     """The values that the script has given to `CACHE_VARIABLES` before its train function.
 
     Each value names a directory. The agent shares the files in it with other nodes.
@@ -89,7 +91,7 @@ class CacheVariables(Message, frozen=True):
     values: dict[str, str]
 
 
-class Renew(Message, frozen=True):
+class Renew(FromWorker, frozen=True):
     """This process ends now. Let a new one continue as the same worker, with these variables.
 
     The worker's end of its socket is attached, and then the files of `Handover.continuation`.
@@ -98,7 +100,7 @@ class Renew(Message, frozen=True):
     environment: dict[str, str]
 
 
-class ConnectToNextNode(Message, frozen=True):
+class ConnectToNextNode(FromWorker, frozen=True):
     """Open a connection to the peer page of this rank. The answer is `NextNode`."""
 
     generation: int
@@ -107,7 +109,7 @@ class ConnectToNextNode(Message, frozen=True):
 # ---------------------------------------------------------------- agent -> worker
 
 
-class Start(Message, frozen=True):
+class Start(FromAgent, frozen=True):
     """Enter this generation.
 
     If another process had the rank before, the progress page of that process is attached as a file
@@ -147,15 +149,16 @@ class Start(Message, frozen=True):
     node: int = 0
     rack: int = 0
     code: str = ""
+    extras: installed.Extras = ()
 
 
-class NextNode(Message, frozen=True):
+class NextNode(FromAgent, frozen=True):
     """The answer to `ConnectToNextNode`. The connection is attached, if there is one."""
 
     generation: int
 
 
-class LendRecords(Message, frozen=True):
+class LendRecords(FromAgent, frozen=True):
     """The attached page has small state of this step, which any rank may lack.
 
     `Start` or `Donate` follows.
@@ -164,7 +167,7 @@ class LendRecords(Message, frozen=True):
     step: int
 
 
-class Donate(Message, frozen=True):
+class Donate(FromAgent, frozen=True):
     """Send your part of the state to a rank of this generation, and continue to wait.
 
     An idle process gets this message, because the mesh has no place for it. It does not answer.
@@ -179,14 +182,14 @@ class Donate(Message, frozen=True):
     resume_point: ResumePoint
 
 
-class Abort(Message, frozen=True):
+class Abort(FromAgent, frozen=True):
     """Close all connections of this generation and of older ones, and leave the train function."""
 
     generation: int
     reason: str
 
 
-class Pause(Message, frozen=True):
+class Pause(FromAgent, frozen=True):
     """Abort this generation at the next point at which this loses no step.
 
     Attributes:
@@ -197,7 +200,7 @@ class Pause(Message, frozen=True):
     is_unfit: bool = False
 
 
-class LeaveRandom(Message, frozen=True):
+class LeaveRandom(FromAgent, frozen=True):
     """Write the small state of a rank, which may not have done so itself.
 
     It becomes a part of the checkpoint for which `Persist` follows. The progress page of
@@ -211,17 +214,17 @@ class LeaveRandom(Message, frozen=True):
     is_peer_page: bool = False
 
 
-class FindCollective(Message, frozen=True):
+class FindCollective(FromAgent, frozen=True):
     """The job hangs. Report which collective of this generation has begun but not ended."""
 
 
-class StopNotice(Message, frozen=True):
+class StopNotice(FromAgent, frozen=True):
     """The node was asked to stop by this signal, and waits for the script."""
 
     signum: int
 
 
-class MayPersist(Message, frozen=True):
+class MayPersist(FromAgent, frozen=True):
     """Allow or forbid checkpoints. They are forbidden while the lease of the node may have
     ended."""
 
@@ -244,24 +247,24 @@ class Rehearsal(msgspec.Struct, frozen=True):
     may_use_device: bool = False
 
 
-class Import(Message, frozen=True):
+class Import(FromAgent, frozen=True):
     """Import these modules while you wait, because the train function needs them. Then rehearse."""
 
     modules: tuple[str, ...]
     rehearsal: Rehearsal | None = None
 
 
-class ReturnFromMain(Message, frozen=True):
+class ReturnFromMain(FromAgent, frozen=True):
     """Every rank has finished, so return from the train function to the script."""
 
 
-class NextTraining(Message, frozen=True):
+class NextTraining(FromAgent, frozen=True):
     """The job of the next training has begun. These variables have its `WorkerSettings`."""
 
     environment: dict[str, str]
 
 
-class EndScript(Message, frozen=True):
+class EndScript(FromAgent, frozen=True):
     """The job has ended for another reason. Raise your own error again, or exit with this code.
 
     is_error_shown: another rank of the node prints the traceback of the same error.
@@ -272,49 +275,18 @@ class EndScript(Message, frozen=True):
     is_error_shown: bool = False
 
 
-FromWorker = Union[
-    events.WorkerReady,
-    events.WorkerJoined,
-    events.WorkerRestored,
-    events.WorkerStepped,
-    events.SizeFixed,
-    events.WorkerInterrupted,
-    events.WorkerFailed,
-    events.WorkerFinished,
-    events.Persisted,
-    events.TrainingAsked,
-    events.DrainRequested,
-    TrainsOn,
-    HandlesStop,
-    Imported,
-    NetworkVariables,
-    CacheVariables,
-    CollectiveFound,
-    Renew,
-    ConnectToNextNode,
-]
-FromAgent = Union[
-    Start,
-    NextNode,
-    LendRecords,
-    Donate,
-    Abort,
-    Pause,
-    LeaveRandom,
-    events.Persist,
-    events.ScanCheckpoints,
-    FindCollective,
-    MayPersist,
-    StopNotice,
-    ReturnFromMain,
-    NextTraining,
-    EndScript,
-    Import,
-]
-
 _encoder = msgspec.msgpack.Encoder()
-_from_worker = msgspec.msgpack.Decoder(FromWorker)
-_from_agent = msgspec.msgpack.Decoder(FromAgent)
+
+
+# The decoders cannot be built at import, because the messages of extensions import this module.
+@functools.cache
+def _from_worker() -> msgspec.msgpack.Decoder[FromWorker]:
+    return msgspec.msgpack.Decoder(installed.FromWorker)
+
+
+@functools.cache
+def _from_agent() -> msgspec.msgpack.Decoder[FromAgent]:
+    return msgspec.msgpack.Decoder(installed.FromAgent)
 
 
 def encode(message: Message) -> bytes:
@@ -332,7 +304,7 @@ def encode(message: Message) -> bytes:
 def decode_from_worker(data: bytes) -> FromWorker:
     """Return the message. Raise WireError if it is not one from a worker."""
     try:
-        return _from_worker.decode(data)
+        return _from_worker().decode(data)
     except msgspec.DecodeError as error:
         raise WireError(f"not a message from a worker: {error}") from None
 
@@ -340,6 +312,6 @@ def decode_from_worker(data: bytes) -> FromWorker:
 def decode_from_agent(data: bytes) -> FromAgent:
     """Return the message. Raise WireError if it is not one from an agent."""
     try:
-        return _from_agent.decode(data)
+        return _from_agent().decode(data)
     except msgspec.DecodeError as error:
         raise WireError(f"not a message from an agent: {error}") from None

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from resilient.protocol import installed
 from resilient.protocol.events import Event
 from resilient.protocol.wire import WireError
 from resilient_run.decisions.cluster.leader import Record
@@ -29,7 +30,7 @@ MAX_REPORTS_BYTES = 8 * 2**20
 into it."""
 _PLAIN, _COMPRESSED = b"1", b"2"
 
-Reports = tuple[tuple[int, Event], ...]
+Reports = tuple[tuple[int, installed.Event], ...]
 """Events, each with its number."""
 
 _encoder = msgspec.msgpack.Encoder()

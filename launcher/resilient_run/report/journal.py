@@ -26,7 +26,9 @@ from msgspec.structs import replace
 
 from resilient import migration
 from resilient.errors import ConfigError, UnsupportedFormat
-from resilient.protocol.events import Effect, Event, Message
+from resilient.protocol import installed
+from resilient.protocol.events import Event
+from resilient.protocol.messages import Message
 from resilient.protocol.model import Config, Fault, Outcome, Phase, Wait
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.job.failover import FailoverInputs
@@ -128,9 +130,9 @@ class Record(Struct, frozen=True, omit_defaults=True):
     """
 
     now_s: float = field(name="now")
-    event: Event | TookOver | InBucket | StepSeen | GaveUp
+    event: installed.Event | TookOver | InBucket | StepSeen | GaveUp
     phase: Phase | None
-    effects: tuple[Effect, ...]
+    effects: tuple[installed.Effect, ...]
     reason: str = ""
     faults: tuple[Fault, ...] = ()
     cause: Fault | None = None

@@ -53,6 +53,7 @@ from resilient.protocol.anomalies import (
     has_steps,
     joined_steps,
 )
+from resilient.protocol.messages import Message
 from resilient.protocol.model import (
     NEEDS_RANK,
     Fault,
@@ -577,7 +578,7 @@ class Summarizer:
 
     # ------------------------------------------------------------ machines
 
-    def _note_nodes(self, event: ev.Message, record: Record) -> None:
+    def _note_nodes(self, event: Message, record: Record) -> None:
         """Note which nodes the job has, and the evidence against them."""
         pauses = any(isinstance(effect, ev.PauseGeneration) for effect in record.effects)
         match event:
@@ -642,7 +643,7 @@ class Summarizer:
 
     # ------------------------------------------------------------ progress
 
-    def _note(self, event: ev.Message, record: Record) -> None:
+    def _note(self, event: Message, record: Record) -> None:
         """Note what an event says about the job, apart from its steps."""
         match event:
             case TookOver() if event.inputs.has_predecessor:
@@ -750,7 +751,7 @@ class Summarizer:
             if faults and faults[0].kind is FaultKind.NODE_LOST:
                 recovery.step = self.step
 
-    def _count_steps(self, event: ev.Message, now_s: float) -> None:
+    def _count_steps(self, event: Message, now_s: float) -> None:
         """Note the newest committed step and the newest step on disk."""
         on_disk = getattr(event, "persisted_step", None)
         if isinstance(event, ev.Persisted):
@@ -875,7 +876,7 @@ class Summarizer:
         entered = Generation(self.generation, self.world_size, now_s, plan.num_nodes)
         self.generations.setdefault((self.num_starts, self.generation), entered)
 
-    def _advance(self, event: ev.Message, record: Record) -> None:
+    def _advance(self, event: Message, record: Record) -> None:
         """Note the next phase of the recovery, or its end."""
         recovery = self.open
         if recovery is None:

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from msgspec import structs
 
 from resilient.protocol import events as ev
+from resilient.protocol import installed
 from resilient.protocol.activity import ServiceUse
 from resilient.protocol.anomalies import Suspicion
 from resilient.protocol.mesh.parallel import Parallel
@@ -182,6 +183,8 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
              Spans: _spans, type(None): st.none()}  # fmt: skip
     if hint in known:
         return known[hint]
+    if hint == installed.Extras:  # `_any` of a holder adds the values that belong to it
+        return st.just(())
     if hint is ev.Alike:
         copies = st.tuples(_any(StateCopy))
         groups = _spans.flatmap(
@@ -215,10 +218,10 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
     return st.builds(hint, **{f.name: _any(hints[f.name]) for f in structs.fields(hint)})
 
 
-_event = _any(ev.Event)
+_event = _any(installed.Event)
 _closed = _any(ch.Closed)
 _ordered = st.builds(
-    ch.Ordered, _number, _number, st.lists(_any(ev.Effect), max_size=5).map(tuple),
+    ch.Ordered, _number, _number, st.lists(_any(installed.Effect), max_size=5).map(tuple),
     st.dictionaries(_text, _number, max_size=3), st.booleans(),
 )  # fmt: skip
 _published = st.builds(
@@ -237,12 +240,12 @@ def test_any_report_comes_back(reports: Any) -> None:
     assert codec.decode_reports(codec.encode(reports)) == reports
 
 
-@pytest.mark.parametrize("kind", [*get_args(ev.Event), *get_args(ev.Effect)])
+@pytest.mark.parametrize("kind", [*get_args(installed.Event), *get_args(installed.Effect)])
 def test_every_kind_of_event_and_effect_comes_back(kind: Any) -> None:
     @settings(max_examples=10)
     @given(_any(kind))
     def comes_back(value: Any) -> None:
-        if kind in get_args(ev.Event):
+        if kind in get_args(installed.Event):
             told = ((7, value),)
             assert codec.decode_reports(codec.encode(told)) == told
         else:

@@ -15,6 +15,7 @@ import msgspec
 import torch
 
 from resilient.protocol import events as ev
+from resilient.protocol import installed
 from resilient.protocol.model import Copies, Plan
 from resilient.protocol.ranks import from_spans, iterate
 from resilient.protocol.resume_point import copies_of
@@ -62,7 +63,7 @@ class Run:
         """Return the copies of each rank that has sent such an event, also in a merged one."""
         found = []
         for record in (record for record in self.journal if event_of(record)["type"] == kind):
-            event = msgspec.convert(record["event"], ev.Event)
+            event = msgspec.convert(record["event"], installed.Event)
             if isinstance(event, ev.Alike):
                 groups = event.groups or [(span, event.event.state_copies) for span in event.ranks]
                 ranks = iterate(from_spans(event.ranks))

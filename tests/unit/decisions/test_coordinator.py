@@ -9,7 +9,7 @@ from msgspec import structs
 
 from resilient.errors import ConfigError
 from resilient.protocol import events as ev
-from resilient.protocol import resume_point
+from resilient.protocol import installed, resume_point
 from resilient.protocol.activity import ServiceUse
 from resilient.protocol.model import (
     Config,
@@ -111,7 +111,7 @@ def in_phase(phase: Phase, config: Config) -> Scenario:
 
 
 def test_every_cell_of_the_table_is_there() -> None:
-    events = set(ev.Event.__args__)
+    events = set(installed.Event.__args__)
     assert set(coordinator.TABLE) == events == set(EXAMPLES)
     for row in coordinator.TABLE.values():
         assert set(row) == set(Phase)

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
+from resilient.protocol import installed
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
     Config,
@@ -647,7 +648,7 @@ def test_what_happened_can_be_decided_again() -> None:
     world = stages_on_four_nodes()
     state, effects = coordinator.initial(world.config), []
     for now_s, event in world.events:
-        read = msgspec.json.decode(msgspec.json.encode(event), type=ev.Event)
+        read = msgspec.json.decode(msgspec.json.encode(event), type=installed.Event)
         decision = coordinator.step(state, read, now_s)
         state = decision.state
         effects += decision.effects

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from resilient.protocol import events as ev
-from resilient.protocol import wire
+from resilient.protocol import installed, wire
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
@@ -91,8 +91,8 @@ FROM_AGENT: list[wire.Message] = [
 
 
 def test_every_message_is_tried() -> None:
-    assert {type(m) for m in FROM_WORKER} == set(get_args(wire.FromWorker))
-    assert {type(m) for m in FROM_AGENT} == set(get_args(wire.FromAgent))
+    assert {type(m) for m in FROM_WORKER} == set(get_args(installed.FromWorker))
+    assert {type(m) for m in FROM_AGENT} == set(get_args(installed.FromAgent))
 
 
 @pytest.mark.parametrize("message", FROM_WORKER, ids=lambda m: type(m).__name__)
@@ -231,4 +231,4 @@ def test_every_effect_can_be_written_to_the_journal(effect: ev.Effect) -> None:
 
 
 def test_every_effect_is_tried() -> None:
-    assert {type(effect) for effect in EFFECTS} == set(ev.Effect.__args__)
+    assert {type(effect) for effect in EFFECTS} == set(installed.Effect.__args__)

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from resilient.protocol.events import Effect, Event, Message
+from resilient.protocol import installed
+from resilient.protocol.messages import Message
 from resilient.protocol.model import Fault, Outcome, Plan, Training
 from resilient_run.decisions.state import Durable
 
@@ -61,7 +62,7 @@ class Reported(Message, frozen=True):
     node: str
     incarnation: int
     number: int
-    event: Event
+    event: installed.Event
 
 
 class Published(Message, frozen=True):
@@ -98,7 +99,7 @@ class Ordered(Message, frozen=True):
 
     term: int
     number: int
-    effects: tuple[Effect, ...]
+    effects: tuple[installed.Effect, ...]
     incarnations: Mapping[str, int] = {}
     managed: bool = False
     replaces: int = 0

@@ -21,6 +21,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
+from resilient.protocol import installed
+from resilient.protocol.messages import Message
 from resilient.protocol.model import Member, Plan, ResumePoint, Update, Worker
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.liveness import MAX_SMALL_JOB, neighbours
@@ -107,7 +109,7 @@ class NodePlan(Struct, frozen=True, omit_defaults=True):
         return next((member.rank for member in self.members if member.worker == worker), None)
 
 
-class PlanPart(ev.Message, frozen=True, omit_defaults=True):
+class PlanPart(Message, frozen=True, omit_defaults=True):
     """The part of a `Published` for one node.
 
     Attributes:
@@ -124,7 +126,7 @@ class PlanPart(ev.Message, frozen=True, omit_defaults=True):
     contacts: tuple[ch.NodeArrived, ...] = ()
 
 
-class OrderPart(ev.Message, frozen=True, omit_defaults=True):
+class OrderPart(Message, frozen=True, omit_defaults=True):
     """The part of an `Ordered` for one node.
 
     Attributes:
@@ -135,7 +137,7 @@ class OrderPart(ev.Message, frozen=True, omit_defaults=True):
 
     term: int
     number: int
-    effects: tuple[ev.Effect, ...] = ()
+    effects: tuple[installed.Effect, ...] = ()
     incarnation: int | None = None
     announced: NodePlan | None = None
     contacts: tuple[ch.NodeArrived, ...] = ()

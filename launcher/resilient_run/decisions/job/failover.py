@@ -18,6 +18,7 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from resilient.protocol import events as ev
+from resilient.protocol import installed
 from resilient.protocol.model import (
     INSIDE,
     SIGKILL_STATUS,
@@ -83,7 +84,7 @@ class FailoverInputs(Struct, frozen=True):
 
     published: Published | None
     inventories: tuple[ev.NodeJoined, ...]
-    backlog: tuple[ev.Event, ...] = ()
+    backlog: tuple[installed.Event, ...] = ()
     newest_worker: int = -1
     managed: bool = False
     ended: tuple[Outcome, str] | None = None

@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Meta
 
 from resilient.errors import RendezvousClosed, RendezvousError, StaleGeneration
+from resilient.protocol import installed
 from resilient.protocol.events import Event
 from resilient.protocol.wire import WireError
 from resilient_run.decisions.cluster.leader import Record
@@ -59,7 +60,7 @@ _ARGUMENTS: dict[str, Any] = {
     "withdraw": tuple[_Count],  # the id of the request that has begun the campaign
     "resign": tuple[_Lease, int],
     "report": tuple[_Lease, codec.Reports],
-    "advise": tuple[_Lease, Event],
+    "advise": tuple[_Lease, installed.Event],
     "forget": tuple[_Lease, int],
     "write": tuple[_Lease, int, Record],
 }

@@ -1,0 +1,99 @@
+"""The base classes through which the kernel and the extensions define what processes exchange.
+
+An extension defines its messages in ext/NAME/messages.py, as subclasses of the classes here. It
+adds fields to a struct of the kernel with a subclass of `Extra`. Every process that decodes a
+message imports these modules, even if the extension is off. So they contain only data, and import
+only this package.
+"""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, get_args
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+
+class Message(Struct, frozen=True, tag=True):
+    """Base class of all messages. The name of the class is the `type` of the encoded message."""
+
+
+class Event(Message, frozen=True):
+    """Something that an agent has observed, and that the coordinator receives."""
+
+
+class Effect(Message, frozen=True):
+    """Something that the coordinator asks the agents to do."""
+
+
+class FromWorker(Message, frozen=True):
+    """A message that a worker may send to its agent. It may be an `Event`, too."""
+
+
+class FromAgent(Message, frozen=True):
+    """A message that an agent may send to a worker. It may be an `Effect`, too."""
+
+
+class HasExtras(Protocol):
+    """A frozen struct to which extensions may add fields."""
+
+    @property
+    def extras(self) -> tuple[Extra[Any], ...]: ...
+
+
+Holder = TypeVar("Holder", bound=HasExtras)
+
+
+class Extra(Struct, Generic[Holder], frozen=True, tag=True, omit_defaults=True):
+    """The fields that one extension adds to a struct of the kernel, which is called the *holder*.
+
+    Each field needs a default, so a holder has a value of every such class:
+
+        class Limits(Extra[Config], frozen=True):
+            max_skips: int = 10
+
+        config = Limits.update(config, max_skips=3)
+        assert Limits.of(config).max_skips == 3
+
+    A holder keeps only the values that differ from their defaults, sorted by the names of their
+    classes. So holders with equal values are equal, in whatever order these were set.
+    """
+
+    @classmethod
+    def of(cls, holder: Holder) -> Self:
+        """Return the value that the holder has."""
+        for extra in holder.extras:
+            if type(extra) is cls:
+                return extra
+        return _default(cls)  # type: ignore[no-any-return]
+
+    @classmethod
+    def update(cls, holder: Holder, /, **changes: object) -> Holder:
+        """Return the holder with other values for some fields of this class."""
+        return replace(cls.of(holder), **changes).into(holder)
+
+    def into(self, holder: Holder) -> Holder:
+        """Return the holder with this value in place of the one that it has."""
+        return replace(holder, extras=extras(*holder.extras, self))  # type: ignore[type-var]
+
+    @classmethod
+    def holders(cls) -> tuple[type, ...]:
+        """Return the structs to which this class adds fields, as in `Extra[Plan | Start]`."""
+        (holder,) = get_args(cls.__orig_bases__[0])  # type: ignore[attr-defined]
+        return get_args(holder) or (holder,)
+
+
+def extras(*values: Extra[Any]) -> tuple[Extra[Any], ...]:
+    """Return the field `extras` of a holder with these values. The last one of each class wins."""
+    by_name = {type(value).__name__: value for value in values}
+    ordered = (by_name[name] for name in sorted(by_name))
+    return tuple(value for value in ordered if value != _default(type(value)))
+
+
+@functools.cache
+def _default(kind: type) -> Any:
+    return kind()
