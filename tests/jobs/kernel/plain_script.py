@@ -1,7 +1,7 @@
-"""Trains with DDP or FSDP2, and uses no extension. Without RANK, it is the reference in plain torch.
+"""Trains with DDP or FSDP2, and uses no extension.
 
-The rank of the node with IS_DOOMED kills itself in one step, and waits for the loss of its node in a
-later one.
+The rank of the node with IS_DOOMED kills itself in one step, and waits for the loss of its node in
+a later one.
 """
 
 import os
