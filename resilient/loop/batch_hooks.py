@@ -398,7 +398,7 @@ class BatchHooks:
 
     def ask_in_tail(self) -> None:
         self._steps.check()
-        self._steps.allow_more_updates()
+        self._steps.strategy.allow_more_updates()
         self.progress()
 
     # ------------------------------------------------------------ batches
