@@ -34,10 +34,10 @@ from resilient.errors import (
 
 if TYPE_CHECKING:
     from resilient.api.job import Job
-    from resilient.ext.diloco.rounds import DiLoCo
+    from resilient.api.train import train
+    from resilient.ext.diloco.options import DiLoCo
     from resilient.ext.services.orders import Service
     from resilient.ext.services.versions import Versions, WeightVersion
-    from resilient.process.train import train
     from resilient.protocol.mesh.parallel import Parallel
     from resilient.state.objects.plain import State
     from resilient.state.objects.protectable import Protectable
@@ -76,7 +76,7 @@ __all__ = [
     "train",
 ]
 _MODULES = {
-    "DiLoCo": "resilient.ext.diloco.rounds",
+    "DiLoCo": "resilient.ext.diloco.options",
     "Job": "resilient.api.job",
     "Parallel": "resilient.protocol.mesh.parallel",
     "Protectable": "resilient.state.objects.protectable",
@@ -86,7 +86,7 @@ _MODULES = {
     "WeightVersion": "resilient.ext.services.versions",
     "launch": "resilient_run.commands.launch.local",
     "launch_on_ray": "resilient_run.commands.launch.on_ray",
-    "train": "resilient.process.train",
+    "train": "resilient.api.train",
 }
 """The module of each name that is imported when it is first used."""
 

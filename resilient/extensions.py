@@ -30,6 +30,11 @@ def installed(package: str) -> dict[str, ModuleType]:
     return {name: importlib.import_module(f"{package}.{name}") for name in found}
 
 
+def is_installed(name: str) -> bool:
+    """Return whether the library has the extension with this name."""
+    return name in installed(LIBRARY)
+
+
 def create(package: str, factory: str, *arguments: Any) -> list[Any]:
     """Call this factory of each extension that has it, and return the results that are not None."""
     modules = [module for module in installed(package).values() if hasattr(module, factory)]

@@ -150,7 +150,7 @@ def is_resilient_imported() -> bool:
     `sys.modules` cannot tell, because the launcher has imported the package for every script.
     """
     package = sys.modules["resilient"]
-    train = getattr(sys.modules.get("resilient.process.train"), "train", package)
+    train = getattr(sys.modules.get("resilient.api.train"), "train", package)
     return any(
         value is package or value is train
         for name, module in list(sys.modules.items())

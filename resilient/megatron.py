@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from resilient.process import program
+from resilient.api import program
 from resilient.stderr import say_directly
 
 

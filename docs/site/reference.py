@@ -50,7 +50,7 @@ ADAPTER_INTRODUCTION = """\
 You need these names only to [write an adapter](../frameworks/adapters.md) for a framework."""
 
 API = (
-    ("resilient/process/train.py", "train", "resilient.train"),
+    ("resilient/api/train.py", "train", "resilient.train"),
     ("resilient/api/job.py", "Job", "resilient.Job"),
     ("resilient/data/loader.py", "JobLoader", "The loader"),
     ("resilient/state/objects/plain.py", "State", "resilient.State"),

@@ -63,6 +63,7 @@ class AgentConnection(Protocol):
     def defer_exits(self) -> None: ...
     def abort(self, generation: int) -> None: ...
     def is_aborted(self, generation: int) -> bool: ...
+    def has_order(self) -> bool: ...
     def wait_abort(self, generation: int, timeout_s: float) -> bool: ...
     def call_at_abort(self, call: Callable[[], None] | None) -> None: ...
 
@@ -94,6 +95,9 @@ class NoAgent:
     def is_aborted(self, generation: int) -> bool:
         return False
 
+    def has_order(self) -> bool:
+        return False
+
     def wait_abort(self, generation: int, timeout_s: float) -> bool:
         return False
 
@@ -113,6 +117,7 @@ class ProcessContext:
             job began. The default size of the global batch follows from it.
         first_call: the values of the first call of the train function, also in an earlier start.
         options: the arguments of `@resilient.train` that turn on an extension.
+        script: the train function and its arguments. None without an agent.
         extensions: the `WorkerExtension`s that are on, in the order of their hooks.
         exact, parallel: the arguments of `@resilient.train`. `parallel` also stands for `mesh=`.
         has_result: the train function has returned something else than None.
@@ -140,6 +145,7 @@ class ProcessContext:
     first_world_size: int = 1
     first_call: FirstCall = field(default_factory=FirstCall)
     options: ByType = field(default_factory=ByType)
+    script: tuple[Callable[..., Any], dict[str, Any]] | None = None
     extensions: ByType = field(init=False)
     exact: bool = False
     parallel: Parallel | None = None

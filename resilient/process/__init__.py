@@ -1,1 +1,1 @@
-"""The life of a training process, which follows its agent's orders. Begin to read at train.py."""
+"""The life of a training process, which follows its agent's orders. Begin to read at worker.py."""

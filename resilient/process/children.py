@@ -8,8 +8,7 @@ worker. So they get these things with the data that `multiprocessing` sends to e
 * the signal on which they write their stacks;
 * the place at which they note their pids, so that the agent can free their shared memory.
 
-They get the code version in the same way (ext/updates/loading.py). They stay in the process group of the
-worker, which is killed when the worker ends.
+They stay in the process group of the worker, which is killed when the worker ends.
 
 The module imports no torch, because each of these processes imports it.
 """
@@ -27,7 +26,6 @@ from multiprocessing.process import BaseProcess
 from typing import Any
 
 from resilient.errors import ConfigError
-from resilient.ext.updates.loading import ChildStart
 from resilient.patches import around, patch
 from resilient.protocol.startup import PID_MARK
 from resilient.stderr import say_directly
@@ -40,6 +38,16 @@ _NEEDS_GUARD = (
     "a data worker or another process of multiprocessing imports the script, which then calls the "
     'train function again: put this call under `if __name__ == "__main__":`'
 )
+
+
+class ChildStart:
+    """An argument for a child process, which calls a function there when it is unpickled."""
+
+    def __init__(self, function: Callable[..., None], *arguments: Any) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
 
 
 def begin(directory: str, variables: Collection[str], stacks_fd: int, stacks_signal: int) -> None:

@@ -18,14 +18,12 @@ from msgspec.structs import replace
 
 from resilient.devices import groups, nccl
 from resilient.devices.device import chain
-from resilient.errors import CheckpointCorrupt, CheckpointError
-from resilient.ext.services.waiting import service_of
+from resilient.errors import CheckpointError
 from resilient.gradients import allreduce
 from resilient.imports import user_line
 from resilient.loop import votes
-from resilient.outages import outage_of
 from resilient.patches import around, patch
-from resilient.protocol.model import BadBatch, BadCheckpoint, ErrorInfo, Harm
+from resilient.protocol.model import BadBatch, ErrorInfo, Harm
 from resilient.state.moving import transfer
 from resilient.stderr import shortened
 from resilient.torch_private import gloo, waits
@@ -63,20 +61,19 @@ def describe(
         _encodable(text),
         harm,
         reentered,
-        service=service_of(error),
         exit_code=exit_code_of(error.__context__),
-        checkpoint=bad_checkpoint_of(error),
-        outage=outage_of(error) if harm is Harm.NONE else "",
         batch=batch and replace(batch, samples=_encodable(batch.samples[:MAX_TEXT_CHARS])),
     )
 
 
-def bad_checkpoint_of(error: BaseException | None) -> BadCheckpoint | None:
-    """Return the checkpoint on disk that has caused the error, or None."""
-    if not isinstance(error, CheckpointError) or not error.is_on_disk:
-        return None
-    problem = _encodable(str(error)[:_MAX_NAME_CHARS])
-    return BadCheckpoint(error.step or 0, problem, isinstance(error, CheckpointCorrupt))
+def is_of_checkpoint(error: BaseException | None) -> bool:
+    """Return whether a stored checkpoint has caused the error, and not the script."""
+    return isinstance(error, CheckpointError) and error.is_on_disk
+
+
+def short_text(error: BaseException) -> str:
+    """Return the message of an error in a form that a report can hold."""
+    return _encodable(str(error)[:_MAX_NAME_CHARS])
 
 
 def exit_code_of(error: BaseException | None) -> int:
@@ -113,8 +110,6 @@ def is_in_collective(error: BaseException, has_lost_connection: bool) -> bool:
             counts as the error of a collective. The traceback alone does not always show this, for
             example if `work.wait()` or the autograd engine raises the error in C++.
     """
-    if service_of(error):  # a service may be reached through a process group of its own
-        return False
     if isinstance(error, torch.distributed.DistError) or nccl.is_failure(error):
         return True
     if not isinstance(error, RuntimeError):

@@ -31,16 +31,15 @@ from typing import Any
 import msgspec
 
 from resilient.errors import Interrupted
-from resilient.ext.updates.loading import CODE
 from resilient.loop.context import ProcessContext
 from resilient.notices import warn
 from resilient.process import preamble
 from resilient.process.agent_client import AgentClient
+from resilient.process.extension import Successor, WorkerExtension
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.node_memory.images import ImageKind
 from resilient.protocol.page import Page
-from resilient.protocol.startup import CODE_VERSION
 from resilient.state.copies.held_image import HeldImage
 from resilient.state.encoding import decode, encode
 from resilient.state.small_state.rng import Generators
@@ -83,9 +82,12 @@ def start_again(
         context.check(order.generation)
         client.page.progress()
 
-    # The seed of the preamble may depend on its rank, and on its code.
-    is_stale = preamble.is_stale(order) or order.code not in ("", CODE.digest)
-    generators = None if is_stale else context.first_random_state
+    # The seed of the preamble may depend on its rank.
+    generators = None if preamble.is_stale(order) else context.first_random_state
+    successor = Successor(dict(order.environment), generators)
+    for extension in context.extensions.all(WorkerExtension):
+        extension.prepare_successor(order, successor)
+    generators = successor.generators
     with contextlib.ExitStack() as files:
         try:
             last_step = order.resume_point.step  # the parts of older steps may be needed, too
@@ -121,8 +123,7 @@ def start_again(
             with contextlib.suppress(Exception):  # the disk may be full
                 stream.flush()
         pages = [] if predecessor is None else [predecessor.fd]
-        variables = order.environment | {CODE_VERSION: order.code}
-        client.ask_for_new_process(variables, [file.fileno(), image_fd, *pages])
+        client.ask_for_new_process(successor.environment, [file.fileno(), image_fd, *pages])
         os._exit(os.EX_TEMPFAIL)  # the agent reports this status only if it cannot fork
 
 

@@ -33,8 +33,9 @@ from resilient import imports, notices
 from resilient.checks import suspicions
 from resilient.devices import nccl
 from resilient.ext.arena.node_arenas import NodeArenas
+from resilient.ext.trainings.jobs import SEQUENCE
 from resilient.ext.trainings.sequence import Trainings
-from resilient.process import train
+from resilient.process import worker
 from resilient.process.agent_client import AgentClient
 from resilient.process.watcher import Watcher
 from resilient.protocol import startup
@@ -222,7 +223,7 @@ class Lives:
         os.environ.update(order["environment"] | startup.as_variable(handover))
         suspicions.clear()
         notices.given.clear()
-        train._trainings = Trainings()
+        SEQUENCE.trainings, SEQUENCE.must_stop, worker._running = Trainings(), False, None
         self._is_dead, self._copies.is_late, self._copies.num_races = False, order["is_late"], 0
         actions = {"let_copies_run": self._copies.settle_after_write}
         if order["has_fault"]:

@@ -51,7 +51,7 @@ PRELOADED_MODULES = (
 )
 
 ON_EACH_STACK = (
-    *("resilient_run.commands.run", "resilient_run.zygote.bootstrap", "resilient.process.train"),
+    *("resilient_run.commands.run", "resilient_run.zygote.bootstrap", "resilient.api.train"),
     *("torch._dynamo.eval_frame", "torch.cuda", "torch.mtia", "torch.xpu"),
 )
 """`torch.manual_seed` formats its call stack, so each rank would read these large files."""

@@ -10,8 +10,8 @@ import runpy
 import sys
 from functools import partial
 
+from resilient.api import program
 from resilient.imports import find_main_spec, imports_resilient
-from resilient.process import program
 
 
 def main() -> None:

@@ -113,7 +113,7 @@ def _watch_preamble(handover: startup.Handover) -> None:
     from resilient.process import preamble, unseeded
 
     def wait() -> None:
-        from resilient.process.train import wait_for_rank
+        from resilient.process.run import wait_for_rank
 
         wait_for_rank()
 
@@ -254,7 +254,7 @@ def _run_script(launch: Launch, handover: startup.Handover) -> int:
     try:
         _begin_code(launch, handover)
         if (failure := _execute(launch, handover)) is not None:
-            from resilient.process.train import outlast_preamble
+            from resilient.process.run import outlast_preamble
 
             outlast_preamble(failure)
         return 0
@@ -291,7 +291,7 @@ def _execute(launch: Launch, handover: startup.Handover) -> Exception | None:
         execute = _prepare(launch, handover.local_rank)
         set_process_title(title_of_rank(int(rank)) if rank else f"spare: {' '.join(sys.argv)}")
         if startup.read_settings().adapts:
-            from resilient.process import program
+            from resilient.api import program
 
             program.run(execute)
         else:

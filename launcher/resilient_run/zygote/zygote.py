@@ -70,7 +70,7 @@ DEFAULT_PRELOAD = (
     "encodings.idna",  # for the first name of a host
     "pdb",  # each worker patches it
     "resilient.process.first_step",
-    "resilient.process.program",
+    "resilient.api.program",
 )
 WRITER_MODULE = "resilient_run.helpers.writer_process"
 NODE_TEST_MODULE = "resilient_run.ext.machines.node_testing.program"

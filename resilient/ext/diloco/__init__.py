@@ -1,3 +1,22 @@
 """Lets groups of ranks exchange their parameters only after each round of many steps.
-Begin to read at __init__.py.
+Begin to read at rounds.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from resilient.ext.diloco.options import DiLoCo
+
+if TYPE_CHECKING:
+    from resilient.loop.call import TrainCall
+    from resilient.loop.extension import CallExtension
+
+
+def call_extension(call: TrainCall) -> CallExtension | None:
+    options = call.context.options.get(DiLoCo)
+    if options is None or call.is_rehearsal:  # DDP warms up the same kernels
+        return None
+    from resilient.ext.diloco.call import DiLoCoCall
+
+    return DiLoCoCall(call, options)

@@ -9,7 +9,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
-from resilient.ext.diloco.rounds import DiLoCo, Rounds
+from resilient.ext.diloco.options import DiLoCo
+from resilient.ext.diloco.rounds import Rounds
 from resilient.gradients.averaging import CustomAveraging
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects

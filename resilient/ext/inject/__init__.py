@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
+    from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
+    from resilient.process.extension import WorkerExtension
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
@@ -22,3 +24,9 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
 
         parts.append(RecordedCall(call, call.context.trial))
     return tuple(parts)
+
+
+def worker_extension(context: ProcessContext) -> WorkerExtension:
+    from resilient.ext.inject.worker import InjectWorker
+
+    return InjectWorker(context)

@@ -41,7 +41,7 @@ from resilient.ext.inject.recorder import Recorder, simplify_layers
 from resilient.frameworks import fabric
 from resilient.loop.epochs import AlreadyReturned
 from resilient.patches import patch
-from resilient.protocol.check_records import TRIAL_SEED, TrialRun
+from resilient.protocol.check_records import TRIAL_SEED, TrialRun, read_trial
 from resilient.setup.build import modules_in
 from resilient.state.gather import broadcast
 from resilient.state.objects.nested import with_nested
@@ -52,8 +52,10 @@ from resilient.torch_private import ddp
 _REBUILDING = ("rebuild", "max_batch_size", "whole_batches", "equal_batches")
 
 
-def divert(trial: TrialRun, function: Callable[[Any], object], init_process_group: bool) -> None:
+def divert(function: Callable[[Any], object], init_process_group: bool) -> None:
     """Prepare this process for its trial. For plain torch, call the train function and exit."""
+    trial = read_trial()
+    assert trial is not None
     if trial.is_simplified:
         simplify_layers()
     if not trial.is_plain:

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
+    from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
+    from resilient.process.extension import WorkerExtension
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
@@ -17,3 +19,11 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
 
     skipping = Skipping(call)
     return skipping, Anomalies(call, skipping)
+
+
+def worker_extension(context: ProcessContext) -> WorkerExtension | None:
+    if not context.client.has_agent:
+        return None
+    from resilient.ext.nan.worker import NanWorker
+
+    return NanWorker(context)

@@ -1,3 +1,19 @@
 """Lets a spare run the train function once, so that it is warm when it gets a rank.
 Begin to read at rehearsal.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient.loop.context import ProcessContext
+    from resilient.process.extension import WorkerExtension
+
+
+def worker_extension(context: ProcessContext) -> WorkerExtension | None:
+    if not context.client.has_agent:
+        return None
+    from resilient.ext.rehearsal.worker import RehearsalWorker
+
+    return RehearsalWorker(context)

@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
+    from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
+    from resilient.process.extension import WorkerExtension
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
@@ -16,3 +18,11 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
     from resilient.ext.script_checks.evidence.recomputation import Evidence
 
     return (CheckedCall(call),) if call.is_rehearsal else (Evidence(call), CheckedCall(call))
+
+
+def worker_extension(context: ProcessContext) -> WorkerExtension | None:
+    if not context.client.has_agent:
+        return None
+    from resilient.ext.script_checks.worker import ScriptChecksWorker
+
+    return ScriptChecksWorker(context)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from resilient.ext.script_checks.reads import OtherReads
 from resilient.ext.script_checks.script import ScriptChecks
-from resilient.ext.script_checks.unsaved.variables import GlobalVariables
+from resilient.ext.script_checks.worker import ScriptChecksWorker
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
 from resilient.state.manifest import Mesh
@@ -19,7 +19,8 @@ class CheckedCall(CallExtension):
 
     def __init__(self, call: TrainCall) -> None:
         self._call = call
-        self.global_variables: GlobalVariables | None = None
+        of_worker = call.context.extensions.get(ScriptChecksWorker)
+        self.global_variables = None if of_worker is None else of_worker.global_variables
         self._checks: ScriptChecks | None = None
         self._other_reads: OtherReads | None = None
 

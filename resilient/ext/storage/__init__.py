@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
+    from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
+    from resilient.process.extension import WorkerExtension
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...] | None:
@@ -18,3 +20,11 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...] | None:
     from resilient.ext.storage.final_weights import FinalWeights
 
     return StoredCall(call, options), FinalWeights(call)
+
+
+def worker_extension(context: ProcessContext) -> WorkerExtension | None:
+    if not context.client.has_agent:
+        return None
+    from resilient.ext.storage.worker import StorageWorker
+
+    return StorageWorker(context)

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
+    from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
+    from resilient.process.extension import WorkerExtension
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
@@ -24,3 +26,11 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
     if point.probation is not None:
         parts.append(Probation(call))
     return tuple(parts)
+
+
+def worker_extension(context: ProcessContext) -> WorkerExtension | None:
+    if not context.client.has_agent:
+        return None
+    from resilient.ext.updates.worker import UpdatesWorker
+
+    return UpdatesWorker(context)

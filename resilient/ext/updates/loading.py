@@ -48,6 +48,7 @@ from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_f
 from resilient.imports import is_library
 from resilient.notices import warn
 from resilient.patches import around, patch
+from resilient.process.children import ChildStart
 
 NOT_KEPT = "# resilient: read from disk"
 _ADVICE = f"If the script writes this file, give it the line `{NOT_KEPT}`"
@@ -421,16 +422,6 @@ class ProcessCode:
 
 
 CODE = ProcessCode()
-
-
-class ChildStart:
-    """An argument for a child process, which calls a function there when it is unpickled."""
-
-    def __init__(self, function: Callable[..., None], *arguments: Any) -> None:
-        self._call = function, arguments
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return self._call
 
 
 def _begin_in_child(*arguments: Any) -> None:

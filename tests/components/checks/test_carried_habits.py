@@ -582,7 +582,7 @@ def _run(script) -> None:
 def test_a_habit_is_refused_suspected_or_accepted(script, request):
     suspicions.clear()
     request.addfinalizer(suspicions.clear)
-    run = FunctionType(_run.__code__, {"__name__": "resilient.process.train", "FakeJob": FakeJob})
+    run = FunctionType(_run.__code__, {"__name__": "resilient.api.train", "FakeJob": FakeJob})
     with pytest.raises(Checked) as checked:
         run(script)
     found = checked.value.args[0]

@@ -44,6 +44,6 @@ def _call(function, names):
 
 
 def test_only_what_the_steps_collect_for_later_code_is_found():
-    call = FunctionType(_call.__code__, {"__name__": "resilient.process.train"})
+    call = FunctionType(_call.__code__, {"__name__": "resilient.api.train"})
     names = ["DURATIONS", "HOOKED", "PREDICTIONS", "RECENT", "SHOWN", "trainer.summed", "other"]
     assert call(epochs, names) == ["HOOKED", "trainer.summed"]

@@ -6,7 +6,7 @@ program unchanged, and lets it start `resilient-run --adapt` in place of torchru
     resilient adapt                 command.py passes signals on, and chooses the exit code
       llamafactory-cli train        startup/sitecustomize.py runs first in each of its Pythons
         torchrun                    stand_in.py takes the place of its function `run`
-          resilient-run --adapt     resilient/process/program.py runs in each worker
+          resilient-run --adapt     resilient/api/program.py runs in each worker
 
 So the job inherits all that torchrun would inherit: the environment, the working directory, the
 streams, the limits and the interpreter.

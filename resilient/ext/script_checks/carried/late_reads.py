@@ -59,7 +59,7 @@ def _loops_behind(frame: FrameType, sources: ParsedFiles) -> tuple[ast.stmt | No
     """Return the innermost loop that runs, and the code of the outer loops that contains it."""
     stack = (its for its, _ in traceback.walk_stack(frame))
     frames = itertools.takewhile(
-        lambda its: its.f_globals.get("__name__") != "resilient.process.train", stack
+        lambda its: its.f_globals.get("__name__") != "resilient.api.train", stack
     )
     steps: ast.stmt | None = None
     around: list[ast.stmt] = []

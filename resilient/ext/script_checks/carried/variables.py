@@ -550,7 +550,7 @@ class CarriedVariables:
 
 
 def _is_in_train_function(frame: FrameType) -> bool:
-    return frame.f_globals.get("__name__") != "resilient.process.train"
+    return frame.f_globals.get("__name__") != "resilient.api.train"
 
 
 def _part_of(parts: dict[Any, Any], key: str) -> Any:

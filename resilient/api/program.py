@@ -2,8 +2,7 @@
 
 The program has no `Job`. So each adapter watches its framework from the import on, and calls
 `job.adapt` when a trainer begins to train. A main module cannot run twice in one process, so every
-rank gets a new process after a fault. Each further trainer begins a further training; see
-trainings.py.
+rank gets a new process after a fault. Each further trainer begins a further training.
 """
 
 from __future__ import annotations
@@ -13,13 +12,16 @@ from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from resilient import extensions
 from resilient.adapter import Program
 from resilient.adapter import registry as adapters
-from resilient.api.job import call_of
-from resilient.ext.trainings.calls import Call
+from resilient.api.job import Job, call_of
+from resilient.api.train import train
+from resilient.errors import ConfigError
+from resilient.loop.epochs import AlreadyReturned
 from resilient.notices import warn
 from resilient.process import failure
-from resilient.process.train import job_of_trainer, train
+from resilient.protocol.check_records import read_trial
 
 
 def run(execute: Callable[[], object]) -> None:
@@ -53,8 +55,17 @@ class _Trainers:
         self._has_begun = False
 
     def adapt(self, trainer: Any, settings: Mapping[str, Any]) -> None:
-        call = Call.of(type(trainer).__name__, settings)
-        self._job = job_of_trainer(self._job, call, is_first=not self._has_begun)
+        if self._has_begun and read_trial() is not None:
+            raise AlreadyReturned  # `resilient check` compares only the first training
+        if extensions.is_installed("trainings"):
+            from resilient.ext.trainings.calls import Call
+            from resilient.ext.trainings.jobs import SEQUENCE
+
+            described = Call.of(type(trainer).__name__, settings)
+            if call := SEQUENCE.begin_trainer(described, is_first=not self._has_begun):
+                self._job = Job(call)
+        elif self._has_begun:
+            raise ConfigError("the program has a second trainer, but the job can run only one")
         self._has_begun = True
         self._job.adapt(trainer)
 

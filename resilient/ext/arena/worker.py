@@ -1,0 +1,53 @@
+"""Binds the arena to the device of a worker, and shares what deferred initialization has recorded."""
+
+from __future__ import annotations
+
+import torch
+import torch.distributed as dist
+
+from resilient.ext.arena import fills
+from resilient.ext.arena.call import DeferredInitialization
+from resilient.loop.call import TrainCall
+from resilient.loop.context import ProcessContext
+from resilient.process.extension import WorkerExtension
+from resilient.process.process import connect
+from resilient.protocol import wire
+from resilient.protocol.page import Page
+from resilient.torch_private.names import FILLS
+
+
+class ArenaWorker(WorkerExtension):
+    def __init__(self, context: ProcessContext) -> None:
+        super().__init__(context)
+        self._is_new = False  # this process has never been in a generation
+
+    def open(self) -> None:
+        process, arena = connect(), self.context.protected.context.arena
+        assert process is not None
+        if process.watcher is not None and process.device is None:
+            fills.try_out()
+        if arena is not None:  # objects of the script may lie in it after the training
+            process.leftovers.callback(arena.close)
+
+    def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
+        self._is_new = self.context.device is None and not dist.is_initialized()
+
+    def take_device(self, device: torch.device, local_rank: int) -> None:
+        state = self.context.protected.context
+        if state.arena is not None and not state.arena.serve(device, local_rank):
+            state.arena = None
+
+    def before_groups(self, store: dist.Store) -> None:
+        fills.offer_record(store, self.context.fill_record)
+
+    def after_groups(self, store: dist.Store, start: wire.Start) -> None:
+        if start.resume_point.step and self._is_new:
+            self.context.fill_record = fills.fetch_record(store)
+
+    def begin_call(self, call: TrainCall) -> None:
+        if FILLS.is_usable():
+            call.extensions[DeferredInitialization].fills.begin()
+
+    def distrust_device(self) -> None:
+        if (arena := self.context.protected.context.arena) is not None:
+            arena.distrust()

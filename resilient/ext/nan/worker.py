@@ -1,0 +1,20 @@
+"""Explains the NameError of a script whose loop has had no step, because all were skipped."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from resilient.ext.nan import roll_backs
+from resilient.process.extension import Failure, WorkerExtension
+from resilient.protocol.model import (
+    ErrorInfo,
+)
+
+
+class NanWorker(WorkerExtension):
+    def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
+        call, context = failed.call, self.context
+        if isinstance(failed.error, NameError) and call and call.steps.follows_empty_pass:
+            empty = roll_backs.describe_empty_pass(context.protected, context.checkpoints)
+            return replace(info, empty_pass=empty)
+        return info

@@ -1,0 +1,27 @@
+"""Tells the leader that an error has come from a storage or a connection outside of the job."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from resilient.outages import outage_of
+from resilient.process import (
+    failure,
+)
+from resilient.process.extension import Failure, Origin, WorkerExtension
+from resilient.protocol.model import (
+    ErrorInfo,
+    Harm,
+)
+
+
+class OutagesWorker(WorkerExtension):
+    def origin_of(self, error: BaseException) -> Origin:
+        return Origin.ENVIRONMENT if outage_of(error) else Origin.PROCESS
+
+    def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
+        # While a rank joins, its only connections lead to the other ranks and to the checkpoints.
+        is_within_job = failed.is_joining and not failure.is_of_checkpoint(failed.error)
+        if failed.harm is not Harm.NONE or is_within_job:
+            return info
+        return replace(info, outage=outage_of(failed.error))

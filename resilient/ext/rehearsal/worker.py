@@ -1,0 +1,59 @@
+"""Starts a rehearsal in a waiting worker, and drops what does not fit the rank that it gets."""
+
+from __future__ import annotations
+
+import functools
+
+import torch.distributed as dist
+
+from resilient.checks import suspicions
+from resilient.ext.rehearsal.rehearsal import Rehearsed, rehearse
+from resilient.loop.call import TrainCall
+from resilient.loop.context import ProcessContext
+from resilient.notices import warn
+from resilient.process import (
+    worker,
+)
+from resilient.process.agent_client import Order
+from resilient.process.extension import WorkerExtension
+from resilient.process.training import new_state
+from resilient.protocol import wire
+from resilient.protocol.activity import Activity
+from resilient.protocol.page import Page
+from resilient.torch_private.names import REHEARSAL
+
+
+class RehearsalWorker(WorkerExtension):
+    def __init__(self, context: ProcessContext) -> None:
+        super().__init__(context)
+        self._rehearsed: Rehearsed | None = None  # until this process joins a generation
+
+    def carry_out(self, order: Order, page: Page | None) -> None:
+        if isinstance(order, wire.Import) and order.rehearsal is not None:
+            self._rehearse(order.rehearsal)
+
+    def needs_new_process(self, start: wire.Start) -> bool:
+        return self._rehearsed is not None and self._rehearsed.has_other_device(start)
+
+    def after_groups(self, store: dist.Store, start: wire.Start) -> None:
+        if self._rehearsed is not None:
+            self._rehearsed.forget_other_stage(start)
+            self._rehearsed = None
+
+    def _rehearse(self, order: wire.Rehearsal) -> None:
+        """Rehearse, unless this process has had a rank, or has something else to do."""
+        context, running = self.context, worker.running()
+        assert running is not None
+        if not running.training.init_process_group:
+            warn("no rehearsal", "--rehearse has no effect with init_process_group=False")
+        elif running.rank < 0 and not context.client.has_order() and REHEARSAL.is_usable():
+            running.caller.has_entered = True
+            context.page.act(Activity.REHEARSING)
+
+            def function(call: TrainCall) -> None:
+                running.caller.call(call, running.extensions)
+
+            state = functools.partial(new_state, exact=context.exact, parallel=None)
+            self._rehearsed = rehearse(function, order, context.client.has_order, state, context)
+            suspicions.clear()  # they are not about the real training
+            context.page.act(Activity.WAITING)

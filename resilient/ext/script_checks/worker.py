@@ -1,0 +1,26 @@
+"""Keeps the suspicions of a job for its next start, or forgets them if the training has finished."""
+
+from __future__ import annotations
+
+from resilient.ext.script_checks.evidence import recomputation
+from resilient.ext.script_checks.unsaved.variables import GlobalVariables
+from resilient.loop.context import ProcessContext
+from resilient.process.extension import WorkerExtension
+
+
+class ScriptChecksWorker(WorkerExtension):
+    """The checks of one training.
+
+    Attributes:
+        global_variables: those of the script, which a recovery compares.
+    """
+
+    def __init__(self, context: ProcessContext) -> None:
+        super().__init__(context)
+        self.global_variables = GlobalVariables(*context.script) if context.script else None
+
+    def close(self, rank: int, *, has_finished: bool) -> None:
+        if has_finished:
+            recomputation.end_training(self.context, rank)
+        else:
+            recomputation.keep_for_next_start(self.context)

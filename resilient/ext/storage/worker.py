@@ -1,0 +1,179 @@
+"""Carries out the orders for checkpoints on disk while a worker is in no generation."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from resilient.errors import (
+    CheckpointCorrupt,
+    CheckpointError,
+)
+from resilient.ext.storage import checkpoint_writer, starts
+from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name
+from resilient.ext.storage.checkpoint_reader import step_to_resume
+from resilient.outages import outage_of
+from resilient.process import (
+    failure,
+)
+from resilient.process.agent_client import Order
+from resilient.process.extension import Failure, WorkerExtension
+from resilient.protocol import events as ev
+from resilient.protocol import wire
+from resilient.protocol.activity import Activity
+from resilient.protocol.model import (
+    BadCheckpoint,
+    ErrorInfo,
+    ResumeKind,
+)
+from resilient.protocol.page import Page
+from resilient.state.small_state.record import by_sections, record_of
+
+WRITER_WAIT_S = 30.0
+"""How long the search for the newest checkpoint waits for one that is being written."""
+
+
+class StorageWorker(WorkerExtension):
+    def open(self) -> None:
+        if (checkpoints := self.context.checkpoints) is not None:
+            self.context.protected.context.checkpoint_directory = checkpoints.directory
+            with suppress(CheckpointError):  # rank 0 reports it if the job is to begin at step 0
+                self._find_checkpoint()
+
+    def describe_worker(self, report: ev.WorkerReady) -> ev.WorkerReady:
+        return replace(report, persisted_step=self._persisted_step())
+
+    def carry_out(self, order: Order, page: Page | None) -> None:
+        if isinstance(order, wire.LeaveRandom):
+            self._leave_records(order, page)
+        elif isinstance(order, ev.Persist):
+            self._persist(order)
+        elif isinstance(order, ev.ScanCheckpoints):
+            self._report_checkpoint(order)
+
+    def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
+        """Check that the job may begin, or complete a checkpoint that a dead rank has left."""
+        checkpoints, point = self.context.checkpoints, start.resume_point
+        if checkpoints is None:
+            return
+        self.context.protected.context.start_id = start.seed
+        if point.precautions.spike:  # no checkpoint may appear after the newer ones are set aside
+            self.context.protected.context.wait_for_writer()
+        if (self._persisted_step() or 0) > point.step:  # the job has given that checkpoint up
+            self.context.page.set_persisted(-1)
+        if point.kind is ResumeKind.INITIAL and start.rank == 0:
+            if not point.precautions.running_recomputation:
+                starts.check_beginning(checkpoints)
+        elif point.kind is ResumeKind.MEMORY and checkpoints.is_regular:
+            copies = self.context.protected.context.memory_checkpoints
+            turn = None if copies is None else copies.memory.disk_turn
+            timed = turn.step if turn is not None and turn.step <= point.step else 0
+            due = max(checkpoints.newest_regular(point.step), timed)
+            if due > (self._persisted_step() or 0) and predecessor is not None:
+                self._write_records(due, predecessor.all_kept(due))
+                stored = self.context.protected.rank_state.stored(due, start.local_rank)
+                self._write_records(due, stored, replaces=False)
+
+    def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
+        error = failed.error
+        if not isinstance(error, CheckpointError) or not error.is_on_disk:
+            return info
+        problem, is_damaged = failure.short_text(error), isinstance(error, CheckpointCorrupt)
+        return replace(info, checkpoint=BadCheckpoint(error.step or 0, problem, is_damaged))
+
+    def close(self, rank: int, *, has_finished: bool) -> None:
+        if has_finished and self.context.checkpoints is not None and rank == 0:
+            starts.finish(self.context.checkpoints, self.context.step)
+
+    def _find_checkpoint(
+        self, damaged_steps: tuple[int, ...] = (), last_step: int | None = None
+    ) -> int | None:
+        """Return the step of the checkpoint from which the job would continue, and write it to the
+        page. This only lists the directory.
+
+        Raises:
+            CheckpointUnreadable: the directory cannot be read.
+        """
+        checkpoints = self.context.checkpoints
+        step = (
+            None if checkpoints is None else step_to_resume(checkpoints, damaged_steps, last_step)
+        )
+        if step is not None:
+            self.context.page.set_persisted(step)
+        return step
+
+    def _report_checkpoint(self, order: ev.ScanCheckpoints) -> None:
+        """Report the newest checkpoint. A rank on another node may have written it."""
+        try:
+            self.context.protected.context.wait_for_writer(WRITER_WAIT_S)
+            step = self._find_checkpoint(order.damaged_steps, order.last_step)
+            answer = ev.Persisted(wire.SELF, step)
+        except Exception as error:
+            note = f"{type(error).__name__}: {error}"
+            answer = ev.Persisted(wire.SELF, None, note, outage=outage_of(error))
+        self.context.client.send(answer)
+
+    def _persisted_step(self) -> int | None:
+        """Return the step of the newest complete checkpoint that is known."""
+        return self.context.page.read().persisted_step
+
+    def _leave_records(self, order: wire.LeaveRandom, page: Page | None) -> None:
+        if page is None:
+            stored = self.context.protected.rank_state.stored(order.step)
+            self._write_records(order.step, stored, replaces=False)
+        else:
+            records = page.all_kept(order.step)
+            self._write_records(order.step, records, replaces=not order.is_peer_page)
+            page.close()
+
+    def _write_records(self, step: int, records: Iterable[bytes], *, replaces: bool = True) -> None:
+        """Write the first record of each rank and version, for the checkpoint of a step.
+
+        Args:
+            replaces: see `write_record`.
+        """
+        if (checkpoints := self.context.checkpoints) is None:
+            return
+        by_rank: dict[int, list[bytes]] = {}
+        for record in records:
+            by_rank.setdefault(record_of(record).rank, []).append(record)
+        with suppress(OSError):  # the write of the checkpoint fails, too, and says so
+            for rank, of_rank in by_rank.items():
+                for num_sections, record in by_sections(of_rank).items():
+                    arguments = checkpoints.directory, step, rank, record, num_sections
+                    checkpoint_writer.write_record(*arguments, replaces=replaces)
+
+    def _persist(self, order: ev.Persist) -> None:
+        """Write a checkpoint, or this worker's shard of it."""
+        client, checkpoints = self.context.client, self.context.checkpoints
+        if checkpoints is None:
+            note = "the job has no checkpoint directory"
+            client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
+            return
+        if client.has_order():  # the leader has already given up this attempt
+            return
+        if not order.shards:  # the orders before this one have done the work
+            client.send(ev.Persisted(wire.SELF, None, "", order.attempt))
+            return
+        client.page.act(Activity.PERSISTING)
+        try:
+            request = DiskRequest(
+                checkpoints.directory,
+                attempt=attempt_name(order.attempt, LAST),
+                keep=checkpoints.keep,
+                keep_every=checkpoints.keep_every,
+            )
+            poison = self.context.protected.disk.persist_last(order, request, client.has_order)
+        except Exception as error:
+            if not client.has_order():  # else the leader has already decided what comes next
+                note = f"{type(error).__name__}: {error}"
+                if isinstance(error, OSError) and error.strerror:  # its file has a random name
+                    note = f"{error.strerror} in {checkpoints.directory}"
+                client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
+        else:
+            # The worker that writes the first shard also completes the checkpoint.
+            step = order.step if 0 in order.shards and not poison else None
+            client.send(ev.Persisted(wire.SELF, step, str(poison or ""), order.attempt, poison))
+        client.page.act(Activity.WAITING)

@@ -1,0 +1,107 @@
+"""Describes a training as the script has asked for it, and creates its state in this process."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from resilient.ext.arena.arena import Arena
+from resilient.ext.arena.node_arenas import NodeArenas
+from resilient.ext.inject.injector import Injector
+from resilient.ext.services.orders import OrderBook
+from resilient.extensions import ByType
+from resilient.loop.call import TrainCall
+from resilient.loop.context import ProcessContext
+from resilient.loop.metrics import MetricsLog
+from resilient.notices import warn
+from resilient.process.agent_client import AgentClient
+from resilient.protocol import startup
+from resilient.protocol.check_records import read_trial
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.node_memory.images import NodeMemory
+from resilient.protocol.page import Page
+from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.protect import Protected
+from resilient.stderr import say
+from resilient.torch_private.names import ARENA
+
+
+@dataclass(frozen=True)
+class Training:
+    """One call of a function with `@resilient.train` by the script.
+
+    Attributes:
+        function: runs in each generation. The default is for a worker that enters none.
+        parallel: the argument of this name, which also stands for `mesh=`.
+        options: the arguments that turn on an extension.
+        script: the train function of the script and its arguments, which lead to the values with
+            which each call must begin.
+    """
+
+    function: Callable[[TrainCall], None] = lambda call: None
+    init_process_group: bool = True
+    exact: bool = False
+    parallel: Parallel | None = None
+    options: ByType = field(default_factory=ByType)
+    script: tuple[Callable[..., Any], dict[str, Any]] | None = None
+
+
+def new_context(training: Training, client: AgentClient) -> ProcessContext:
+    """Create everything that a worker keeps for the length of this training."""
+    settings = startup.read_settings()
+    return ProcessContext(
+        client,
+        new_state(client.page, training.exact, training.parallel, client),
+        Injector(client.page, client.wait_abort),
+        settings.checkpoints,
+        options=training.options,
+        script=training.script,
+        exact=training.exact,
+        parallel=training.parallel,
+        trial=read_trial(),
+        resizing_option=settings.resizing_option,
+        wait_timeout_s=settings.wait_timeout_s,
+        grace_s=settings.grace_s,
+        metrics=MetricsLog(settings.metrics_directory, say),
+        node_directory=os.path.dirname(client.handover.directory),
+        orders=OrderBook(settings.desk_path, settings.services),
+    )
+
+
+def new_state(
+    page: Page, exact: bool, parallel: Parallel | None, client: AgentClient | None = None
+) -> Protected:
+    """Create the object that holds the training state of this process."""
+    settings, checkpoints = startup.read_settings(), None
+    if client is not None and settings.memory_path:
+        every = AUTOMATIC if settings.memory_every is None else settings.memory_every
+        persists = bool(settings.checkpoints and settings.checkpoints.is_regular)
+        try:
+            memory = NodeMemory(os.open(settings.memory_path, os.O_RDWR | os.O_CLOEXEC))
+            checkpoints = MemoryCheckpoints(
+                memory, every, say, client.is_aborting, persists=persists
+            )
+        except OSError as error:  # a security policy may hide the files of the agent
+            if parallel is not None and parallel.copy_every != 0:
+                warn(
+                    "no node memory",
+                    f"shards are not copied, because the node's memory cannot be opened: {error}",
+                )
+    arena = None
+    if client is not None and settings.arenas_path and ARENA.is_usable():
+        with suppress(OSError):  # as above
+            fd = os.open(settings.arenas_path, os.O_RDWR | os.O_CLOEXEC)
+            arena = Arena(NodeArenas(fd, settings.keeper_path))
+    return Protected(
+        page,
+        note=say,
+        derived_random=exact,
+        memory_checkpoints=checkpoints,
+        verify_every=settings.verify_every,
+        arena=arena,
+        checks_finite=client is not None and settings.checks_finite,
+        temporary_directory="" if client is None else client.handover.directory,
+    )
