@@ -202,14 +202,15 @@ docs: .venv-docs/.docs ## build the documentation site in build/site
 	@echo 'to read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/site'
 
 bench: $(VENV)/.dev ## run the main benchmarks of docs/reference/benchmarks.md
-	for bench in real_size.py recovery_time.py 'slow_ranks.py --jobs 2' step_overhead.py memory.py \
-	  checkpoint_stall.py small_state.py exact_cost.py core_scale.py many_nodes.py; do $(BIN)/python bench/$$bench || exit; done
+	for bench in recovery.real_size recovery.recovery_time 'hardware.slow_ranks --jobs 2' overhead.step_overhead \
+	  overhead.memory overhead.checkpoint_stall recovery.small_state overhead.exact_cost scale.core_scale \
+	  scale.many_nodes; do $(BIN)/python -m bench.$$bench || exit; done
 
 bench-gpu: gpu-venv ## compute the cost of a healthy step on emulated GPUs
-	$(GPU_VENV)/bin/python bench/gpu_idle.py
+	$(GPU_VENV)/bin/python -m bench.overhead.gpu_idle
 
 bench-ray: $(VENV)-ray/.ray ## compare a recovery with that of Ray Train (needs root)
-	$(<D)/bin/python bench/ray_train.py
+	$(<D)/bin/python -m bench.comparisons.ray_train
 
 clean: ## remove everything that these targets have created
 	rm -rf .venv $(addprefix .venv-,torch-* next-* frameworks ray gpu* emulator* python llama docs slurm kubernetes)

@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
 import resilient
-from bench.transformer_model import Transformer
+from bench.workloads.transformer_model import Transformer
 from resilient.loop.votes import Votes
 from resilient.state.committed_step.live import FIRST_STEPS, LiveState
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints

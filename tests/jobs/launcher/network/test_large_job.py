@@ -17,6 +17,7 @@ from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
 from tests.support import commands
 from tests.support.waiting import ENDLESS_S
+from tests.support.warm import ROOT
 
 NUM_SLOTS = 8
 
@@ -61,12 +62,12 @@ def test_the_start_of_a_job_writes_its_plan_once(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "options", "row"),
     [
-        ("many_nodes.py", ["--nodes=4", f"--timeout={ENDLESS_S}"], "| 4 | recovery |"),
-        ("real_leader.py", ["--nodes=200", "--healthy=1"], "| 200 |"),
+        ("many_nodes", ["--nodes=4", f"--timeout={ENDLESS_S}"], "| 4 | recovery |"),
+        ("real_leader", ["--nodes=200", "--healthy=1"], "| 200 |"),
     ],
     ids=["many_nodes", "real_leader"],
 )
 def test_the_benchmarks_of_many_nodes_run(name: str, options: list[str], row: str) -> None:
-    command = [sys.executable, str(Path(__file__).parents[4] / "bench" / name), *options]
-    done = commands.run(command, capture_output=True, text=True, timeout_s=90)
+    command = [sys.executable, "-m", f"bench.scale.{name}", *options]
+    done = commands.run(command, cwd=ROOT, capture_output=True, text=True, timeout_s=90)
     assert done.returncode == 0 and row in done.stdout, done.stderr

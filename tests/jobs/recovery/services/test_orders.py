@@ -25,7 +25,7 @@ from tests.support.waiting import wait_until
 from tests.support.warm import ROOT
 
 SCRIPT = Path(__file__).with_name("rl_script.py")
-EXAMPLE, PLAIN_EXAMPLE = ROOT / "examples" / "async_rl.py", ROOT / "bench" / "rl_plain.py"
+EXAMPLE, PLAIN_EXAMPLE = ROOT / "examples" / "async_rl.py", ROOT / "bench/comparisons/rl_plain.py"
 LLAMA = ROOT / ".venv-llama" / "bin" / "llama-server"
 IN_FLIGHT = 3
 """The orders that a rank has given and not trained on."""
