@@ -45,20 +45,23 @@ import grpc._common
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
 from bench.harness import parser_for
+from resilient.extensions import ByType
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.model import StateCopy, Status, Worker
 from resilient.system_calls import pidfd_open
+from resilient_run.agent.context import AgentContext
+from resilient_run.agent.host import AgentHost
 from resilient_run.agent.loop import Agent
+from resilient_run.agent.service import AgentService
+from resilient_run.builtin.assembly import create_services
 from resilient_run.commands import run as run_command
 from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.ext.inject.injected_faults import InjectedFaults
-from resilient_run.ext.services.instance import InstanceLimits
-from resilient_run.ext.services.supervisor import ServiceDesk
+from resilient_run.ext.machines.agent import MachineService
+from resilient_run.output.console import Console
 from resilient_run.rendezvous.etcd import client
 from resilient_run.report.journal import FILE_NAME, read_journal
 from resilient_run.report.summary import summarize
-from resilient_run.workers.inheritance import Inheritance
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote import zygote as zg
 from tests.components.rendezvous.etcd.etcd_server import etcd_cluster
@@ -177,19 +180,19 @@ class LargeJob(NamedTuple):
     lease_s: int
 
 
-class ObservedAgent(Agent):
-    """An agent that calls `settled` with the number of steps whenever etcd has all its reports, and
-    its ranks and its spare are ready."""
+class Observer(AgentService):
+    """Calls `settled` with the number of steps whenever etcd has all reports of an agent, and its
+    ranks and its spare are ready."""
 
-    settled: Callable[[str, int], None]
+    def __init__(self, agent: AgentContext, settled: Callable[[str, int], None]) -> None:
+        self._agent, self._settled = agent, settled
 
-    def feed(self, event: nm.NodeEvent) -> None:
-        super().feed(event)
-        state = self.state
+    def on_decision(self, event: nm.NodeEvent, now_s: float) -> None:
+        state = self._agent.state
         if isinstance(event, nm.ReportsStored) and all(its.stored for its in state.outbox.reports):
             statuses = Counter(worker.status for worker in state.inventory.workers.values())
             if statuses == {Status.RESTORED: NUM_SLOTS, Status.READY: 1}:
-                self.settled(self.options.node, state.inventory.committed_step)
+                self._settled(state.config.node, state.inventory.committed_step)
 
 
 def run_agents(job: LargeJob, names: Sequence[str], parent: Connection) -> None:
@@ -235,18 +238,18 @@ def run_agents(job: LargeJob, names: Sequence[str], parent: Connection) -> None:
 
     for name, (ours, _) in zip(names, pairs, strict=True):
         logs = DefaultLogsSpecs(log_dir=str(job.directory / name))
-        desk = ServiceDesk((), InstanceLimits(0, 0))
-        inherited = Inheritance(ZygoteChannel(pid, ours), InjectedFaults(()), desk)
-        agent = ObservedAgent(replace(options, node=name, logs=logs), inherited)
-        agent.health.look = lambda: asyncio.sleep(0, "")
-        agent.settled = settled
+        of_node, console = replace(options, node=name, logs=logs), Console()
+        agent = Agent(of_node, AgentHost(ZygoteChannel(pid, ours), ""), console)
+        agent.services.extend(create_services(of_node, agent.context, console))
+        agent.services.append(Observer(agent.context, settled))
+        ByType(agent.services)[MachineService].health.look = lambda: asyncio.sleep(0, "")
         agents.append(agent)
     gc.freeze()  # as resilient-run does
     parent.send("prepared")
     parent.recv()
 
     async def run() -> None:
-        tasks = [asyncio.ensure_future(agent._run()) for agent in agents]
+        tasks = [asyncio.ensure_future(agent.serve()) for agent in agents]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         parent.send(f"an agent has ended: {done.pop()}")
 

@@ -7,6 +7,8 @@ import signal
 from resilient.errors import ConfigError
 from resilient.protocol.model import Fault, Outcome
 
+SUCCESSFUL = (Outcome.DONE, Outcome.DRAINED, Outcome.SIGNALLED)
+"""The outcomes without a failure."""
 EXIT_CODES = {
     Outcome.DONE: 0,
     Outcome.TRAIN_FUNCTION_FAILED: 1,

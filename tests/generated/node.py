@@ -34,8 +34,8 @@ from resilient.protocol.resume_point import in_runs
 from resilient.resolver import without_name_servers
 from resilient_run.decisions.cluster.parts import NodePlans
 from resilient_run.decisions.job import coordinator
-from resilient_run.workers.pool import _exited
 from resilient_run.workers.rank_pages import RankPages
+from resilient_run.workers.table import exit_event
 from tests.components.state.writing import writer_of
 from tests.generated.ranks import STACKS_SIGNAL, WAIT, RankProcess
 from tests.support.clock import Deadline
@@ -233,7 +233,7 @@ class Node(ExitStack):
         process = SimpleNamespace(
             worker=worker, page=life.page, logs=SimpleNamespace(error_file="")
         )
-        event = _exited(process, status, "")
+        event = exit_event(process, status, "")
         self._events.append(replace(event, persisted_step=self._on_disk(event.persisted_step)))
         self._pages.on_exit(worker, life.page)
 

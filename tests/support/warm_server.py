@@ -73,7 +73,7 @@ def import_once() -> None:
     gc.disable()  # imports create no garbage
     import torch.distributed.run  # noqa: F401
 
-    import resilient_run.agent.loop
+    import resilient_run.builtin.assembly
     import resilient_run.commands.run  # noqa: F401
     from resilient.imports import with_group_functions
     from resilient.torch_private.names import check_torch

@@ -14,9 +14,13 @@ from resilient_run.rendezvous.local import LocalRendezvous
 from resilient_run.rendezvous_options import RendezvousOptions
 
 
-async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]) -> Rendezvous:
-    """Return the rendezvous, without waiting for a connection. An endpoint that cannot be reached
-    causes an error at the first call.
+async def open_rendezvous(
+    options: RendezvousOptions, say: Callable[[str], None]
+) -> tuple[Rendezvous, bool]:
+    """Return the rendezvous, and whether this agent serves it to the others.
+
+    This does not wait for a connection. An endpoint that cannot be reached causes an error at the
+    first call.
 
     Args:
         say: prints one line for the user.
@@ -31,7 +35,7 @@ async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]
         client = etcd_options.connect(options.etcd)
         from resilient_run.rendezvous.etcd import backend
 
-        return backend.EtcdRendezvous(
+        in_etcd = backend.EtcdRendezvous(
             client,
             options.run_id,
             spec=options.spec,
@@ -40,6 +44,7 @@ async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]
             prefix=options.etcd.prefix,
             remember_s=options.etcd.remember_s,
         )
+        return in_etcd, False
     if options.backend == "c10d":
         from resilient_run.rendezvous.tcp import served
 
@@ -59,5 +64,5 @@ async def open_rendezvous(options: RendezvousOptions, say: Callable[[str], None]
                 f"anyone who can connect to port {options.port} of this host{who} can join this "
                 "job, because it has --rdzv-conf secret=none"
             )
-        return rendezvous
-    return LocalRendezvous(JobStore(first_incarnation=0))
+        return rendezvous, rendezvous.serves
+    return LocalRendezvous(JobStore(first_incarnation=0)), False

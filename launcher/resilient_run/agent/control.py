@@ -1,4 +1,4 @@
-"""Serves `resilient drain` and `resilient update` through a Unix socket in the run directory.
+"""Serves commands, such as `resilient drain`, through a Unix socket in the run directory.
 
 A client sends its command as one line of JSON, and gets lines of `ControlReply`. No code passes
 through this socket. The rendezvous does not keep a request, or a later leader could carry out one
@@ -8,21 +8,20 @@ that was refused long ago. Instead the agent repeats it while the client waits.
 from __future__ import annotations
 
 import asyncio
-import secrets
+import functools
+import operator
 import socket
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Any
 
 import msgspec
 
-from resilient.protocol import events as ev
 from resilient_run.output.status import OwnSocket
 
 SOCKET_NAME = "control.sock"
 
 REPEAT_S = 2.0
-MAX_NUMBER = 10**9
 UNKNOWN = 3
 """The exit code of a command whose result this node does not know."""
 
@@ -31,15 +30,6 @@ class DrainCommand(msgspec.Struct, frozen=True, tag=True):
     """The name of the node that should leave, or of its machine."""
 
     name: str
-
-
-class UpdateCommand(msgspec.Struct, frozen=True, tag=True):
-    """The options of `resilient update`; see `model.Update`."""
-
-    at_next_fault: bool
-    num_steps: Annotated[int, msgspec.Meta(ge=1, le=MAX_NUMBER)]
-    timeout_s: Annotated[int, msgspec.Meta(ge=1, le=MAX_NUMBER)]
-    ignored: tuple[str, ...] = ()  # see `CodeVersions.take`
 
 
 class ControlReply(msgspec.Struct, frozen=True):
@@ -78,7 +68,7 @@ class ControlSocket:
         loop = asyncio.get_running_loop()
         with client, suppress(OSError, ValueError, msgspec.DecodeError):
             line = await loop.sock_recv(client, 4096)
-            command = msgspec.json.decode(line, type=DrainCommand | UpdateCommand)
+            command = msgspec.json.decode(line, type=functools.reduce(operator.or_, self._handlers))
             work = loop.create_task(self._handlers[type(command)](command, respond))
             tasks: list[asyncio.Task[Any]] = [work, loop.create_task(loop.sock_recv(client, 1))]
             try:
@@ -94,37 +84,3 @@ class ControlSocket:
         self._socket.close(loop)
         for task in self._tasks:
             task.cancel()
-
-
-class DrainRequests:
-    """The commands `resilient drain` that wait on this node.
-
-    Args:
-        node: the name of this node.
-        ask: takes the events for the leader.
-        is_switching: returns whether an update is changing the code of the ranks.
-    """
-
-    def __init__(
-        self, node: str, ask: Callable[[ev.Event], None], is_switching: Callable[[], bool]
-    ) -> None:
-        self._node, self._ask, self._is_switching = node, ask, is_switching
-        self._clients: dict[int, Respond] = {}  # by the number of the command
-
-    async def serve(self, command: DrainCommand, respond: Respond) -> None:
-        number = secrets.randbits(53)
-        self._clients[number] = respond
-        if self._is_switching():
-            respond(ControlReply("a node with ranks leaves only after the probation of the update"))
-        try:
-            while number in self._clients:
-                self._ask(ev.ReleaseRequested(command.name, self._node, number))
-                await asyncio.sleep(REPEAT_S)
-        finally:
-            self._clients.pop(number, None)
-
-    def answer(self, answer: ev.AnswerRelease) -> None:
-        """Send the answer of the leader at once, because this node may be the one that leaves."""
-        if (respond := self._clients.pop(answer.command, None)) is not None:
-            leaves = ControlReply(f"{answer.name} leaves, and the job continues without it", 0)
-            respond(ControlReply(answer.refusal, 1) if answer.refusal else leaves)

@@ -34,7 +34,7 @@ from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.contacts import Contacts
 from resilient_run.decisions.job import failover
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
+from resilient_run.ext.machines.slow_ranks import SlowRanks
 from resilient_run.rendezvous import Lease, LeaseLost, NotLeader, Rendezvous, StoreLost
 
 OnDecision = Callable[[JobState, ev.Event, Decision, float], None]
@@ -55,7 +55,7 @@ class Leading:
             decision and the time.
         took_over: takes the first state of the coordinator, the information from which it was made,
             and the time.
-        found_slow: takes the news of ranks that have become slow, or normal again.
+        carry_out: takes the effects that belong to a service of the agent.
         changed: is called when a node has joined or left.
         doubt: takes the names of nodes that other agents cannot reach.
         stopped: is called when the rendezvous says that this node is no longer the leader.
@@ -76,7 +76,7 @@ class Leading:
         *,
         on_decision: OnDecision,
         took_over: OnTakeOver,
-        found_slow: Callable[[SlownessReport], None],
+        carry_out: Callable[[object], None],
         changed: Callable[[], None],
         doubt: Callable[[Iterable[str]], None],
         stopped: Callable[[], None],
@@ -88,7 +88,7 @@ class Leading:
         self.state = leader.initial(config, lease.node, term, slow_ranks)
         self._stores = stores
         self._on_decision, self._took_over = on_decision, took_over
-        self._found_slow, self._stopped, self._fail = found_slow, stopped, fail
+        self._pass_on, self._stopped, self._fail = carry_out, stopped, fail
         self._changed, self._doubt = changed, doubt
         self.contacts = Contacts()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -207,13 +207,13 @@ class Leading:
                     # Open the store after the other effects, so that workers can start in the
                     # meantime.
                     self._loop.call_soon(self._open_store, generation)
-                case SlownessReport():
-                    self._found_slow(effect)
                 case ev.NodesSilent(nodes):
                     self._doubt(self.state.nodes.keys() & nodes)
                 case leader.Stopped():
                     self.stop()
                     self._stopped()
+                case _:
+                    self._pass_on(effect)
 
     async def _write(self, record: leader.Record) -> None:
         try:

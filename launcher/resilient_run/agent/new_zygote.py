@@ -12,14 +12,80 @@ import os
 import signal
 import socket
 import time
+from collections.abc import Callable
 
 from resilient.system_calls import pidfd_open
 from resilient_run.agent import init_reaper
 from resilient_run.options import Options
 from resilient_run.waits import wait_until_stuck
+from resilient_run.workers.pool import WorkerPool
 from resilient_run.workers.process import ZygoteChannel
 
 FIRST_DELAY_S, MAX_DELAY_S = 1.0, 30.0
+ZYGOTE = "the zygote (the process that workers are forked from)"
+LOST_ZYGOTE = f"{ZYGOTE} has ended, or is stopped"
+
+
+class ZygoteKeeper:
+    """Makes sure that the node has a zygote, or ends the node.
+
+    Args:
+        say, fail, give_up: see `AgentContext`.
+    """
+
+    def __init__(
+        self,
+        options: Options,
+        zygote: ZygoteChannel,
+        pool: WorkerPool,
+        *,
+        say: Callable[[str], None],
+        fail: Callable[[Exception], None],
+        give_up: Callable[[str], None],
+    ) -> None:
+        self._options, self._zygote = options, zygote
+        self._pool, self._processes = pool, pool.processes
+        self._say, self._fail, self._give_up = say, fail, give_up
+        self._by_s = 0.0  # when the agent stops trying to replace a lost zygote
+        self._watch: asyncio.Task[None] | None = None
+
+    def watch_imports(self, is_warm: asyncio.Future[None]) -> str:
+        """Give up the first zygote if it gets stuck in its imports. Return the name of the wait."""
+        modules = ", ".join(("torch", *self._options.launch.preload))
+
+        async def watch() -> None:
+            how = await wait_until_stuck(self._zygote.pid, self._options.config.start_s)
+            self.replace(f"{ZYGOTE} should import {modules}, but {how}")
+
+        task = self._watch = asyncio.create_task(watch())
+        is_warm.add_done_callback(lambda _: task.cancel())
+        return f"{ZYGOTE} to import {modules}"
+
+    def replace(self, reason: str = LOST_ZYGOTE) -> None:
+        """Replace the zygote, whose workers end with it. End this node if that is not possible."""
+        self._processes.kill_without_zygote()
+        if self._watch is not None:
+            self._watch.cancel()
+        if self._zygote.is_warm:
+            self._by_s = time.monotonic() + self._options.config.outage_timeout_s
+        if not self._pool.managed:  # the script has no state here
+            self._give_up(reason)
+            return
+        try:
+            theirs = self._zygote.reopen()
+        except OSError as error:
+            self._fail(error)
+            return
+        self._say(f"{reason}. A new one takes its place, and the node keeps its memory")
+
+        async def start() -> None:
+            how = await keep_starting(self._zygote, theirs, self._options, self._by_s)
+            self._processes.kill_without_zygote()
+            self._give_up(f"{reason}, and --outage-timeout is over. The last new one {how}")
+
+        task = self._watch = asyncio.create_task(start())
+        task.add_done_callback(lambda _: theirs.close())  # so the socket shows the next loss
+        self._processes.expect_zygote().add_done_callback(lambda _: task.cancel())
 
 
 async def keep_starting(

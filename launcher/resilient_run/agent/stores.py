@@ -20,6 +20,7 @@ know these rules:
 from __future__ import annotations
 
 import asyncio
+import copy
 import socket
 from collections.abc import Callable
 from contextlib import suppress
@@ -105,6 +106,12 @@ class Stores:
         if store is not None and not store.is_handed_out:
             store.repair(max_share=0.5)
             store.is_handed_out = True
+
+    def detach(self) -> Stores:
+        """Return an object that takes over the open stores, so that they outlive this one."""
+        other = copy.copy(self)
+        self._stores = {}
+        return other
 
     def close_before(self, generation: float) -> None:
         """Close the stores of all older generations."""

@@ -112,23 +112,27 @@ def _open_missing_streams() -> None:
 
 
 def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int:
-    from resilient_run.ext.trainings import sequence as trainings
+    from resilient_run.agent.host import AgentHost
+    from resilient_run.builtin.assembly import run_jobs
     from resilient_run.workers.process import ZygoteChannel
 
     gc.freeze()  # a collection of all imported objects would delay a recovery by 0.1 s
     gc.enable()
     try:
-        agent, code = trainings.run(options, ZygoteChannel(zygote_pid, channel))
-        if agent.has_seen_end:
+        host = AgentHost(ZygoteChannel(zygote_pid, channel), options.launch.scratch)
+        with contextlib.closing(host):
+            result = run_jobs(options, host)
+        code, was_drained = result.code, result.end.by_command
+        if result.has_seen_end:
             slurm.tell_machine_file(options.machine_file)
         if options.farewell_path:  # `resilient adapt` speaks to Slurm when its program has ended
-            end = Farewell.STOPPED if agent.was_stopped else Farewell.ENDED
-            farewell = end if agent.has_seen_end else Farewell.NONE
-            (Farewell.DRAINED if agent.was_drained else farewell).write(options.farewell_path)
+            end = Farewell.STOPPED if result.was_stopped else Farewell.ENDED
+            farewell = end if result.has_seen_end else Farewell.NONE
+            (Farewell.DRAINED if was_drained else farewell).write(options.farewell_path)
             return code
-        if agent.has_seen_end:
-            slurm.tell_end(code, was_stopped=agent.was_stopped)
-        return slurm.code_after_drain(code) if agent.was_drained else code
+        if result.has_seen_end:
+            slurm.tell_end(code, was_stopped=result.was_stopped)
+        return slurm.code_after_drain(code) if was_drained else code
     except ConfigError as error:
         return _fail(error)
     except Exception:

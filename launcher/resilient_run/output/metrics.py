@@ -12,7 +12,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
 from resilient.protocol.model import FaultKind
 from resilient_run.report.summary import Summary
-from resilient_run.workers.pool import RANK_STATES
+from resilient_run.workers.heartbeats import RANK_STATES
 
 
 class Metrics:

@@ -5,12 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from resilient.ext.arena.node_arenas import NodeArenas
-from resilient.ext.updates.shelf import Shelf
 from resilient.protocol import startup
 from resilient.protocol.model import Member, Slot
 from resilient_run.decisions.cluster.parts import NodePlan, NodeRanks
-from resilient_run.ext.services.supervisor import ServiceDesk
 from resilient_run.network import addresses
 from resilient_run.options import Options
 from resilient_run.report import metrics
@@ -124,42 +121,22 @@ def of_network(options: Options, of_script: Mapping[str, str]) -> dict[str, str]
     return {**os.environ, **of_tester(options, Slot(options.node, 0), of_script)}
 
 
-def of_settings(
-    options: Options,
-    run_directory: str,
-    memory_fd: int,
-    arenas: NodeArenas,
-    shelf: Shelf,
-    desk: ServiceDesk,
-) -> dict[str, str]:
-    """Return the variable with the `WorkerSettings`, which are the same for all workers."""
-    settings = startup.WorkerSettings(
-        options.checkpoints if options.checkpoint_dir else None,
+def settings(options: Options, run_directory: str, memory_fd: int) -> startup.WorkerSettings:
+    """Return the kernel's part of the settings, which are the same for all workers."""
+    return startup.WorkerSettings(
         memory_path=f"/proc/{os.getpid()}/fd/{memory_fd}",
         memory_every=options.memory_checkpoint_every,
         metrics_directory=os.path.abspath(os.path.join(run_directory, metrics.DIRECTORY)),
-        verify_every=options.verify_every,
-        arenas_path=f"/proc/{os.getpid()}/fd/{arenas.fd}" if options.arena != "no" else "",
-        keeper_path=arenas.keeper_path,
-        checks_finite=options.on_nan != "ignore",
-        wait_timeout_s=options.config.outage_timeout_s,
         grace_s=options.config.grace_s,
         new_processes=options.new_processes or options.adapt,
         adapts=options.adapt,
         resizing_option=_resizing_option(options),
         max_nodes=options.config.max_nodes,
         num_slots=options.num_slots,
-        shelf_paths=shelf.paths,
         job_directory=options.launch.scratch,
-        training=options.config.training.number,
-        results_directory=options.results_directory,
-        results_copy=options.results_copy,
         interrupt_timeout_s=options.config.interrupt_timeout_s,
         kill_timeout_s=options.config.kill_timeout_s,
-        desk_path=desk.path,
-        services=desk.settings,
     )
-    return startup.as_variable(settings)
 
 
 def _resizing_option(options: Options) -> str:

@@ -14,7 +14,6 @@ from resilient.protocol.activity import Activity
 from resilient.protocol.events import WorkersHung
 from resilient.protocol.model import Worker
 from resilient_run.decisions.cluster.hang_detector import Pulse
-from resilient_run.ext.machines.slow_ranks import WorkTimes
 from resilient_run.workers import diagnostics
 from resilient_run.workers.process import WorkerProcess
 
@@ -44,28 +43,6 @@ def pulse(process: WorkerProcess) -> Pulse:
         service_s=sum(use.waited_s for use in process.page.services().values()),
         has_provisional_step=process.page.has_provisional_step,
     )
-
-
-def steps(process: WorkerProcess, generation: int, after: int) -> dict[int, WorkTimes]:
-    """Return how the worker has spent the steps after that one, by step."""
-    reading = process.page.read()
-    if reading.generation != generation or reading.activity < Activity.TRAINING:
-        return {}  # the page still shows the last generation
-    new, found = process.page.step_times(after), {}
-    share = _queued_share(process) if new else 0.0
-    for times in new:
-        data_s, compute_s, wait_s = times.data_ns / 1e9, times.compute_ns / 1e9, times.wait_ns / 1e9
-        queued_s = share * (data_s + compute_s + wait_s)
-        found[times.step] = WorkTimes(data_s, compute_s, wait_s, times.num_samples, queued_s)
-    return found
-
-
-def _queued_share(process: WorkerProcess) -> float:
-    """Return which share of the time since the last call the worker has waited for a processor."""
-    then_s, before_s = process.queue_reading
-    now_s, queued_s = process.queue_reading = time.monotonic(), diagnostics.queued_s(process.pid)
-    # The sum begins anew in a new process, and the kernel adds a wait only when it ends.
-    return min(max(0.0, queued_s - before_s) / (now_s - then_s), 1.0)
 
 
 def stopped_among(

@@ -16,14 +16,13 @@ import select
 import signal
 import socket
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.model import Slot, Worker
 from resilient.protocol.page import Page
@@ -56,11 +55,11 @@ class WorkerProcess:
             does not.
         is_silent: its end of the socket is closed, so no message can come any more.
         collective: its answer to the last `wire.FindCollective`; None until it has answered.
-        was_told_to_rehearse: see rehearsals.py.
         request: that with which its first process was forked.
         renewal: a new process continues as this worker when the present one has ended.
         must_end: the agent has begun to end the worker, so it gets no new process.
-        asked: its request for the next training.
+        outlives_job: a service takes it over after the job, so the agent does not kill it.
+        listener: takes its messages and its exit event, if the job is to hear nothing of it.
         queue_reading: the time of the last look at its steps, and its `diagnostics.queued_s` then.
     """
 
@@ -75,11 +74,11 @@ class WorkerProcess:
     observed: bool = True
     is_silent: bool = False
     collective: str | None = None
-    was_told_to_rehearse: bool = False
     request: zg.Fork | None = None
     renewal: Renewal | None = None
     must_end: bool = False
-    asked: ev.TrainingAsked | None = None
+    outlives_job: bool = False
+    listener: Callable[[object], None] | None = None
     queue_reading: tuple[float, float] = (-math.inf, 0.0)
 
     def send(self, message: wire.Message, fds: tuple[int, ...] = ()) -> bool:
@@ -168,12 +167,16 @@ class ZygoteChannel:
 
     Only `receive` tells that the zygote is lost. This includes a zygote that has not read any
     request for SEND_TIMEOUT_S. A request to a lost zygote has no effect.
+
+    Attributes:
+        is_warm: the present zygote has said that it can fork workers.
     """
 
     def __init__(self, pid: int, channel: socket.socket) -> None:
         assert pid > 1, pid
         self.pid = pid
         self.socket = channel
+        self.is_warm = False
         channel.setblocking(False)
         self._started: list[subprocess.Popen[bytes]] = []  # a freed one could reap its process
 
@@ -182,7 +185,7 @@ class ZygoteChannel:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setblocking(False)
         self.socket.close()
-        self.socket = ours
+        self.socket, self.is_warm = ours, False
         return theirs
 
     def start_again(self, launch: zg.Launch, theirs: socket.socket) -> None:

@@ -8,6 +8,7 @@ For checkpoints that go to another node, the agent passes authenticated connecti
 from __future__ import annotations
 
 import asyncio
+import math
 import signal
 import socket
 import time
@@ -53,7 +54,7 @@ class WriterProcess:
         self._unwritten: list[int] = []  # the submitted or unsent steps at the last death
         self._num_attempts = 0  # how many processes have died with these steps
         self._num_silent_polls = 0
-        self._is_cancelled = False
+        self._cancelled_s = math.inf
 
     def start(self) -> None:
         """Start the process, unless it runs. If this fails, `poll` tries again."""
@@ -115,7 +116,7 @@ class WriterProcess:
         while self._channel is not None and (memory.submitted() or memory.persisted_step):
             waited_s = time.monotonic() - began_s
             is_useful = memory.is_writer_alive or (has_failed and memory.submitted())
-            if self._is_cancelled or waited_s > timeout_s or not is_useful:
+            if time.monotonic() >= self._cancelled_s or waited_s > timeout_s or not is_useful:
                 break
             if waited_s > PATIENCE_S and not has_said:
                 has_said = True
@@ -127,9 +128,9 @@ class WriterProcess:
             self._say("a checkpoint was still being written when the job ended, and is given up")
         self._close()
 
-    def cancel(self) -> None:
-        """Let `finish` return at once. The process ends together with the zygote."""
-        self._is_cancelled = True
+    def cancel_after(self, delay_s: float) -> None:
+        """Let `finish` wait no longer than this. The process ends together with the zygote."""
+        self._cancelled_s = min(self._cancelled_s, time.monotonic() + delay_s)
 
     def _close(self) -> None:
         if self._channel is not None:

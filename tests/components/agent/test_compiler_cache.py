@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint
-from resilient_run.agent.compiler_cache import files, sharing
+from resilient_run.agent.network import OtherAgents
+from resilient_run.builtin.compiler_cache import files, sharing
 from resilient_run.decisions.cluster.parts import NodePlans
-from resilient_run.ext.updates.code_versions import OtherAgents
 from tests.support.waiting import wait_for, wait_until_async
 
 HASH = "c" * 52

@@ -8,7 +8,8 @@ import msgspec
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Status, WorkerReport
-from resilient_run.agent.control import ControlSocket, DrainCommand, DrainRequests
+from resilient_run.agent.control import ControlSocket, DrainCommand
+from resilient_run.builtin.drain import DrainRequests
 from resilient_run.commands import tools
 from tests.unit.decisions.job import CONFIG, training
 
@@ -16,7 +17,7 @@ from tests.unit.decisions.job import CONFIG, training
 def test_a_client_gets_only_the_answer_to_its_own_command(tmp_path, capsys):
     async def drain() -> int:
         loop, requests = asyncio.get_running_loop(), asyncio.Queue()
-        drains = DrainRequests("n0", requests.put_nowait, lambda: False)
+        drains = DrainRequests("n0", requests.put_nowait)
         server = ControlSocket(str(tmp_path), {DrainCommand: drains.serve})
         server.start(loop)
         client = loop.run_in_executor(None, tools.main, ["drain", "n1", str(tmp_path)])

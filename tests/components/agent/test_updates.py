@@ -12,9 +12,9 @@ from resilient_run.ext.updates.requests import UpdateRequests
 
 def test_a_node_whose_disk_hangs_answers_at_the_time_limit():
     async def answer():
-        pool, events = Mock(), asyncio.Queue()
-        pool.code.obtain = lambda *_: asyncio.Event().wait()
-        requests = UpdateRequests(pool, Mock(), events.put_nowait)
+        code, events = Mock(), asyncio.Queue()
+        code.obtain = lambda *_: asyncio.Event().wait()
+        requests = UpdateRequests(Mock(), code, Mock(), Mock(), events.put_nowait)
         requests.follow(FollowUpdate(Update(1, "new", "n0", False, 20, timeout_s=0.0), True))
         return await events.get()
 

@@ -11,9 +11,10 @@ from resilient.ext.updates import version
 from resilient.ext.updates.loading import NOT_KEPT
 from resilient.ext.updates.shelf import LOST, SOURCES, VERSIONS
 from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint
+from resilient_run.agent.network import OtherAgents
 from resilient_run.decisions.cluster.parts import NodePlans
 from resilient_run.ext.updates import code_versions
-from resilient_run.ext.updates.code_versions import CodeVersions, OtherAgents
+from resilient_run.ext.updates.code_versions import CodeVersions
 from resilient_run.zygote.zygote import Launch
 from tests.components.code.processes import Node
 from tests.support.waiting import wait_until_async

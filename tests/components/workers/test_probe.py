@@ -12,7 +12,8 @@ import pytest
 from resilient.protocol.activity import Activity
 from resilient.protocol.model import Worker
 from resilient.protocol.page import Page, StepTimes
-from resilient_run.workers import diagnostics, probe
+from resilient_run.ext.machines import work
+from resilient_run.workers import diagnostics
 from resilient_run.workers.process import WorkerProcess
 from tests.support.busy import busy_loops
 from tests.support.waiting import wait_until
@@ -31,7 +32,7 @@ def test_a_step_has_only_the_waits_for_a_processor_since_the_last_look() -> None
         def queued_in(step: int) -> float:
             page.add_times(StepTimes(step, 0, 10**9, 10**9, 1))
             page.commit(step)
-            return probe.steps(process, 0, step - 1)[step].queued_s
+            return work.work_times(process, 0, step - 1)[step].queued_s
 
         assert queued_in(1) == 0, "the set-up does not count"
         before_s = diagnostics.queued_s(pid)

@@ -1,3 +1,20 @@
 """Keeps the state in memory that outlives its process, and skips its initialization.
-Begin to read at __init__.py.
+Begin to read at agent.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient_run.agent.context import AgentContext
+    from resilient_run.agent.service import AgentService
+    from resilient_run.options import Options
+
+
+def agent_service(options: Options, agent: AgentContext) -> AgentService | None:
+    if options.arena == "no":
+        return None
+    from resilient_run.ext.arena.agent import ArenaService
+
+    return ArenaService(options, agent)

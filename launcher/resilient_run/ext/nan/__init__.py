@@ -1,3 +1,20 @@
 """Handles values that are not finite, skipped steps and rollbacks.
-Begin to read at __init__.py.
+Begin to read at agent.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient_run.agent.context import AgentContext
+    from resilient_run.agent.service import AgentService
+    from resilient_run.options import Options
+
+
+def agent_service(options: Options, agent: AgentContext) -> AgentService | None:
+    if options.on_nan == "ignore":
+        return None
+    from resilient_run.ext.nan.agent import NanService
+
+    return NanService()

@@ -1,3 +1,20 @@
 """Lets a spare run the train function once, so that it is warm when it gets a rank.
-Begin to read at __init__.py.
+Begin to read at agent.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient_run.agent.context import AgentContext
+    from resilient_run.agent.service import AgentService
+    from resilient_run.options import Options
+
+
+def agent_service(options: Options, agent: AgentContext) -> AgentService | None:
+    if not options.rehearse:
+        return None
+    from resilient_run.ext.rehearsal.agent import RehearsalService
+
+    return RehearsalService(options, agent)

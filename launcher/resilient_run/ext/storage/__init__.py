@@ -1,3 +1,20 @@
 """Writes checkpoints to a disk or a bucket, and resumes from them.
-Begin to read at __init__.py.
+Begin to read at agent.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient_run.agent.context import AgentContext
+    from resilient_run.agent.service import AgentService
+    from resilient_run.options import Options
+
+
+def agent_service(options: Options, agent: AgentContext) -> AgentService | None:
+    if not options.checkpoint_dir:
+        return None
+    from resilient_run.ext.storage.agent import StorageService
+
+    return StorageService(options, agent)

@@ -1,3 +1,18 @@
 """Lets a script run several trainings, one after another.
-Begin to read at __init__.py.
+Begin to read at agent.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient_run.agent.context import AgentContext
+    from resilient_run.agent.service import AgentService
+    from resilient_run.options import Options
+
+
+def agent_service(options: Options, agent: AgentContext) -> AgentService:
+    from resilient_run.ext.trainings.agent import TrainingService
+
+    return TrainingService(options, agent)

@@ -1,6 +1,6 @@
 """Runs one job after the other, one for each training of the script.
 
-Each job has its own rendezvous, memory, checkpoints, journal and report. Only the `Inheritance`
+Each job has its own rendezvous, memory, checkpoints, journal and report. Only the `AgentHost`
 passes from one to the next. The leader decides which job follows (ext/trainings/policy.py).
 
 The file `CURRENT` in the checkpoint directory has the number of the training that runs. So a new
@@ -14,7 +14,8 @@ import gc
 import hashlib
 import os
 import signal
-from contextlib import AbstractContextManager, closing, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 
 from msgspec import structs
@@ -25,55 +26,46 @@ from resilient.protocol.model import Training
 from resilient.protocol.startup import FINISHED, place_of_training
 from resilient.stderr import write
 from resilient_run import slurm
-from resilient_run.agent.loop import Agent
-from resilient_run.ext.inject.injected_faults import InjectedFaults
-from resilient_run.ext.services.instance import InstanceLimits
-from resilient_run.ext.services.supervisor import ServiceDesk
+from resilient_run.agent.host import AgentHost
+from resilient_run.agent.service import AgentResult
 from resilient_run.ext.storage.access import naming_errors
 from resilient_run.ext.storage.copies import LAST_UPLOAD_S
+from resilient_run.ext.trainings.agent import Inheritance
 from resilient_run.options import Options
-from resilient_run.workers.inheritance import Inheritance
-from resilient_run.workers.process import ZygoteChannel
 
 CURRENT = ".current-training"
 
 
-def run(options: Options, zygote: ZygoteChannel) -> tuple[Agent, int]:
-    """Return the agent of the last job, and its exit code.
+def run(
+    options: Options, host: AgentHost, run_job: Callable[[Options, AgentHost], AgentResult]
+) -> AgentResult:
+    """Run the job of each training, and return the result of the last one.
 
     Raises:
         ConfigError: a job cannot begin.
     """
-    limits = InstanceLimits(options.config.outage_timeout_s, options.service_timeout)
-    with closing(ServiceDesk(options.instances, limits, options.service_injections)) as desk:
-        return _run_all(options, Inheritance(zygote, InjectedFaults(options.injections), desk))
-
-
-def _run_all(options: Options, inherited: Inheritance) -> tuple[Agent, int]:
+    inherited = host.keep(Inheritance, lambda: Inheritance(lambda: _read_number(options, CURRENT)))
     training = Training(_read_number(options, CURRENT) or 1)
     changed = _training_to_change(options, training.number)
     if training.number > 1:
         write(f"resilient-run: training {training.number} continues; those before it have finished")
     while True:
-        of_job = _options_of(training, options, changed, inherited.is_first)
-        agent = Agent(of_job, inherited, lambda: _read_number(options, CURRENT))
-        code = agent.run()
-        if agent.next_training is None:
-            return agent, code
+        result = run_job(_options_of(training, options, changed, inherited.is_first), host)
+        if result.end.next_training is None:
+            return result
         for signum in options.signals:
             if signal.getsignal(signum) is not signal.SIG_IGN:
                 signal.signal(signum, lambda signum, _: inherited.signals.append(signum))
         for signum in signal.SIGUSR1, signal.SIGUSR2:
             signal.signal(signum, lambda *_: None)
-        if agent.has_seen_end:
+        if result.has_seen_end:
             slurm.tell_next_job()
-        training, inherited.is_first = agent.next_training, False
+        training, inherited.is_first = result.end.next_training, False
         if options.checkpoint_dir:
             with suppress(OSError):  # the directory shows that this training has begun
                 _place_of(options.checkpoint_dir, training.number).make()
         _write_number(options, CURRENT, training.number)
         write(f"resilient-run: training {training.number} of the script begins")
-        del agent
         gc.collect()  # this frees the memory of the last job
 
 

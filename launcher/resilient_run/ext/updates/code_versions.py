@@ -16,10 +16,10 @@ import json
 import os
 import random
 import sys
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
 from fnmatch import fnmatch
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -28,6 +28,7 @@ from resilient.ext.updates import shelf as tables
 from resilient.ext.updates import version as versions
 from resilient.ext.updates.shelf import GENERATED, IMPORTED, SOURCES, VERSIONS, Shelf, source_key
 from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_file, version_on
+from resilient_run.agent.network import OtherAgents
 from resilient_run.decisions.cluster.parts import NodePlan
 from resilient_run.threads import in_thread
 from resilient_run.zygote.zygote import Launch, first_path
@@ -45,25 +46,6 @@ _NO_ANSWER, _NOWHERE = "no node that has this code answers", "no node has this c
 _SIGNATURE_BYTES = 32
 
 _T = TypeVar("_T")
-
-
-class OtherAgents(NamedTuple):
-    """The way to the other agents of the job.
-
-    Attributes:
-        nodes: returns the nodes that this one knows. Some of them may have left before it came.
-        look_around: lets it know exactly the registered nodes. It returns whether that has worked.
-        ask: takes a node and a topic, and returns the result of its `answer`, or None.
-        key: returns the key of the job.
-        are_trusted: this key depends on a secret of the user. The secret that a job keeps in etcd
-            does not count, because a client cannot know who else may read it.
-    """
-
-    nodes: Callable[[], Collection[str]]
-    look_around: Callable[[], Awaitable[bool]]
-    ask: Callable[[str, str], Awaitable[bytes | None]]
-    key: Callable[[], bytes]
-    are_trusted: bool
 
 
 class _CodeListing(msgspec.Struct, frozen=True):

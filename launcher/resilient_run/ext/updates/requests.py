@@ -10,18 +10,21 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 from resilient.errors import ConfigError
 from resilient.protocol import events as ev
 from resilient.protocol.model import NEEDS_RANK, Update, UpdateStage
-from resilient_run.agent.control import REPEAT_S, UNKNOWN, ControlReply, Respond, UpdateCommand
+from resilient_run.agent.control import REPEAT_S, UNKNOWN, ControlReply, Respond
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.draft import describe_status
+from resilient_run.ext.updates.code_versions import CodeVersions
+from resilient_run.ext.updates.command import UpdateCommand
+from resilient_run.options import Options
 from resilient_run.rendezvous.tcp.protocol import within
 from resilient_run.report.text import error_message, update_text
-from resilient_run.workers.pool import WorkerPool
 
 MAX_NAMED_FILES = 5
 
@@ -30,15 +33,22 @@ class UpdateRequests:
     """The commands `resilient update` that wait on this node, and the code that the node must get.
 
     Args:
+        try_code: runs a spare with a code version. It returns its end, or None if the spare has
+            reached the train function.
         state: returns the state of this node.
         ask: takes the events for the leader.
     """
 
     def __init__(
-        self, pool: WorkerPool, state: Callable[[], NodeState], ask: Callable[[ev.Event], None]
+        self,
+        options: Options,
+        code: CodeVersions,
+        try_code: Callable[[str], Coroutine[Any, Any, ev.WorkerExited | None]],
+        state: Callable[[], NodeState],
+        ask: Callable[[ev.Event], None],
     ) -> None:
-        self._pool, self._state, self._ask = pool, state, ask
-        self._node = pool.options.node
+        self._options, self._node, self._code = options, options.node, code
+        self._try_code, self._state, self._ask = try_code, state, ask
         self._clients: dict[int, Respond] = {}  # by token, until their last reply
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -69,7 +79,7 @@ class UpdateRequests:
         plan, known = self._state().plans.published, self._state().update
         if plan is None or not plan.code:
             raise ConfigError("no train function runs, and a restart would lose the script's steps")
-        if self._pool.options.verify_every:
+        if self._options.verify_every:
             raise ConfigError("with --verify-every, only a verified step may become a checkpoint")
         if known is not None and known.stage is UpdateStage.SWITCHING:
             raise ConfigError(f"{update_text(known)}. Try again when it is over")
@@ -80,18 +90,18 @@ class UpdateRequests:
     async def _take_code(self, command: UpdateCommand, respond: Respond) -> str:
         """Return the version on disk. Raise ConfigError unless a spare can run it."""
         old = self._check_job()
-        if (new := await self._pool.code.take(old, command.ignored)) == old:
+        if (new := await self._code.take(old, command.ignored)) == old:
             if (waiting := self._state().update) is not None and not waiting.is_over:
                 return new  # this takes the waiting update back
             raise ConfigError(
                 "no source file of the script has changed on this node. An update does not look at "
                 "installed packages or at data files: for these, stop the job and start it again"
             )
-        names = self._pool.code.changed(old, new)
+        names = self._code.changed(old, new)
         more = f" and {len(names) - MAX_NAMED_FILES} more" * (len(names) > MAX_NAMED_FILES)
         respond(ControlReply(f"a spare tries the new {', '.join(names[:MAX_NAMED_FILES])}{more}"))
         try:
-            exited = await within(command.timeout_s, self._pool.try_code(new))
+            exited = await within(command.timeout_s, self._try_code(new))
         except asyncio.TimeoutError:
             raise ConfigError(
                 f"the new code has not reached the train function in {command.timeout_s} s. "
@@ -126,7 +136,7 @@ class UpdateRequests:
             self._clients[update.token](ControlReply(update_text(update)))
 
     async def _obtain(self, update: Update) -> None:
-        obtaining = self._pool.code.obtain(update.code, update.holder)
+        obtaining = self._code.obtain(update.code, update.holder)
         try:
             problem = await within(update.timeout_s, obtaining)
         except asyncio.TimeoutError:

@@ -85,7 +85,7 @@ def test_a_leader_that_has_missed_reports_ends_its_term(error: Exception) -> Non
         term = await rendezvous.campaign(lease)
         leading = Leading(
             rendezvous, lease, term, Config(), None, Mock(), on_decision=Mock(), took_over=Mock(),
-            found_slow=Mock(), changed=Mock(), doubt=Mock(),
+            carry_out=Mock(), changed=Mock(), doubt=Mock(),
             stopped=lambda: ends.append("stopped"), fail=ends.append,
         )  # fmt: skip
         leading.start()
@@ -101,7 +101,7 @@ async def lead_many_nodes(rendezvous: LocalRendezvous, **calls) -> tuple[Leading
     names = [f"node-{index}" for index in range(MAX_NODES_IN_LOOP + 1)]
     leases = [await rendezvous.register(name, 1) for name in names]
     term = await rendezvous.campaign(leases[0])
-    names = "on_decision", "took_over", "found_slow", "changed", "doubt", "stopped", "fail"
+    names = "on_decision", "took_over", "carry_out", "changed", "doubt", "stopped", "fail"
     calls = {name: Mock() for name in names} | calls
     leading = Leading(rendezvous, leases[0], term, Config(), None, Mock(), **calls)
     leading.start()

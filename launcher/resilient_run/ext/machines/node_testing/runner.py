@@ -44,10 +44,10 @@ class NodeTests:
         run_directory: gets the output of the newest test.
         see: takes the answers.
         say: prints one line for the user.
-        spoil: adds the injected faults to a result. It gets the time at which the test has begun,
-            so that a fault of all nodes is over for all of them in the same test.
 
     Attributes:
+        spoil: adds the injected faults to a result. It gets the time at which the test has begun,
+            so that a fault of all nodes is over for all of them in the same test.
         summary: what the newest test has shown on this node, as the end of a sentence.
     """
 
@@ -59,10 +59,9 @@ class NodeTests:
         *,
         see: Callable[[ev.Event], None],
         say: Callable[[str], None],
-        spoil: Callable[[NodeResult, float], NodeResult] = lambda result, _: result,
     ) -> None:
         self._options, self._zygote, self._see, self._say = options, zygote, see, say
-        self._spoil = spoil
+        self.spoil: Callable[[NodeResult, float], NodeResult] = lambda result, _: result
         self._log = os.path.join(run_directory, LOG)
         self._test: _RunningTest | None = None
         self._has_said_note = False
@@ -137,7 +136,7 @@ class NodeTests:
         test = self._test
         assert test is not None
         self.close()
-        result = replace(self._spoil(test.result, test.part.began_s), note=test.result.note or note)
+        result = replace(self.spoil(test.result, test.part.began_s), note=test.result.note or note)
         if result.note and not self._has_said_note:  # the job may repeat the test every few seconds
             self._say(f"the node test is incomplete: {result.note} (see {self._log})")
         self._has_said_note = bool(result.note)

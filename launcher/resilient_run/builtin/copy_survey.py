@@ -10,16 +10,18 @@ import asyncio
 import math
 import socket
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 
-from resilient.protocol.model import Plan
+from resilient.protocol.model import StateCopy
+from resilient_run.agent.context import AgentContext
+from resilient_run.agent.service import AgentService
+from resilient_run.options import Options
 from resilient_run.output.status import OwnSocket
 from resilient_run.report.copies import JobCopies, NodeCopies, job_copies
-from resilient_run.workers.pool import WorkerPool
 
 QUESTION = "copies"
 SOCKET_NAME = "copies.sock"
@@ -30,27 +32,25 @@ PAUSE_PER_NODE_S = 0.05
 SEAL_POLL_S, NUM_SEAL_POLLS = 0.02, 15
 
 
-class CopySurvey(OwnSocket):
-    """The questions and the answers of one agent.
+class CopySurvey(AgentService):
+    """The questions and the answers of one agent."""
 
-    Args:
-        plan: returns the newest plan of a script with a train function.
-        ask: puts QUESTION to another node.
-        bucket_step: returns the newest step that this node has uploaded.
-    """
-
-    def __init__(
-        self,
-        directory: str,
-        pool: WorkerPool,
-        plan: Callable[[], Awaitable[Plan | None]],
-        ask: Callable[[str], Awaitable[NodeCopies | None]],
-        bucket_step: Callable[[], int | None],
-    ) -> None:
-        super().__init__(directory, SOCKET_NAME, lambda client: self._spawn(self._answer(client)))
-        self._pool, self._plan, self._ask, self._bucket_step = pool, plan, ask, bucket_step
+    def __init__(self, options: Options, agent: AgentContext) -> None:
+        self._node, self._agent = options.node, agent
+        self._socket = OwnSocket(
+            agent.run_directory, SOCKET_NAME, lambda client: self._spawn(self._answer(client))
+        )
         self._tasks: set[asyncio.Task[Any]] = set()
         self._newest, self._stale_s = JobCopies(), -math.inf
+
+    async def open(self) -> None:
+        self._socket.start(asyncio.get_running_loop())
+
+    async def close(self) -> None:
+        self._socket.close(asyncio.get_running_loop())
+
+    def questions(self) -> Mapping[str, Callable[..., Awaitable[object]]]:
+        return {QUESTION: self.own}
 
     async def own(self) -> NodeCopies | None:
         """Answer QUESTION.
@@ -58,10 +58,38 @@ class CopySurvey(OwnSocket):
         Among many ranks, one is nearly always in its optimizer step. So wait briefly for its seal.
         """
         for _ in range(NUM_SEAL_POLLS):
-            if (copies := self._pool.copies()) is None or not copies.has_unsealed:
+            if (copies := self._copies()) is None or not copies.has_unsealed:
                 break
             await asyncio.sleep(SEAL_POLL_S)
-        return copies and msgspec.structs.replace(copies, bucket_step=self._bucket_step() or 0)
+        return copies
+
+    def _copies(self) -> NodeCopies | None:
+        """Return the copies of the state that this node has now. None: it has no protected rank."""
+        agent = self._agent
+        plan, memory = agent.pool.plan, agent.memory
+        if plan is None or agent.pool.is_closed or not agent.pool.managed:
+            return None
+        readings = [process.page.read() for process in agent.heartbeats.living_ranks().values()]
+        labels = [
+            StateCopy(reading.step, "live", reading.generation, shard, reading.num_shards)
+            for reading in readings
+            for shard in reading.shards
+        ]
+        labels += [image.label for image in memory.shared.checkpoints()]
+        found = NodeCopies(
+            plan.generation,
+            labels,
+            interval=memory.shared.interval,
+            shortage=memory.budget.shortage,
+        )
+        for service in agent.services:
+            found = service.add_to_copies(found)
+        generation, first = plan.generation, plan.resume_point.step
+        labels = [one for one in found.labels if one.generation == generation or one.step <= first]
+        return msgspec.structs.replace(found, labels=labels)
+
+    async def _ask(self, node: str) -> NodeCopies | None:
+        return await self._agent.network.ask(node, QUESTION, NodeCopies, TIMEOUT_S)
 
     def recent(self) -> dict[str, Any]:
         """Return the last result at once, and begin to renew it."""
@@ -70,7 +98,7 @@ class CopySurvey(OwnSocket):
         return msgspec.structs.asdict(self._newest)
 
     async def _survey(self) -> JobCopies:
-        plan, own = await self._plan(), self._pool.options.node
+        plan, own = await self._agent.network.whole_plan(), self._node
         if plan is None:
             return JobCopies()
         answers: dict[str, NodeCopies | None] = {}

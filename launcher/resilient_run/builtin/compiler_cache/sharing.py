@@ -26,9 +26,9 @@ from typing import TypeVar
 
 import msgspec
 
-from resilient_run.agent.compiler_cache import files
+from resilient_run.agent.network import OtherAgents
+from resilient_run.builtin.compiler_cache import files
 from resilient_run.decisions.cluster.parts import NUM_SOURCES, NodePlan
-from resilient_run.ext.updates.code_versions import OtherAgents
 from resilient_run.threads import in_thread
 
 QUESTION = "compiled"

@@ -1,0 +1,226 @@
+"""Connects this agent to the rendezvous and to the other agents of the job.
+
+The rendezvous says which nodes exist. Between the agents, there are pings, questions, and the
+connections on which a node sends its state to the next one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import NamedTuple, TypeVar
+
+from resilient.protocol.model import Plan
+from resilient_run.agent import backends, next_node
+from resilient_run.agent.pump import EventPump
+from resilient_run.agent.service import AgentService, Handlers
+from resilient_run.agent.session import Presence, RendezvousSession
+from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.decisions.cluster.contacts import Contacts
+from resilient_run.network import addresses, names, peers
+from resilient_run.network.neighbours import Neighbours
+from resilient_run.options import Options
+from resilient_run.rendezvous.tcp.handshake import job_key
+from resilient_run.workers.pool import WorkerPool
+
+TELL_DEAD_AFTER_S = 0.25
+_T = TypeVar("_T")
+
+
+class OtherAgents(NamedTuple):
+    """The way to the other agents of the job, for a service that fetches files from them.
+
+    Attributes:
+        nodes: returns the nodes that this one knows. Some of them may have left before it came.
+        look_around: lets it know exactly the registered nodes. It returns whether that has worked.
+        ask: takes a node and a topic, and returns the result of its `answer`, or None.
+        key: returns the key of the job.
+        are_trusted: this key depends on a secret of the user. The secret that a job keeps in etcd
+            does not count, because a client cannot know who else may read it.
+    """
+
+    nodes: Callable[[], Collection[str]]
+    look_around: Callable[[], Awaitable[bool]]
+    ask: Callable[[str, str], Awaitable[bytes | None]]
+    key: Callable[[], bytes]
+    are_trusted: bool
+
+
+class JobNetwork:
+    """All connections of one agent.
+
+    Args:
+        say: prints one line for the user.
+        fail: takes an error that ends this node.
+
+    Attributes:
+        session: this node in the rendezvous. None before `join`.
+    """
+
+    def __init__(
+        self,
+        options: Options,
+        pump: EventPump,
+        pool: WorkerPool,
+        services: Sequence[AgentService],
+        *,
+        say: Callable[[str], None],
+        fail: Callable[[Exception], None],
+    ) -> None:
+        self._options, self._pump, self._pool, self._services = options, pump, pool, services
+        self._say, self._fail = say, fail
+        self.session: RendezvousSession | None = None
+        self._links = next_node.CopyLinks(
+            pool.memory.shared,
+            self._hello,
+            self._key,
+            say,
+            host=self._address_of_training,
+            listen=self._listen,
+        )
+        self._answers: dict[str, Callable[..., Awaitable[object]]] = {
+            next_node.QUESTION: self._links.own_address
+        }
+        self._listener = peers.Listener(
+            self._hello, self._key, say, pool.memory.receive, self._answers
+        )
+        self.neighbours = Neighbours(
+            self._hello,
+            self._key,
+            lambda: self.contacts,
+            options.config.max_nodes,
+            pump.feed,
+            options.rendezvous.ttl_s,
+        )
+
+    async def join(self) -> nm.Opened:
+        """Open the rendezvous, and return the event that says so."""
+        options, has_peers = self._options, self._options.rendezvous.has_peers
+        for service in self._services:
+            self._answers.update(service.questions())
+        address = await self._listen(options.host) if has_peers else ""
+        rendezvous, serves = await backends.open_rendezvous(options.rendezvous, self._say)
+        identity = names.identity() if has_peers else ""
+        self.session = RendezvousSession(
+            rendezvous,
+            Presence(
+                options.node, options.num_slots, address, identity=identity, role=options.role
+            ),
+            feed=self._pump.feed,
+            fail=self._fail,
+            say=self._say,
+            is_dead=names.is_dead,
+            reaches=lambda node, address: peers.reaches(node, address, self._hello(), self._key()),
+            changed=self._on_nodes_changed,
+        )
+        self.session.start()
+        return nm.Opened(serves)
+
+    async def leave(self, *, are_workers_gone: bool) -> None:
+        """Tell the other nodes that this one has left."""
+        if self.session is not None:
+            await self.session.end(certain=are_workers_gone)
+        self._listener.close()  # last: for the other nodes, this is the end of the agent
+
+    def effects(self) -> Handlers:
+        """Return the functions for the effects that need the rendezvous. Call this after `join`."""
+        session = self.session
+        assert session is not None
+        return {
+            nm.ProbeLeader: lambda _: session.probe_leader(),
+            nm.Register: lambda effect: session.register(effect.evict),
+            nm.Abstain: lambda _: session.abstain(),
+            nm.Expel: self._expel,
+            nm.Campaign: lambda _: session.campaign(),
+            nm.SendReports: lambda effect: session.report(effect.reports),
+            nm.Advise: lambda effect: session.advise(effect.event),
+            nm.Forget: lambda effect: session.forget(effect.up_to),
+        }
+
+    def _expel(self, effect: nm.Expel) -> None:
+        assert self.session is not None
+        self.session.expel(effect.peer, effect.term)
+        if effect.term is None:
+            # The job may have ended, and this agent learns it a moment later. Then no message is
+            # due.
+            loop = asyncio.get_running_loop()
+            loop.call_later(TELL_DEAD_AFTER_S, self._tell_dead, effect.peer.node)
+
+    def _tell_dead(self, name: str) -> None:
+        if not self._pump.is_done:
+            self._say(f"node {name}: its agent is gone")
+
+    # ------------------------------------------------------------ what the rendezvous knows
+
+    @property
+    def contacts(self) -> Contacts:
+        """The nodes that this one knows. In a large job, these are only a few."""
+        return self.session.contacts if self.session is not None else Contacts()
+
+    async def look_around(self) -> bool:
+        """Learn of all registered nodes, and return whether this has worked."""
+        return self.session is not None and await self.session.look_around()
+
+    async def whole_plan(self) -> Plan | None:
+        """Return the newest published plan. It is read once, and only if somebody asks for it."""
+        if (own := self._pump.state.plans.published) is None or (session := self.session) is None:
+            return None
+        if session.whole_plan is None or session.whole_plan.generation < own.generation:
+            await session.look_around()
+        whole = session.whole_plan
+        return whole if whole is not None and whole.generation >= own.generation else None
+
+    def _on_nodes_changed(self) -> None:
+        for service in self._services:
+            service.on_nodes_changed()
+        if not self._pump.is_done:
+            self.neighbours.note_change()
+
+    # ------------------------------------------------------------ other agents
+
+    async def ask(
+        self,
+        name: str,
+        question: str,
+        kind: type[_T],
+        timeout_s: float,
+        max_bytes: int = peers.MAX_ANSWER_BYTES,
+    ) -> _T | None:
+        """Return the answer of a known node, or None if it gives none of this kind in time."""
+        if (other := self.contacts.nodes.get(name)) is None:
+            return None
+        hello, key = self._hello(), self._key()
+        return await peers.ask(other, hello, key, question, kind, timeout_s, max_bytes)
+
+    def other_agents(self, question: str, timeout_s: float, max_bytes: int) -> OtherAgents:
+        """Return the way to the others for one question, whose topics are answered with bytes."""
+
+        async def ask(name: str, topic: str) -> bytes | None:
+            return await self.ask(name, f"{question}:{topic}", bytes, timeout_s, max_bytes)
+
+        are_trusted = bool(self._options.rendezvous.secret)
+        return OtherAgents(
+            lambda: self.contacts.nodes, self.look_around, ask, self._key, are_trusted
+        )
+
+    async def connect_to_next_node(self, rank: int | None) -> peers.Connection | None:
+        """Open a connection to the next node of the ring. rank: see `AgentHello`."""
+        plan = self._pool.plan
+        other = self.contacts.nodes.get(plan.next_node) if plan is not None else None
+        return None if other is None else await self._links.connect(other, rank)
+
+    async def _listen(self, host: str) -> str:
+        return await self._listener.start(host, self._options.ports)
+
+    def _hello(self) -> peers.AgentHello:
+        return peers.AgentHello(self._options.node, self._pump.state.lease.incarnation)
+
+    def _key(self) -> bytes:
+        """Return the key of the liveness ports. Nobody has it before the rendezvous is open."""
+        secret = self.session.rendezvous.secret if self.session is not None else os.urandom(32)
+        return job_key(secret, self._options.rendezvous.run_id, peers.PURPOSE)
+
+    def _address_of_training(self) -> str:
+        variables = {**os.environ, **self._pool.network_variables}
+        return addresses.address_of_training(variables, self._options.interface)

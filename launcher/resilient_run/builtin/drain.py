@@ -1,0 +1,81 @@
+"""Serves the commands of all services on the control socket, and carries out `resilient drain`."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from resilient.protocol import events as ev
+from resilient_run.agent.context import AgentContext
+from resilient_run.agent.control import (
+    REPEAT_S,
+    CommandHandler,
+    ControlReply,
+    ControlSocket,
+    DrainCommand,
+    Respond,
+)
+from resilient_run.agent.service import AgentService, Handlers
+from resilient_run.options import Options
+
+
+class CommandService(AgentService):
+    """It is the last service, because a drain waits until the node leaves."""
+
+    def __init__(self, options: Options, agent: AgentContext) -> None:
+        self._services = agent.services
+        self._drains = DrainRequests(options.node, agent.pump.ask_leader)
+        self._handlers: dict[type[Any], CommandHandler] = {}
+        self._socket = ControlSocket(agent.run_directory, self._handlers)
+
+    async def open(self) -> None:
+        for service in self._services:
+            for kind in service.commands():
+                self._handlers[kind] = partial(self._serve, kind)
+        self._socket.start(asyncio.get_running_loop())
+
+    async def _serve(self, kind: type[Any], command: object, respond: Respond) -> None:
+        for service in self._services:
+            if handler := service.commands().get(kind):
+                await handler(command, respond)
+
+    def commands(self) -> Mapping[type[Any], CommandHandler]:
+        return {DrainCommand: self._drains.serve}
+
+    def effects(self) -> Handlers:
+        return {ev.AnswerRelease: self._drains.answer}
+
+    async def close(self) -> None:
+        self._socket.close(asyncio.get_running_loop())
+
+
+class DrainRequests:
+    """The commands `resilient drain` that wait on this node.
+
+    Args:
+        node: the name of this node.
+        ask: takes the events for the leader.
+    """
+
+    def __init__(self, node: str, ask: Callable[[ev.Event], None]) -> None:
+        self._node, self._ask = node, ask
+        self._clients: dict[int, Respond] = {}  # by the number of the command
+
+    async def serve(self, command: DrainCommand, respond: Respond) -> None:
+        number = secrets.randbits(53)
+        self._clients[number] = respond
+        try:
+            while number in self._clients:
+                self._ask(ev.ReleaseRequested(command.name, self._node, number))
+                await asyncio.sleep(REPEAT_S)
+        finally:
+            self._clients.pop(number, None)
+
+    def answer(self, answer: ev.AnswerRelease) -> None:
+        """Send the answer of the leader at once, because this node may be the one that leaves."""
+        if (respond := self._clients.pop(answer.command, None)) is not None:
+            leaves = ControlReply(f"{answer.name} leaves, and the job continues without it", 0)
+            respond(ControlReply(answer.refusal, 1) if answer.refusal else leaves)

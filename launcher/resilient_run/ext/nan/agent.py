@@ -1,0 +1,13 @@
+"""Tells the workers to look for values that are not finite."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from resilient.protocol.startup import WorkerSettings
+from resilient_run.agent.service import AgentService
+
+
+class NanService(AgentService):
+    def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
+        return replace(settings, checks_finite=True)

@@ -1,0 +1,177 @@
+"""The agent's care for the checkpoints on disk and in object storage."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from resilient.errors import ConfigError
+from resilient.protocol import events as ev
+from resilient.protocol import wire
+from resilient.protocol.model import (
+    Outcome,
+)
+from resilient.protocol.startup import WorkerSettings
+from resilient_run.agent.context import AgentContext
+from resilient_run.agent.service import AgentResult, AgentService, Handlers, Preparation
+from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.decisions.state import Decision, JobState
+from resilient_run.exit_codes import SUCCESSFUL, exit_code
+from resilient_run.ext.storage import access
+from resilient_run.ext.storage.copies import CheckpointCopies
+from resilient_run.options import Options
+from resilient_run.report.copies import NodeCopies
+from resilient_run.threads import in_thread
+from resilient_run.workers.hooks import LastReport
+from resilient_run.workers.process import WorkerProcess
+
+
+class StorageService(AgentService):
+    """The checkpoint directory of one job.
+
+    Raises:
+        ConfigError: another job uses the directory.
+    """
+
+    def __init__(self, options: Options, agent: AgentContext) -> None:
+        self._options, self._agent, self._memory = options, agent, agent.memory.shared
+        if not options.rendezvous.has_peers:
+            agent.cleanup.enter_context(access.claim(options.checkpoint_dir))
+        self._copies = CheckpointCopies(
+            options.checkpoints,
+            options.checkpoint_copy_to,
+            newest=lambda: newest_checkpoint(agent),
+            say=agent.say,
+            stored=lambda step: agent.journal.add_bucket_step(time.monotonic(), step),
+            timeout_s=options.config.start_s,
+        )
+        self._needs_writer = bool(options.checkpoint_every)  # until it has been started
+        self._may_persist = True
+        self._pages_given = -1, -1  # the attempt and the step of the last `_persist`
+        self._persisted_by_ended = 0  # the newest step on disk that dead workers have reported
+        self._is_disk_empty = False  # a leader forgets the job at its end, maybe before this node
+
+    def preparations(self) -> Iterable[Preparation]:
+        return [Preparation("the storage of the checkpoints", self._open_storage)]
+
+    async def _open_storage(self) -> None:
+        """Try the storage, and download a newer checkpoint. A broken disk is a matter of health."""
+        directory, has_peers = self._options.checkpoint_dir, self._options.rendezvous.has_peers
+        try:
+            await asyncio.wrap_future(in_thread(access.try_directory, directory, has_peers))
+            await self._copies.start()
+        except ConfigError as error:
+            self._agent.fail(error)
+
+    def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
+        return replace(settings, checkpoints=self._options.checkpoints)
+
+    # ------------------------------------------------------------ orders to the workers
+
+    def effects(self) -> Handlers:
+        return {
+            ev.Persist: self._persist,
+            ev.ScanCheckpoints: lambda order: self._agent.processes.send(order.worker, order),
+        }
+
+    def _persist(self, order: ev.Persist) -> None:
+        """Have a worker write a checkpoint.
+
+        A rank may have died, or found the disk full, before it has written its rank-local state. So
+        the worker first gets the heartbeat pages of the ranks of this node, and the peer pages. The
+        records in the store come last, because a page may have a newer one.
+        """
+        self._copies.writes_last |= 0 in order.shards
+        send, memory = self._agent.processes.send, self._agent.memory
+        if (order.attempt, order.step) != self._pages_given:  # once for all writers of the node
+            self._pages_given = order.attempt, order.step
+            for page in memory.rank_pages.of_step(order.step):
+                send(order.worker, wire.LeaveRandom(order.step), (page.fd,))
+            for page in memory.peer_pages.of_step(order.step):
+                send(order.worker, wire.LeaveRandom(order.step, True), (page.fd,))
+            send(order.worker, wire.LeaveRandom(order.step))
+        send(order.worker, order)
+
+    def on_decision(self, event: nm.NodeEvent, now_s: float) -> None:
+        """Keep the workers from writing while this node may have lost its lease."""
+        state = self._agent.state
+        if not state.closed and (allowed := node.may_enter(state, now_s)) != self._may_persist:
+            self._may_persist = allowed
+            for process in self._agent.processes.values():
+                process.send(wire.MayPersist(allowed))
+
+    def on_effect(self, effect: object) -> None:
+        if isinstance(effect, nm.LimitCheckpoints):
+            asyncio.get_running_loop().call_later(effect.within_s, self._copies.cancel)
+
+    # ------------------------------------------------------------ what is on disk
+
+    def on_message(self, process: WorkerProcess, message: wire.FromWorker) -> None:
+        if isinstance(message, ev.Persisted):
+            self._agent.pump.see(message)
+        elif isinstance(message, ev.WorkerReady) and self._needs_writer:
+            self._needs_writer = False
+            self._agent.memory.writer.start()
+
+    def add_to_report(self, process: WorkerProcess, report: LastReport) -> LastReport:
+        """Add a newer step that the writer process has published."""
+        if (written := self._memory.persisted_step) > (report.persisted_step or 0):
+            report = replace(report, persisted_step=written)
+        if isinstance(report, ev.WorkerExited):
+            self._persisted_by_ended = max(self._persisted_by_ended, report.persisted_step or 0)
+        return report
+
+    def add_to_copies(self, copies: NodeCopies) -> NodeCopies:
+        return replace(
+            copies,
+            disk_step=max(newest_checkpoint(self._agent) or 0, self._persisted_by_ended),
+            bucket_step=self._copies.stored_step or 0,
+            disk_options=self._options.checkpoints,
+            disk_cost_s=self._memory.disk_cost_ns / 1e9,
+        )
+
+    def on_leader_decision(
+        self, before: JobState, event: ev.Event, decision: Decision, now_s: float
+    ) -> None:
+        self._is_disk_empty = decision.state.persisted_step is None
+
+    # ------------------------------------------------------------ the end
+
+    def report(self, result: AgentResult) -> None:
+        """Keep the user from taking the job for one that can be continued."""
+        is_last = result.end.outcome is Outcome.DONE and not self._agent.host.goes_on
+        if is_last and result.leads and self._is_disk_empty:
+            self._agent.say("--checkpoint-dir had no effect: the job has made no protected step")
+
+    async def finish(self, result: AgentResult) -> AgentResult:
+        """Upload the last checkpoint. If another job follows, that one makes up for a failure, so
+        that the other nodes need not wait."""
+        self._agent.reminder.begin("the upload of the last checkpoint")
+        end, config = result.end, self._options.config
+        if end.outcome is Outcome.DONE:
+            self._copies.note_finish()
+        if end.outcome not in SUCCESSFUL or self._agent.host.goes_on:
+            await self._copies.finish(0)
+            return result
+        retry_s = config.last_write_timeout_s if end.outcome is Outcome.DONE else config.grace_s
+        if await self._copies.finish(retry_s, self._options.earlier_copies):
+            return result
+        return result._replace(code=exit_code(Outcome.NOT_SAVED, end.cause, end.signum))
+
+
+def newest_checkpoint(agent: AgentContext) -> int | None:
+    """Return the newest step that this node knows to be on disk, or 0.
+
+    None: rank 0, which writes the checkpoints, is on another node.
+    """
+    plan = agent.pool.plan
+    if plan is None or all(member.rank != 0 for member in plan.members):
+        return None
+    # A spare may remember a checkpoint that a roll-back has given up.
+    ranks = agent.heartbeats.living_ranks().values()
+    steps = (process.page.read().persisted_step or 0 for process in ranks)
+    return max([agent.memory.shared.persisted_step, *steps])

@@ -1,0 +1,16 @@
+"""Tells the workers how often to verify a step."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from resilient.protocol.startup import WorkerSettings
+from resilient_run.agent.service import AgentService
+
+
+class VerifyService(AgentService):
+    def __init__(self, every: int) -> None:
+        self._every = every
+
+    def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
+        return replace(settings, verify_every=self._every)
