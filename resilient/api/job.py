@@ -26,7 +26,6 @@ from resilient.api.framework_loop import FrameworkLoop, adapt, services_of
 from resilient.checks import suspicions
 from resilient.data.kinds import in_own_loader, is_builtin_iterator, is_own_loader, is_standard
 from resilient.errors import ConfigError
-from resilient.gradients.pipeline import Pipeline
 from resilient.loop.between_steps.call_sites import site_of
 from resilient.loop.call import TrainCall
 from resilient.loop.protect import protect
@@ -37,6 +36,7 @@ if TYPE_CHECKING:
     from resilient.data.kept import AnyLoader
     from resilient.ext.services.orders import Service
     from resilient.ext.services.versions import Versions, WeightVersion
+    from resilient.gradients.pipeline import Pipeline
 
 Result = TypeVar("Result")
 
@@ -271,7 +271,14 @@ class Job:
             loss_fn: function of an output and a target that returns the mean loss of the samples.
             loader: the loader of the training.
         """
-        return self._call.pipeline(schedule, stage, loss_fn, loader)
+        from resilient.gradients.pipeline import Pipeline
+        from resilient.protocol.mesh.parallel import Parallel
+
+        steps, parallel = self._call.steps, self._call.context.parallel or Parallel()
+        steps.check()
+        return Pipeline(
+            schedule, stage, loss_fn, loader, parallel=parallel, gradients=steps.gradients
+        )
 
     def versions(
         self,

@@ -1,1 +1,3 @@
-"""The checks of a script and of its state, which only read. Begin to read at script.py."""
+"""What the kernel knows about a script: the values that a recovery may lose, and its loops.
+Begin to read at suspicions.py.
+"""

@@ -66,7 +66,7 @@ class LiveVariables:
                 live = self.before(node.body, live) - stored(*node.items) | read_by(*node.items)
             elif isinstance(node, ast.Try):
                 live = self.before(node.finalbody, live)
-                bodies = [node.body + node.orelse, *(its.body for its in node.handlers)]
+                bodies = [node.body + node.orelse, *(handler.body for handler in node.handlers)]
                 live = frozenset().union(*(self.before(body, live) for body in bodies))
             elif isinstance(node, (ast.Break, ast.Continue)):
                 live = self._after_jump[type(node)]
@@ -116,14 +116,16 @@ def filled_by(node: ast.AST) -> Names:
 def loops_around(tree: ast.Module, line: int) -> tuple[ast.FunctionDef | None, list[Loop]]:
     """Return the innermost function around a line, and its loops around it, outermost first."""
     around = [node for top in _around(line, tree.body) for node in _around(line, ast.walk(top))]
-    function = next((its for its in reversed(around) if isinstance(its, ast.FunctionDef)), None)
+    function = next(
+        (outer for outer in reversed(around) if isinstance(outer, ast.FunctionDef)), None
+    )
     inside = [] if function is None else around[around.index(function) :]
     return function, [node for node in inside if isinstance(node, Loop)]
 
 
 def has_return(node: ast.AST) -> bool:
     """Return whether this code has a `return` of its own function."""
-    inner = (its for its in ast.iter_child_nodes(node) if not isinstance(its, FUNCTIONS))
+    inner = (part for part in ast.iter_child_nodes(node) if not isinstance(part, FUNCTIONS))
     return isinstance(node, ast.Return) or any(map(has_return, inner))
 
 

@@ -47,12 +47,16 @@ def listen(purpose: str, listener: Callable[[Suspicion], None] | None) -> None:
 
 def is_covered(name: str, names: Collection[str]) -> bool:
     """Return whether one of these names is that of the value, or of an object that contains it."""
-    return any(name == its or name.startswith((f"{its}.", f"{its}[")) for its in names)
+    return any(name == other or name.startswith((f"{other}.", f"{other}[")) for other in names)
 
 
 def without(suspicions: Iterable[Suspicion], names: Collection[str]) -> tuple[Suspicion, ...]:
     """Return one suspicion for each value that these names do not cover, sorted by name."""
-    by_name = {its.name: its for its in sorted(suspicions) if not is_covered(its.name, names)}
+    by_name = {
+        suspicion.name: suspicion
+        for suspicion in sorted(suspicions)
+        if not is_covered(suspicion.name, names)
+    }
     return tuple(by_name.values())
 
 
@@ -62,8 +66,8 @@ def describe(suspicions: Iterable[Suspicion]) -> list[str]:
     for name, why, advice in suspicions:
         names.setdefault((why, advice.rstrip(".")), []).append(name)
     return [
-        f"{', '.join(its)}: {why}." + (advice and f" {advice}.")
-        for (why, advice), its in names.items()
+        f"{', '.join(values)}: {why}." + (advice and f" {advice}.")
+        for (why, advice), values in names.items()
     ]
 
 

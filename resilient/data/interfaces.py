@@ -166,7 +166,7 @@ class Hooks(Protocol):
     Attributes:
         trains: the script may train on the loader. If it has protected another loader, this one is
             for an evaluation, and there are no gradients.
-        is_on_trial: an epoch has created the loader, and no optimizer has used its batches yet.
+        is_tentative: an epoch has created the loader, and no optimizer has used its batches yet.
         own_state: what a protected loader needs to continue on this rank, such as the random state
             of its data workers. It is a part of the small state, and b"" if there is none.
         own_passes: `passes` of a kept loader in the small state, as the ranks may differ in them.
@@ -175,7 +175,7 @@ class Hooks(Protocol):
     """
 
     trains: bool
-    is_on_trial: bool
+    is_tentative: bool
     own_state: bytes
     own_passes: bytes
     writes: Writes

@@ -456,7 +456,7 @@ class KeptLoader(StandIn, BaseLoader):
         if hooks.step and self._saved_identity:
             hooks.passes.restore(hooks.own_passes)
             self._restore_log()
-        elif hooks.is_on_trial:
+        elif hooks.is_tentative:
             pass  # it may be an evaluation, even on one rank
         elif self._num_shared < NUM_SHARED and hooks.has_peers and not is_group_fake():
             self._refuse_same_samples()

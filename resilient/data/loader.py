@@ -565,7 +565,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
         if (
             not self._must_ask
             or not self._hooks.protected
-            or self._hooks.is_on_trial
+            or self._hooks.is_tentative
             or self.is_beside
         ):
             return

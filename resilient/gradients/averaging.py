@@ -121,7 +121,7 @@ class Gradients:
     @property
     def are_local(self) -> bool:
         """Whether the newest backward pass of a DDP module has run in `no_sync()`."""
-        return any(isinstance(its, DdpWatch) and its.is_local for its in self._reducers)
+        return any(isinstance(reducer, DdpWatch) and reducer.is_local for reducer in self._reducers)
 
     @property
     def has_ddp(self) -> bool:
@@ -131,7 +131,7 @@ class Gradients:
     @property
     def parameters(self) -> list[torch.Tensor]:
         """The trained parameters of all DDP modules, in the order of their creation."""
-        params = (param for its in self._reducers for param in its.module.parameters())
+        params = (param for reducer in self._reducers for param in reducer.module.parameters())
         return [param for param in params if id(param) in self._wrapped]
 
     # ------------------------------------------------------------ before the loop
@@ -178,7 +178,7 @@ class Gradients:
         own = set(ddp.module.parameters())
         for index, old in enumerate(self.wrappers):
             if own and own == set(old.module.parameters()):
-                place = [its.module for its in self._reducers].index(old.module)
+                place = [reducer.module for reducer in self._reducers].index(old.module)
                 self._reducers[place].detach()
                 self._reducers[place] = DdpWatch(ddp, self._clock)
                 self.bucket_orders[index].close()
@@ -201,7 +201,9 @@ class Gradients:
         """
         _, num_replicas = self._generation_context.replica
         group = data_axis.get_group() if num_replicas > 1 else None
-        optimizers = [its for its in objects.values() if isinstance(its, torch.optim.Optimizer)]
+        optimizers = [
+            value for value in objects.values() if isinstance(value, torch.optim.Optimizer)
+        ]
         self._optimizers, stepped = optimizers, _ids_in(optimizers)
         for module in _without_common_parameters(objects):
             trained = {id(param) for param in module.parameters() if param.requires_grad}
@@ -224,7 +226,7 @@ class Gradients:
             self._reducers.append(AllreduceReducer(module, group))
             if group is not None:
                 self._untrained += [
-                    its for its in module.named_parameters() if id(its[1]) not in trained
+                    named for named in module.named_parameters() if id(named[1]) not in trained
                 ]
 
     def add_unwrapped(self, objects: Mapping[str, Any]) -> None:
@@ -323,7 +325,11 @@ class Gradients:
         Yields:
             The factor that the gradient of each loss must get.
         """
-        held = [(its, its.hold()) for its in self._reducers if isinstance(its, AllreduceReducer)]
+        held = [
+            (reducer, reducer.hold())
+            for reducer in self._reducers
+            if isinstance(reducer, AllreduceReducer)
+        ]
         with self.weights.by_hand() as factor:
             yield factor
         for reducer, was_armed in held:
@@ -345,7 +351,9 @@ class Gradients:
         for order in self.bucket_orders:
             order.read()
         self._end_microbatches()
-        return {its.has_exchanged for its in self._reducers if its.has_any_of(optimizer)} == {True}
+        return {
+            reducer.has_exchanged for reducer in self._reducers if reducer.has_any_of(optimizer)
+        } == {True}
 
     def settle(self) -> None:
         """End the step before its commit.

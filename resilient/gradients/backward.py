@@ -37,7 +37,7 @@ class BackwardHooks:
         self.has_exchanged = False
         self.check: Callable[[], None] | None = None
         # The last parameter comes first. This is roughly the order in which the gradients arrive.
-        trained = [its for its in module.named_parameters() if its[1].requires_grad][::-1]
+        trained = [named for named in module.named_parameters() if named[1].requires_grad][::-1]
         self._names = [name for name, _ in trained]
         self._params = [param for _, param in trained]
         self.ids = frozenset(map(id, self._params))

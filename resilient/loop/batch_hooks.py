@@ -83,7 +83,7 @@ class BatchHooks:
 
     Attributes:
         name: the name of the loader in `job.protect`; "" if it is not protected.
-        is_on_trial: the loader counts as protected, but the steps do not know it yet.
+        is_tentative: the loader counts as protected, but the steps do not know it yet.
         has_tail: the ranks with further batches train on them after the batches of this epoch.
     """
 
@@ -97,9 +97,9 @@ class BatchHooks:
         generation_context: GenerationContext,
         links: LoaderLinks,
     ) -> None:
-        self.name, self.trains, self.is_on_trial = "", True, False
+        self.name, self.trains, self.is_tentative = "", True, False
         self.passes, self.has_tail = Passes(), False
-        self._num_on_trial = 0  # the global batches that the loop has received on trial
+        self._num_tentative = 0  # the global batches that a tentative pass has given
         self._updates: list[Callable[[], None]] = []  # see `call_before_records`
         self._steps, self._epochs, self._page = steps, epochs, context.page
         self._context, self._generation_context = context, generation_context
@@ -168,7 +168,7 @@ class BatchHooks:
 
     def keep_size(self, why: str) -> None:
         # A job of a fixed size reports this, too, because a standby node may have more slots.
-        if self.protected and not self.is_on_trial and not self._keeps_size:
+        if self.protected and not self.is_tentative and not self._keeps_size:
             generation, line = self._generation_context.generation, why * self.may_resize
             self._context.client.send(ev.SizeFixed(wire.SELF, generation, line))
             self._keeps_size = True
@@ -194,23 +194,23 @@ class BatchHooks:
         return is_covered(name or self.name, self._links.handled)
 
     def refuse_unless_handled(self, line: str) -> None:
-        if self.protected and not self.is_on_trial and not self.is_handled():
+        if self.protected and not self.is_tentative and not self.is_handled():
             self.refuse(f'{line}. To accept this, call job.mark_handled("{self.name}")')
 
     def show_step(self, step: int | None) -> None:
         self._epochs.shown_step = step
 
-    # ------------------------------------------------------------ a trial
+    # ------------------------------------------------------------ a tentative pass
 
-    def _stays_on_trial(self) -> bool:
-        if self.is_on_trial and self._steps.is_made:  # a gradient scaler has skipped the optimizer
+    def _stays_tentative(self) -> bool:
+        if self.is_tentative and self._steps.is_made:  # a gradient scaler has skipped the optimizer
             self._epochs.new_loaders.adopt()
-        return self.is_on_trial
+        return self.is_tentative
 
-    def end_trial(self) -> None:
+    def confirm_pass(self) -> None:
         """Let the batches of the epoch begin, because the script trains on this pass."""
-        self._steps.strategy.count_batches(self._num_on_trial - 1)  # those that it has left out
-        self.is_on_trial, self._num_on_trial = False, 0
+        self._steps.strategy.count_batches(self._num_tentative - 1)  # those that it has left out
+        self.is_tentative, self._num_tentative = False, 0
         self._epochs.first_positions[self.name] = 0
         self._epochs.may_train(self._place)
 
@@ -220,7 +220,7 @@ class BatchHooks:
             self._rank_state.before_record.remove(update)
         self.loader.end_epoch()
         self.name, self._updates = "", []
-        self.trains, self.is_on_trial, self._num_on_trial = False, False, 0
+        self.trains, self.is_tentative, self._num_tentative = False, False, 0
         self.writes.begin("", None, {})
 
     # ------------------------------------------------------------ a pass over a loader
@@ -242,7 +242,7 @@ class BatchHooks:
 
     @property
     def has_unused_batch(self) -> bool:
-        return self._num_on_trial > 0 or (
+        return self._num_tentative > 0 or (
             self in self._steps.pending and not self._steps.has_trained
         )
 
@@ -261,14 +261,16 @@ class BatchHooks:
     def _begin_batches(self) -> bool:
         """Let the batches of the epoch begin or go on, unless this pass may only show batches."""
         self.end_look()
-        frames = [its for its, _ in traceback.walk_stack(sys._getframe(1))]
+        frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
         lines = [
-            its.f_lineno for its in frames if is_script_module(its.f_globals.get("__name__", ""))
+            frame.f_lineno
+            for frame in frames
+            if is_script_module(frame.f_globals.get("__name__", ""))
         ]
         self._place = " ".join(map(str, lines))
-        outside = (its for its in frames if its.f_globals.get("__package__") not in _PACKAGES)
+        outside = (frame for frame in frames if frame.f_globals.get("__package__") not in _PACKAGES)
         self._reader = IteratorCall.of(next(outside)).place
-        if self.is_on_trial:
+        if self.is_tentative:
             return True
         if not self._epochs.may_train(self._place):
             return False
@@ -287,7 +289,7 @@ class BatchHooks:
         return self.loader.num_done > first and self.loader.starts_over()
 
     def is_in_loop(self) -> bool:
-        frames = (its for its, _ in traceback.walk_stack(sys._getframe(1)))
+        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
         return self._reader is not None and is_in_body(self._reader, frames)
 
     def end_look(self) -> None:
@@ -310,7 +312,7 @@ class BatchHooks:
     def end_pass(self) -> None:
         if self.passes.is_beside:
             self.passes.end(is_dropped=False)
-        elif self._stays_on_trial():
+        elif self._stays_tentative():
             self._epochs.new_loaders.withdraw(self)
         elif self.protected:
             self._epochs.has_ended_pass = True
@@ -318,7 +320,7 @@ class BatchHooks:
             self._verify_state()
 
     def ask_after_end(self) -> None:
-        if self.protected and not self.is_on_trial and not self.passes.is_beside:
+        if self.protected and not self.is_tentative and not self.passes.is_beside:
             self._steps.end_late_step()
 
     def abandon_pass(self) -> None:
@@ -328,7 +330,7 @@ class BatchHooks:
             return
         if not self.protected or steps.phase is StepPhase.ENDED or steps.is_after_batches:
             return
-        if self._stays_on_trial():
+        if self._stays_tentative():
             self._epochs.new_loaders.withdraw(self)
             return
         # The error of a read drops the iterators in the same instruction as the end of a `zip`.
@@ -359,7 +361,7 @@ class BatchHooks:
 
     def _take_back(self) -> bool:
         """Give the last batch back if no optimizer step has used it. Return whether this was so."""
-        if not self.has_unused_batch or self._steps.is_after_batches or self.is_on_trial:
+        if not self.has_unused_batch or self._steps.is_after_batches or self.is_tentative:
             return False
         self._steps.take_back(self)
         self.loader.take_back()
@@ -405,7 +407,7 @@ class BatchHooks:
 
     def ask(self) -> bool:
         steps = self._steps
-        if not self.protected or self._stays_on_trial():
+        if not self.protected or self._stays_tentative():
             steps.begin_call()
             steps.check_in_evaluation()
             self._check_unprotected()
@@ -465,13 +467,16 @@ class BatchHooks:
             )
 
     def begin_step(self, batch: GlobalBatch) -> None:
-        if self.is_on_trial:
-            self._num_on_trial += 1
+        if self.is_tentative:
+            self._num_tentative += 1
         elif self.protected:
             self._epochs.new_loaders.check_continued()
             self._check_writes()
-            together = [self, *(its for its in self._steps.pending if isinstance(its, BatchHooks))]
-            rebuilt = (its.loader for its in together if isinstance(its.loader, JobLoader))
+            together = [
+                self,
+                *(source for source in self._steps.pending if isinstance(source, BatchHooks)),
+            ]
+            rebuilt = (hooks.loader for hooks in together if isinstance(hooks.loader, JobLoader))
             if len(together) > 1 and any(is_stream(loader.dataset) for loader in rebuilt):
                 raise ConfigError(
                     "a step cannot use iterable data together with another protected loader, "
@@ -486,12 +491,13 @@ class BatchHooks:
         Repeated steps would show this only if they used the changed entries. In the loop of a
         framework, the change may be its own bookkeeping, so it is only suspected.
         """
-        for name in self.writes.lost() if self.loader in self._epochs.all_loaders else ():
-            if not self.is_handled(name):
-                self.refuse(
-                    f"the training has changed {name}, and a recovery cannot restore it. {REMAKE} "
-                    f'To go on without the change, call job.mark_handled("{name}")'
-                )
+        if self.loader in self._epochs.all_loaders:
+            for name in self.writes.lost():
+                if not self.is_handled(name):
+                    self.refuse(
+                        f"the training has changed {name}, and a recovery cannot restore it. {REMAKE} "
+                        f'To go on without the change, call job.mark_handled("{name}")'
+                    )
         self.writes.suspect_missing()
 
     def announce_step(self, *, is_last: bool) -> None:
@@ -508,7 +514,7 @@ class BatchHooks:
                 "optimizer.step() was called too early, because more batches belong to this step: "
                 "write `if loader.step_due:` before optimizer.step() and optimizer.zero_grad()"
             )
-        if self.protected and not self.is_on_trial:
+        if self.protected and not self.is_tentative:
             self._steps.gradients.check_weight(batch, index, self.keep_size)
         self._steps.has_failed_read = False
         if self.trains:
@@ -519,7 +525,7 @@ class BatchHooks:
 
     @property
     def _inputs(self) -> StepInputs | None:
-        is_training = self.protected and not self.is_on_trial
+        is_training = self.protected and not self.is_tentative
         return self._links.inputs if is_training else None
 
     def deliver(self, data: Any, weight: float = 1.0) -> tuple[Any, float]:

@@ -26,7 +26,6 @@ from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.gradients.local import GradientObservers
-from resilient.gradients.pipeline import Pipeline
 from resilient.loop import choices, epochs, sections
 from resilient.loop.between_steps.monitors import Monitors
 from resilient.loop.between_steps.stopping import Stopping
@@ -36,7 +35,6 @@ from resilient.loop.loaders import Loader, Loaders
 from resilient.loop.optimizer_hooks import OptimizerHooks
 from resilient.loop.steps import Steps
 from resilient.protocol.check_records import TRIAL_SEED
-from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import ResumeKind
 from resilient.setup import first_call, first_weights
 from resilient.setup.build import modules_in
@@ -230,11 +228,6 @@ class TrainCall:
             self.needs_first_weights |= bool(changed)
             for extension in self.extensions:
                 extension.after_broadcast(changed)
-
-    def pipeline(self, *arguments: Any) -> Pipeline:
-        self.steps.check()
-        parallel = self.context.parallel or Parallel()
-        return Pipeline(*arguments, parallel=parallel, gradients=self.steps.gradients)
 
     def loader(self, kind: type[Loader], *arguments: Any, **options: Any) -> Loader:
         self.begin_building()

@@ -5,7 +5,7 @@ The script runs some code again that the restored state already includes: the co
 This code must compute the same variables as the first time, and its changes to protected objects
 must not count twice. So it gets the small state that the epoch began with. When the loop over the
 batches begins, all protected objects return to the committed step. The model is newer than it was
-the first time, so this code saves nothing; see setup/repeated_saves.py.
+the first time, so the saves of this code are skipped, and replace no file.
 
 An epoch ends when the script asks for the next one. The last epoch of a loop ends with the next
 loop over `job.epochs`, or when the train function returns. So a fault in the code after the loop
@@ -198,7 +198,7 @@ class Epochs(Replicated, StepHooks):
     @property
     def _is_within_batches(self) -> bool:
         """Whether the job has already trained on batches of the current epoch."""
-        return self.new_loaders.are_expected or any(its.num_done for its in self._leaders)
+        return self.new_loaders.are_expected or any(loader.num_done for loader in self._leaders)
 
     @property
     def all_loaders(self) -> list[AnyLoader]:
@@ -234,7 +234,8 @@ class Epochs(Replicated, StepHooks):
         self._steps.check()
         try:
             num_epochs, max_steps = (
-                None if its is None else operator.index(its) for its in (num_epochs, max_steps)
+                None if limit is None else operator.index(limit)
+                for limit in (num_epochs, max_steps)
             )
         except TypeError:
             raise ConfigError(
@@ -319,8 +320,10 @@ class Epochs(Replicated, StepHooks):
         """Tell the agent how many steps the job will have made after this loop, if possible."""
         totals = [] if max_steps is None else [max_steps]
         if num_epochs is not None:
-            left = [its.steps_until(num_epochs) for its in self.loaders if not its.is_beside]
-            totals += [self._context.step + its for its in left if its is not None]
+            left = [
+                loader.steps_until(num_epochs) for loader in self.loaders if not loader.is_beside
+            ]
+            totals += [self._context.step + number for number in left if number is not None]
         if totals:
             self._context.page.set_total_steps(min(totals))
 

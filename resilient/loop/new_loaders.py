@@ -2,8 +2,8 @@
 
 A script may choose another resolution or batch size in this way. But it may also create a loader
 for an evaluation there, and nothing tells the two apart before an optimizer steps. So each pass
-over such a loader begins *on trial*: the loader notes all that a recovery needs, but the steps know
-nothing of it. The first optimizer step adopts the pass, and the batches of the epoch begin there.
+over such a loader is *tentative* at first: the loader notes all that a recovery needs, but the
+steps know nothing of it. The first optimizer step adopts the pass, and begins the epoch's batches.
 
 A recovery runs the code before the batches again, which creates the same loaders in the same order.
 So the number of a loader in its epoch, and the number of its pass, show which pass continues.
@@ -11,7 +11,7 @@ So the number of a loader in its epoch, and the number of its pass, show which p
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import msgspec
 import torch
@@ -24,10 +24,30 @@ from resilient.errors import ConfigError
 from resilient.loop.steps import StepPhase, Steps
 from resilient.state.small_state.rank_state import RankState
 
-if TYPE_CHECKING:
-    from resilient.loop.batch_hooks import BatchHooks
-
 _NAME = "new loader "
+
+
+class LoaderHooks(Protocol):
+    """The members of `BatchHooks` that a new loader needs."""
+
+    loader: AnyLoader
+    writes: Writes
+    name: str
+    trains: bool
+    is_tentative: bool
+
+    @property
+    def protected(self) -> bool: ...
+    @property
+    def has_peers(self) -> bool: ...
+    @property
+    def is_resized(self) -> bool: ...
+    @property
+    def has_unused_batch(self) -> bool: ...
+    def keep_size(self, why: str) -> None: ...
+    def announce_step(self, *, is_last: bool) -> None: ...
+    def confirm_pass(self) -> None: ...
+    def end_protection(self) -> None: ...
 
 
 class NewLoaders:
@@ -46,9 +66,9 @@ class NewLoaders:
         self.watched: list[Writes] = []
         self._steps, self._rank_state = steps, rank_state
         self._hooks: list[RemovableHandle] = []
-        self._names: dict[BatchHooks, str] = {}
-        self._num_passes: dict[BatchHooks, int] = {}
-        self._adopted: list[BatchHooks] = []
+        self._names: dict[LoaderHooks, str] = {}
+        self._num_passes: dict[LoaderHooks, int] = {}
+        self._adopted: list[LoaderHooks] = []
         self._saved: dict[str, Any] = {}  # the states whose passes have not begun again yet
 
     @property
@@ -61,7 +81,7 @@ class NewLoaders:
         """Whether the epoch has trained on a loader that the script has not read again yet."""
         return bool(self._saved)
 
-    def add(self, hooks: BatchHooks) -> None:
+    def add(self, hooks: LoaderHooks) -> None:
         """Note a loader that the script has just created."""
         steps = self._steps
         if steps.optimizers and steps.phase is StepPhase.BEFORE_BATCHES:
@@ -75,12 +95,12 @@ class NewLoaders:
             if name in self._saved:  # the script may ask for this number before the pass
                 hooks.loader.num_restored = self._saved[name]["num_done"]
 
-    def begin_pass(self, hooks: BatchHooks) -> None:
+    def begin_pass(self, hooks: LoaderHooks) -> None:
         """Handle a new iterator of any loader, before it reads or draws anything."""
         if self._steps.phase is not StepPhase.BEFORE_BATCHES:
             return
         for other in self._names:  # the script has only looked at their batches
-            if other.is_on_trial and (other is hooks or other.has_unused_batch or hooks.protected):
+            if other.is_tentative and (other is hooks or other.has_unused_batch or hooks.protected):
                 self.withdraw(other)
         if hooks not in self._names or hooks in self._adopted:
             return
@@ -94,10 +114,10 @@ class NewLoaders:
         elif name not in self._saved and torch.is_grad_enabled():
             self._protect(hooks, None)
 
-    def _protect(self, hooks: BatchHooks, state: dict[str, Any] | None) -> None:
-        """Let a pass continue from a state. Without one, it begins on trial."""
+    def _protect(self, hooks: LoaderHooks, state: dict[str, Any] | None) -> None:
+        """Let a pass continue from a state. Without one, it is tentative."""
         loader = hooks.loader
-        hooks.name, hooks.trains, hooks.is_on_trial = self._names[hooks], True, state is None
+        hooks.name, hooks.trains, hooks.is_tentative = self._names[hooks], True, state is None
         loader.num_restored = 0
         loader.end_epoch()  # the script may have read it before
         loader.watch_writes(hooks.name, self.protected)
@@ -110,7 +130,7 @@ class NewLoaders:
         elif state is not None:
             loader.resume()
 
-    def _adopt(self, hooks: BatchHooks) -> None:
+    def _adopt(self, hooks: LoaderHooks) -> None:
         """Let the loader belong to the state. Collective.
 
         Raises:
@@ -125,24 +145,24 @@ class NewLoaders:
             hooks.keep_size(f"the {hooks.name} {why}")
 
     def adopt(self) -> None:
-        """End the trial of the passes whose batches an optimizer is about to use. Collective."""
+        """Confirm the tentative passes whose batches an optimizer is about to use. Collective."""
         if self._steps.phase is not StepPhase.BEFORE_BATCHES:
             return
-        used = [hooks for hooks in self._names if hooks.is_on_trial and hooks.has_unused_batch]
+        used = [hooks for hooks in self._names if hooks.is_tentative and hooks.has_unused_batch]
         for hooks in used:
-            hooks.end_trial()
+            hooks.confirm_pass()
             self._steps.reached("batch")
             self._adopt(hooks)
             hooks.announce_step(is_last=hooks.loader.is_at_end)
 
-    def withdraw(self, hooks: BatchHooks) -> None:
+    def withdraw(self, hooks: LoaderHooks) -> None:
         """Let a loader be one for an evaluation again."""
         own = self._rank_state.of_loaders.items()
         names = hooks.name, _name_of_writes(hooks)
         self._rank_state.of_loaders = {name: data for name, data in own if name not in names}
         self._release(hooks)
 
-    def _release(self, hooks: BatchHooks) -> None:
+    def _release(self, hooks: LoaderHooks) -> None:
         self.watched.remove(hooks.writes)
         hooks.end_protection()
 
@@ -186,7 +206,7 @@ class NewLoaders:
                 _name_of_writes(hooks): data
             }
 
-    def restore_writes(self, hooks: BatchHooks) -> None:
+    def restore_writes(self, hooks: LoaderHooks) -> None:
         """Undo `keep_writes`, because the restored pass has found its position."""
         if data := self._rank_state.of_loaders.get(_name_of_writes(hooks)):
             hooks.writes.write(msgspec.msgpack.decode(data))
@@ -204,11 +224,11 @@ class NewLoaders:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Take the entries that `state_dict` has added to a state."""
-        self._saved = {name: its for name, its in state.items() if name.startswith(_NAME)}
+        self._saved = {name: entry for name, entry in state.items() if name.startswith(_NAME)}
         for hooks in self._adopted:
             if hooks.name in self._saved:
                 hooks.loader.load_state_dict(self._saved.pop(hooks.name)["state"])
 
 
-def _name_of_writes(hooks: BatchHooks) -> str:
+def _name_of_writes(hooks: LoaderHooks) -> str:
     return f"{hooks.name} writes"

@@ -24,7 +24,7 @@ make a checkpoint then: in memory, or else on disk. A `break` comes without noti
 
 An epoch can also end when its last step is committed already: the script leaves the loop before
 `optimizer.step()`, or a framework runs the loop. The code after the batches is a *section* then,
-which changes the committed step afterwards; see sections.py.
+which changes the committed step afterwards.
 
 **The end of a loader does not end a step.** A script that reads a short group of batches ahead
 meets this end before its optimizer step. Another script never makes that step. So the section
@@ -536,7 +536,7 @@ class Steps:
     def vote_for_step(
         self, optimizer: Optimizer | None, *, is_gated: bool = False, may_pause: bool = False
     ) -> None:
-        """Confirm the gradients of the step, unless this rank has done so; see votes.py."""
+        """Confirm the gradients of the step, unless this rank has done so."""
         self.leave_with(None)
         for hooks in self.hooks:
             hooks.before_vote()
@@ -556,7 +556,7 @@ class Steps:
 
         Args:
             always: the step counts as made, even if no optimizer has stepped.
-            has_tail: the body of the loop goes on after this call; see call_sites.py.
+            has_tail: the body of the loop goes on after this call.
 
         Raises:
             Interrupted: the generation was aborted.

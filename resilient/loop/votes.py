@@ -210,10 +210,10 @@ class Votes:
         return DeviceWords(self._device) if has_nccl else None
 
     def _has_voters(self) -> bool:
-        return self._world_size > 1 and dist.is_initialized() and not self._is_rehearsal
+        return self._world_size > 1 and dist.is_initialized() and not self._has_fake_group
 
     @functools.cached_property
-    def _is_rehearsal(self) -> bool:
+    def _has_fake_group(self) -> bool:
         return is_group_fake()
 
     def _next_word(self, place: VotePlace, flag: int = 0) -> Word:

@@ -50,7 +50,7 @@ class Rounds:
         self.num_batches = 0
         self._error: RuntimeError | None = None
         node, rank = int(os.environ.get("GROUP_RANK", "0")), dist.get_rank()
-        ranks = [other for other, its in enumerate(gather_words([node], None)) if its == [node]]
+        ranks = [other for other, words in enumerate(gather_words([node], None)) if words == [node]]
         size = options.group_size or len(ranks)
         first = ranks.index(rank) // size * size
         protected.context.local_group = ranks[first]
@@ -62,8 +62,8 @@ class Rounds:
         Raises:
             ConfigError: there is nothing to train, or an optimizer has collectives of its own.
         """
-        inner = [its for its in objects.values() if isinstance(its, Optimizer)]
-        if not inner or any(keeper_of(its) is not its for its in inner):
+        inner = [value for value in objects.values() if isinstance(value, Optimizer)]
+        if not inner or any(keeper_of(optimizer) is not optimizer for optimizer in inner):
             raise ConfigError("diloco= needs a protected optimizer, and does not support ZeRO")
         self._inner = inner
         self._first_trained = self._trained()
@@ -147,7 +147,9 @@ def _refuse_accumulation(params: list[Tensor]) -> None:
     A fault would lose them, although their samples count as trained. Only that pass can tell,
     because a script may also leave out a step, and clear its gradients later.
     """
-    param = next((its for its in params if its.requires_grad and its.grad is not None), None)
+    param = next(
+        (param for param in params if param.requires_grad and param.grad is not None), None
+    )
     if param is None:
         return
 

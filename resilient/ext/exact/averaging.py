@@ -117,7 +117,7 @@ class DeterministicReducer(BackwardHooks):
         super().__init__(module)
         self._rank, self._world_size = replica
         self._group: Any = dist.group.WORLD if self._world_size > 1 else None
-        self._frozen = [its for its in module.named_parameters() if not its[1].requires_grad]
+        self._frozen = [named for named in module.named_parameters() if not named[1].requires_grad]
         self._buckets = assign(self._params)
         self._buckets[-1].num_flags = len(self._params)
         self._bucket_of = {index: bucket for bucket in self._buckets for index in bucket.indices}

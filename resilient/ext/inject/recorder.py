@@ -80,7 +80,9 @@ def simplify_layers() -> None:
     """Turn dropout off, and let BatchNorm normalise each sample by itself."""
 
     def attention(*args: Any, dropout_p: float = 0.0, **kwargs: Any) -> Any:
-        return attend(*(0.0 if place == 4 else its for place, its in enumerate(args)), **kwargs)
+        return attend(
+            *(0.0 if place == 4 else argument for place, argument in enumerate(args)), **kwargs
+        )
 
     def batch_norm(x: Tensor, mean: Any, variance: Any, *args: Any, **kwargs: Any) -> Tensor:
         return functional.group_norm(x, 1, *args[:2])
@@ -108,10 +110,10 @@ class Recorder:
     ) -> None:
         self._path = os.path.join(trial.directory, f"{name}.jsonl")
         self._objects, self.last_step = objects, -1
-        self.optimizers = [its for its in objects.values() if isinstance(its, Optimizer)]
+        self.optimizers = [value for value in objects.values() if isinstance(value, Optimizer)]
         if not self.optimizers:
             raise ConfigError("resilient check needs an optimizer in job.protect()")
-        self._modules = [its for its in objects.values() if isinstance(its, nn.Module)]
+        self._modules = [value for value in objects.values() if isinstance(value, nn.Module)]
         self._generators = RandomState()
         self._random = self._read_generators()
         _inputs.clear()
@@ -120,7 +122,7 @@ class Recorder:
             _inputs[id(module)] = []
             self._hooks.append(module.register_forward_pre_hook(_note_input, with_kwargs=True))
             # Only a few layers get a hook, because it cuts a compiled graph. Some never run.
-            layers = [its for its in module.modules() if hasattr(its, "weight")]
+            layers = [layer for layer in module.modules() if hasattr(layer, "weight")]
             for layer in layers[:2] + layers[-1:]:
                 self._hooks.append(layer.register_forward_hook(_note_precision))
         for optimizer in self.optimizers:
@@ -128,14 +130,14 @@ class Recorder:
 
     def begin(self, step: int, world_size: int, *, is_exact: bool, has_mesh: bool) -> None:
         """Write the heading."""
-        loaders = [its for its in self._objects.values() if isinstance(its, JobLoader)]
+        loaders = [value for value in self._objects.values() if isinstance(value, JobLoader)]
         keeps_loader = any(isinstance(value, KeptLoader) for value in self._objects.values())
         features = {
             "exact=True": is_exact,
             "parallel= or mesh=": has_mesh,
             "job.versions()": any(isinstance(one, Versions) for one in self._objects.values()),
-            "iterable data": any(is_stream(its.dataset) for its in loaders),
-            "num_replicas=": any(its.first_world_size != world_size for its in loaders),
+            "iterable data": any(is_stream(loader.dataset) for loader in loaders),
+            "num_replicas=": any(loader.first_world_size != world_size for loader in loaders),
         }
         parts = [part for module in self._modules for part in module.modules()]
         heading = Heading(
@@ -145,7 +147,7 @@ class Recorder:
             has_loader=bool(loaders),
             has_random_data=any(map(self._draws_random_numbers, loaders)),
             has_seeded_workers=any(
-                its.num_workers and its.source.division.seeds_each_batch for its in loaders
+                loader.num_workers and loader.source.division.seeds_each_batch for loader in loaders
             ),
             not_plain=next((name for name, is_used in features.items() if is_used), ""),
             is_fixed=keeps_loader or bool(shards_in(self._objects)),
@@ -155,8 +157,8 @@ class Recorder:
     def _read_generators(self) -> Any:
         """Return the states of the global generators, and of those in the protected objects."""
         objects = self._objects.values()
-        parts = [*objects, *(part for its in objects for part in attributes_of(its).values())]
-        return self._generators.read(), [glance_at(its) for its in parts if is_generator(its)]
+        parts = [*objects, *(part for value in objects for part in attributes_of(value).values())]
+        return self._generators.read(), [glance_at(part) for part in parts if is_generator(part)]
 
     def _draws_random_numbers(self, loader: DataLoader) -> bool:
         if is_stream(loader.dataset):
@@ -171,29 +173,31 @@ class Recorder:
     @torch.no_grad()
     def _record(self, step: int) -> None:
         """Write the record of an optimizer step."""
-        values = {name: _digest(role, group, its) for name, role, group, its in self._values()}
-        seen = {id(its) for module in self._modules for _, its in _tensors_of("", module)}
+        values = {name: _digest(role, group, value) for name, role, group, value in self._values()}
+        seen = {id(tensor) for module in self._modules for _, tensor in _tensors_of("", module)}
         seen.update(map(id, self._objects.values()))
         for name, value in self._objects.items():
-            for path, its in _hidden(name, value, seen):
+            for path, part in _hidden(name, value, seen):
                 if path not in values:
-                    values[path] = _digest(Role.HIDDEN, path, its)
-        rows = next((its for its in _inputs.values() if its), [])
+                    values[path] = _digest(Role.HIDDEN, path, part)
+        rows = next((seen for seen in _inputs.values() if seen), [])
         for param in self.optimizers[0].param_groups[0]["params"][:1]:
             _note_precision(None, None, param)
         before, self._random = self._random, self._read_generators()
         is_random = before != self._random
         self._write(StepRecord(step, values, len(rows), sum(rows), is_random, max(_epsilons)))
-        for its in _inputs.values():
-            its.clear()
+        for part in _inputs.values():
+            part.clear()
         self.last_step = step
 
     def _values(self) -> Iterator[tuple[str, Role, str, Any]]:
         """Yield the name, the role, the group and the content of each value."""
         names: dict[Tensor, str] = {}
         param: Tensor
-        named = {id(its) for module in self._modules for _, its in _tensors_of("", module)}
-        named.update(id(its.param_groups) for its in self.optimizers)  # a wrapper has the same list
+        named = {id(tensor) for module in self._modules for _, tensor in _tensors_of("", module)}
+        named.update(
+            id(optimizer.param_groups) for optimizer in self.optimizers
+        )  # a wrapper has the same list
         for name, value in self._objects.items():
             if isinstance(value, nn.Module):
                 for path, param in value.named_parameters(name):
@@ -205,13 +209,13 @@ class Recorder:
                 for index, group in enumerate(value.param_groups):
                     for param in group["params"]:
                         names.setdefault(param, f"parameter {len(names)}")
-                    options = {key: its for key, its in group.items() if "param" not in key}
-                    for path, its in _parts(f"{name}.param_groups.{index}", options):
-                        yield path, Role.RATE, path, its
+                    options = {key: value for key, value in group.items() if "param" not in key}
+                    for path, part in _parts(f"{name}.param_groups.{index}", options):
+                        yield path, Role.RATE, path, part
                 # ZeroRedundancyOptimizer keeps its state in an inner optimizer.
                 for param, state in getattr(value, "optim", value).state.items():
-                    for path, its in _parts(name, state):
-                        yield f"{path} of {names.get(param, param)}", Role.OPTIMIZER, path, its
+                    for path, part in _parts(name, state):
+                        yield f"{path} of {names.get(param, param)}", Role.OPTIMIZER, path, part
             elif not isinstance(value, (Fields, Replicated)):  # those belong to the runtime
                 yield from _values_of_object(name, value, named)
         yield from self._parameters(names)
@@ -219,7 +223,7 @@ class Recorder:
     def _parameters(self, names: Mapping[Tensor, str]) -> Iterator[tuple[str, Role, str, Any]]:
         """Yield the same as `_values`, for these parameters and their gradients."""
         derived = derived_ids(self._objects)  # a framework may compute them at any later time
-        for param, path in (its for its in names.items() if id(its[0]) not in derived):
+        for param, path in (pair for pair in names.items() if id(pair[0]) not in derived):
             owner = path.partition(".")[0]
             yield path, Role.PARAMETER, f"the parameters of {owner}", param
             if param.grad is not None:
@@ -259,7 +263,9 @@ class Recorder:
 @torch.compiler.disable
 def _note_input(module: nn.Module, args: Any, kwargs: Any) -> None:
     """Note the rows of the first tensor that a protected module trains on."""
-    tensors = (its for its in leaves_of([args, kwargs]) if isinstance(its, Tensor) and its.dim())
+    tensors = (
+        leaf for leaf in leaves_of([args, kwargs]) if isinstance(leaf, Tensor) and leaf.dim()
+    )
     first = next(tensors, None)
     if first is None or is_capturing(first.device):  # a CUDA graph cannot copy to the host
         return
@@ -285,11 +291,11 @@ def _values_of_object(
 ) -> Iterator[tuple[str, Role, str, Any]]:
     """Yield the same as `Recorder._values`, for an object that is no module and no optimizer."""
     declared = _parts(name, dict(value.tensors()), named) if isinstance(value, Protectable) else ()
-    for path, its in (*_parts(name, value, named), *declared):
-        if isinstance(its, Tensor) and its.is_floating_point() and its.numel() > 1:
-            yield path, Role.ARRAY, f"the arrays of {name}", its
+    for path, part in (*_parts(name, value, named), *declared):
+        if isinstance(part, Tensor) and part.is_floating_point() and part.numel() > 1:
+            yield path, Role.ARRAY, f"the arrays of {name}", part
         else:
-            yield path, Role.OBJECT, path, its
+            yield path, Role.OBJECT, path, part
 
 
 def _parts(
@@ -385,4 +391,6 @@ def _digest(role: Role, group: str, value: Any) -> Digest:
         bits = zlib.crc32(repr(value).encode())
         sketch = [float(value)] if isinstance(value, (int, float)) else []
     # JSON has only finite numbers. The checksum still tells the others apart.
-    return Digest(role, group, bits, [its if math.isfinite(its) else 0.0 for its in sketch])
+    return Digest(
+        role, group, bits, [number if math.isfinite(number) else 0.0 for number in sketch]
+    )

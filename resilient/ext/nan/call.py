@@ -26,6 +26,7 @@ Only the user knows what a spike is, and asks for a roll-back; see ext/nan/roll_
 from __future__ import annotations
 
 from functools import partial
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 from torch import Tensor
@@ -33,13 +34,15 @@ from torch import Tensor
 from resilient.errors import ConfigError
 from resilient.ext.nan.roll_backs import RollBacks
 from resilient.ext.nan.skipping import Skipping
-from resilient.ext.nan.watch import StepWatch
 from resilient.loop.batch_hooks import describe_batches
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent
 from resilient.loop.extension import CallExtension, Finding, Objects
 from resilient.protocol.anomalies import Spike, describe_steps
 from resilient.stderr import say
+
+if TYPE_CHECKING:
+    from resilient.ext.nan.watch import StepWatch
 
 
 class Anomalies(CallExtension):
@@ -119,6 +122,8 @@ class Anomalies(CallExtension):
         if self._context.step >= self._precautions.watch_until:
             self._end_watch()
         elif self._watch is None:
+            from resilient.ext.nan.watch import StepWatch
+
             call, batches = self._call, partial(describe_batches, self._steps)
             modules = call.local_gradients.modules
             self._watch = StepWatch(modules, self._generation_context, call.device, batches)

@@ -40,14 +40,14 @@ def find_origin(step: int, seen: Sequence[Sighting], mesh: tuple[int, int, int])
         mesh: the sizes (pp, dp, tp). Rank (p * dp + d) * tp + t belongs to replica d.
     """
     _, dp, tp = mesh
-    replicas = {rank // tp % dp for rank, its in enumerate(seen) if its.in_gradient}
+    replicas = {rank // tp % dp for rank, report in enumerate(seen) if report.in_gradient}
     if not replicas:  # the value began in the optimizer, or in code that changes the gradients
-        ranks = [rank for rank, its in enumerate(seen) if its.in_state]
+        ranks = [rank for rank, report in enumerate(seen) if report.in_state]
         return WrongStep(step, spans(from_ranks(ranks)), seen[ranks[0]].in_state)
     earliest: dict[int, int] = {}
-    for _, rank in sorted((its.turn, rank) for rank, its in enumerate(seen) if its.first):
+    for _, rank in sorted((report.turn, rank) for rank, report in enumerate(seen) if report.first):
         earliest.setdefault(rank // tp % dp, rank)
     groups = {earliest[replica] // tp for replica in replicas}
-    ranks = [rank for rank, its in enumerate(seen) if rank // tp in groups and its.first]
+    ranks = [rank for rank, report in enumerate(seen) if rank // tp in groups and report.first]
     first = seen[ranks[0]]
     return WrongStep(step, spans(from_ranks(ranks)), first.first, samples=first.samples)

@@ -41,7 +41,7 @@ class StepWatch:
     ) -> None:
         self._context, self._device = generation_context, device
         self._describe_batch = describe_batch
-        parts = (its for name, top in modules.items() for its in submodules(top, name).items())
+        parts = (pair for name, top in modules.items() for pair in submodules(top, name).items())
         self._names = {id(part): path for path, part in parts}
         self._seen = Sighting()
         # A hook of the model itself would also get into its copies, and into pickles of it.
@@ -75,7 +75,7 @@ class StepWatch:
         self._seen = Sighting()
         if self._context.has_peers and (not is_equal_on_all_ranks(int(bool(poison))) or poison):
             seen = [decode(data, Sighting) for data in gather(encode(seen[0]), None)]
-        is_wrong = any(its.in_state for its in seen)
+        is_wrong = any(report.in_state for report in seen)
         return find_origin(step, seen, self._context.sizes) if is_wrong else None
 
     def close(self) -> None:

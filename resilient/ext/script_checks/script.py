@@ -158,8 +158,12 @@ class ScriptChecks:
             inside = [part for it in inside if not isinstance(it, OPAQUE) for part in items_of(it)]
             known += inside
         protected = set(map(id, known))
-        views = [its for its in self._steps.optimizers if isinstance(its, OptimizerView)]
-        optimizers = set(map(id, [*self._steps.optimizers, *(its.inner for its in views)]))
+        views = [
+            optimizer
+            for optimizer in self._steps.optimizers
+            if isinstance(optimizer, OptimizerView)
+        ]
+        optimizers = set(map(id, [*self._steps.optimizers, *(view.inner for view in views)]))
         found = []
         for value in gc.get_objects():
             kind = type(value)

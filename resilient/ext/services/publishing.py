@@ -172,11 +172,12 @@ class VersionWriter:
     def remove_except(self, names: Iterable[str]) -> None:
         """Remove the other versions, and what an interrupted `write` has left."""
         kept = set(names)
-        for name in os.listdir(self.directory) if self._index == 0 else ():
-            if _OWN_NAME.fullmatch(name) and name not in kept:
-                with suppress(OSError):  # an incomplete version must not have its name
-                    old = self.directory / f".old-{secrets.token_hex(8)}"
-                    shutil.rmtree((self.directory / name).rename(old), ignore_errors=True)
+        if self._index == 0:
+            for name in os.listdir(self.directory):
+                if _OWN_NAME.fullmatch(name) and name not in kept:
+                    with suppress(OSError):  # an incomplete version must not have its name
+                        old = self.directory / f".old-{secrets.token_hex(8)}"
+                        shutil.rmtree((self.directory / name).rename(old), ignore_errors=True)
 
 
 def _sum_of(hashes: Iterable[Sequence[int]]) -> list[int]:

@@ -69,7 +69,7 @@ class FinalWeights(CallExtension):
             return
         step = self._steps.step + self._steps.is_made
         place = hash(
-            tuple((id(its.f_code), line) for its, line in traceback.walk_stack(sys._getframe()))
+            tuple((id(frame.f_code), line) for frame, line in traceback.walk_stack(sys._getframe()))
         )
         if self._loads.setdefault(place, step) == step and not self._protected.result.is_kept:
             self._keep(is_sure=True)
@@ -85,7 +85,7 @@ class FinalWeights(CallExtension):
         return is_between and not is_undone and not is_in_task
 
     def _trains(self, module: nn.Module) -> bool:
-        groups = (group for its in self._steps.optimizers for group in its.param_groups)
+        groups = (group for optimizer in self._steps.optimizers for group in optimizer.param_groups)
         trained = {id(param) for group in groups for param in group["params"]}
         return any(id(param) in trained for param in module.parameters())
 

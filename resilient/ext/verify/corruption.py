@@ -84,7 +84,7 @@ def judge_partners(batches: Sequence[Sequence[Sequence[int]]], num_replicas: int
     outvoted: set[int] = set()
     for groups in batches:
         voters = [set(group) - wrong for group in groups]
-        outvoted.update(*(its for its in voters if 2 * len(its) <= sum(map(len, voters))))
+        outvoted.update(*(group for group in voters if 2 * len(group) <= sum(map(len, voters))))
     # A sum of the script over all ranks can round differently in one run. Each rank of a camp is
     # then outvoted once, which no bad devices explain. With two replicas, one bad device does.
     unsound = outvoted if num_replicas > 2 else set()

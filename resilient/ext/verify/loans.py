@@ -63,7 +63,7 @@ class OwnInputs:
     def deliver(self, loader: str, numbers: tuple[float, ...], *batch: Any) -> tuple[Any, ...]:
         """Return the numbers and the batch with which the loop goes on."""
         try:
-            data = b"".join(_dump(self._converter.to_plain(its, "batch")) for its in batch)
+            data = b"".join(_dump(self._converter.to_plain(value, "batch")) for value in batch)
         except ConfigError as error:
             what = str(error).partition(" cannot ")[0].partition(", which")[0]
             data, self.problem = b"", f"a batch of {loader} cannot be sent to another rank: {what}"
@@ -72,11 +72,11 @@ class OwnInputs:
 
     def take_back(self, loader: str) -> None:
         """Forget the batches of this loader, because the script has only looked at them."""
-        self.deliveries = [its for its in self.deliveries if its.loader != loader]
+        self.deliveries = [delivery for delivery in self.deliveries if delivery.loader != loader]
 
     def problem_with(self, others: list[StepInput]) -> str:
         """Return why the loop of this rank could not use the inputs of another one, or ""."""
-        if [its.loader for its in others] != [its.loader for its in self.deliveries]:
+        if [other.loader for other in others] != [delivery.loader for delivery in self.deliveries]:
             return "the ranks have taken different numbers of batches in this step"
         return ""
 
@@ -96,7 +96,7 @@ class BorrowedInputs:
 
     @property
     def is_exact(self) -> bool:
-        return self._given == [its.loader for its in self._deliveries]
+        return self._given == [delivery.loader for delivery in self._deliveries]
 
     def deliver(self, loader: str, numbers: tuple[float, ...], *batch: Any) -> tuple[Any, ...]:
         """Return the numbers and the batch with which the loop goes on, and set the generators.
@@ -104,7 +104,7 @@ class BorrowedInputs:
         Raises:
             ConfigError: the other batch has an object of a library that this one lacks.
         """
-        of_loader = [its for its in self._deliveries if its.loader == loader]
+        of_loader = [delivery for delivery in self._deliveries if delivery.loader == loader]
         index = self._given.count(loader)
         self._given.append(loader)
         if index >= len(of_loader):
@@ -119,7 +119,7 @@ class BorrowedInputs:
 
     def take_back(self, loader: str) -> None:
         """Begin again with this loader, because the script has only looked at its batches."""
-        self._given = [its for its in self._given if its != loader]
+        self._given = [name for name in self._given if name != loader]
         if self._own and not self._given:
             _write_generators(self._generators, self._own)
             self._own = b""
@@ -127,7 +127,7 @@ class BorrowedInputs:
 
 def read_generators(protected: Mapping[str, Any]) -> bytes:
     """Return the states of the global generators, and of these ones by their paths."""
-    states = {path: read_generator(its)[1] for path, its in protected.items()}
+    states = {path: read_generator(generator)[1] for path, generator in protected.items()}
     return dump((tuple(RandomState().read()), states), "generators")
 
 

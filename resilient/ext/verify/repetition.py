@@ -154,7 +154,7 @@ class Repetitions:
         if first is not None and first.then is not NextRun.LAST:
             return self._compare_with_owner(first, place)
         # A scaler or the script may skip the optimizer. The step must still test the device.
-        own = {name: digest_of(encode(its)) for name, its in self._local.items()}
+        own = {name: digest_of(encode(checksums)) for name, checksums in self._local.items()}
         run = _Run(context.rank, self._local, checksums_of(gradients) or own)
         of_all = _checksum_of_all(run, context)
         if first is None:
@@ -163,8 +163,8 @@ class Repetitions:
         if of_all == first.checksum:
             return self._conclude(first, place)
         reports = _exchange(run, self._first_runs.get((step, first.checksum), run), context)
-        wrong = {rank: its.local for rank, its in enumerate(reports) if its.local}
-        wrong = wrong or {rank: its.final for rank, its in enumerate(reports) if its.final}
+        wrong = {rank: report.local for rank, report in enumerate(reports) if report.local}
+        wrong = wrong or {rank: report.final for rank, report in enumerate(reports) if report.final}
         tensor = f"the gradient of {wrong[min(wrong)]}" if wrong else "a gradient"
         return WrongStep(step, spans(from_ranks(wrong)), tensor, is_finite=True)
 
@@ -236,8 +236,8 @@ class Repetitions:
             loan = _pass_loan(replace(loan, runs=runs), num_replicas // 3, context)
             second = replace(first, then=NextRun.SECOND_PARTNER, is_disputed=True)
             return _keep_loan(loan, second, place)
-        own = encode([groups, max(_other_gradient(runs[0], its) for its in runs)])
-        votes = [decode(its, tuple[list[list[int]], str]) for its in gather(own, None)]
+        own = encode([groups, max(_other_gradient(runs[0], run) for run in runs)])
+        votes = [decode(data, tuple[list[list[int]], str]) for data in gather(own, None)]
         return _judge(votes, replace(last, is_disputed=True), context)
 
     def _conclude(self, first: FirstResult, place: CheckSite) -> WrongStep | None:
@@ -273,7 +273,9 @@ def _judge(
     num_replicas = context.replica[1]
     ranks, has_half = judge_partners([groups for groups, _ in votes], num_replicas)
     if 2 * len(set(map(context.replica_of, ranks))) < num_replicas:
-        name = next((its for groups, its in votes if [min(ranks)] in groups and its), "")
+        name = next(
+            (gradient for groups, gradient in votes if [min(ranks)] in groups and gradient), ""
+        )
         tensor = f"the gradient of {name}" if name else "a gradient"
         wrong = spans(from_ranks(ranks))
         return WrongStep(last.step, wrong, tensor, is_finite=True, is_outvoted=True)
@@ -373,4 +375,4 @@ def _exchange(run: _Run, first: _Run, context: GenerationContext) -> list[_Compa
 
 
 def _first_difference(one: Mapping[str, object], other: Mapping[str, object]) -> str:
-    return next((name for name, its in one.items() if other.get(name, its) != its), "")
+    return next((name for name, value in one.items() if other.get(name, value) != value), "")

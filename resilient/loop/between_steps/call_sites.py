@@ -92,7 +92,9 @@ def _rests(site: CallSite) -> Iterator[_Rest]:
 def _rest_of(code: CodeType, offset: int) -> _Rest:
     lines = {at: line or 0 for start, end, line in code.co_lines() for at in range(start, end, 2)}
     is_in_loop = has_line_in_loop = has_line = False
-    later = [its for its in dis.get_instructions(code) if its.offset > offset]
+    later = [
+        instruction for instruction in dis.get_instructions(code) if instruction.offset > offset
+    ]
     for before, instruction in zip([None, *later], later, strict=False):
         # The handlers of exceptions may stand after the end of the function, and jump into a loop.
         if instruction.opname == "PUSH_EXC_INFO" and before and before.opname.startswith("RETURN"):

@@ -22,7 +22,7 @@ class Hooks:
     """Takes the place of the job for a protected loader, and records what it is told."""
 
     protected = trains = True
-    has_unused_batch = is_after_batches = has_peers = is_on_trial = is_accepted = may_join = False
+    has_unused_batch = is_after_batches = has_peers = is_tentative = is_accepted = may_join = False
     step = way = 0
     may_resize, why_fixed = True, ""
     skipped: StepSpans = ()

@@ -84,32 +84,39 @@ class LoopFindings:
         for name, (why, advice) in self._suspected.items():
             if name not in self.lost and not self._is_handled(name):
                 suspicions.suspect(name, why, advice)
-        return [its for name, its in self.lost.items() if not self._is_handled(name)]
+        return [variable for name, variable in self.lost.items() if not self._is_handled(name)]
 
     def _is_handled(self, name: str) -> bool:
-        return any(f"{name}.".startswith(f"{its}.") for its in self._handled)
+        return any(f"{name}.".startswith(f"{handled}.") for handled in self._handled)
 
 
 def refusal_of(variables: Sequence[Carried]) -> str:
     """Return one message with all variables, and with the lines that protect them."""
-    places = dict.fromkeys(its.place for its in variables)
+    places = dict.fromkeys(variable.place for variable in variables)
     loops = "; ".join(
         f"the loop at {place} carries {', '.join(v.name for v in variables if v.place == place)}"
         for place in places
     )
     sentences = [f"a fault would reset variables that are not protected: {loops}."]
-    groups = {kind: [its for its in variables if its.correction is kind] for kind in Correction}
+    groups = {
+        kind: [variable for variable in variables if variable.correction is kind]
+        for kind in Correction
+    }
     sentences += [_advice_for(some, kind) for kind, some in groups.items() if some]
-    names = ", ".join(f'"{its.name}"' for its in variables)
+    names = ", ".join(f'"{variable.name}"' for variable in variables)
     return f"{' '.join(sentences)} To accept the loss, write `job.mark_handled({names})`"
 
 
 def _advice_for(variables: Sequence[Carried], correction: Correction) -> str:
-    shown = (its.detail if len(its.detail) <= _MAX_SHOWN else "..." for its in variables)
+    shown = (
+        variable.detail if len(variable.detail) <= _MAX_SHOWN else "..." for variable in variables
+    )
     return correction.value.format(
-        names=", ".join(its.name for its in variables),
+        names=", ".join(variable.name for variable in variables),
         values=", ".join(map("{0.name}={1}".format, variables, shown)),
-        keywords=", ".join(f"{its.name.rpartition('.')[2]}={its.name}" for its in variables),
+        keywords=", ".join(
+            f"{variable.name.rpartition('.')[2]}={variable.name}" for variable in variables
+        ),
         first=variables[0].name,
         detail=variables[0].detail,
     )

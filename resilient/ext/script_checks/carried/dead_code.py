@@ -47,7 +47,7 @@ class DeadCode(ast.NodeTransformer):
             if isinstance(node, (ast.Global, ast.Nonlocal)):
                 self._changing.update(node.names)
             elif isinstance(node, Loop):
-                places = (its for its in ast.walk(node) if isinstance(its, ast.Attribute))
+                places = (part for part in ast.walk(node) if isinstance(part, ast.Attribute))
                 self._changing.update(f".{it.attr}" for it in places if type(it.ctx) is ast.Store)
 
     def visit(self, node: ast.AST) -> Any:

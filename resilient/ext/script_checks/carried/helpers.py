@@ -57,9 +57,13 @@ class ParsedFiles:
 
     def of_methods(self, kind: type) -> list[ast.FunctionDef]:
         """Return the methods and the properties that the script has given to a class."""
-        members = (its for base in kind.__mro__ for its in vars(base).values())
-        functions = (its.fget if type(its) is property else its for its in members)
-        found = (self.of_function(inspect.unwrap(its)) for its in functions if is_helper(its))
+        members = (member for base in kind.__mro__ for member in vars(base).values())
+        functions = (member.fget if type(member) is property else member for member in members)
+        found = (
+            self.of_function(inspect.unwrap(function))
+            for function in functions
+            if is_helper(function)
+        )
         return list(filter(None, found))
 
 
@@ -93,7 +97,7 @@ def helpers_in(
     """Yield each function or method of the script that some code names. It comes with the objects
     that the code passes to it, by parameter."""
     yield from _helpers_in(code, values, {})
-    for loop in (its for its in ast.walk(code) if isinstance(its, ast.For)):
+    for loop in (node for node in ast.walk(code) if isinstance(node, ast.For)):
         items = value_of(loop.iter, values)  # as in `for callback in callbacks`
         if type(items) in (list, tuple) and isinstance(loop.target, ast.Name):
             paths = {loop.target.id: _path_of(loop.iter)}
@@ -118,10 +122,17 @@ def _helpers_in(
         if is_helper(helper):
             helper = inspect.unwrap(helper)  # as from `torch.no_grad()`
             parameters = helper.__code__.co_varnames[: helper.__code__.co_argcount]
-            passed = [Named(paths.get(its.path, its.path), its.value) for its in bound]
+            passed = [
+                Named(paths.get(argument.path, argument.path), argument.value) for argument in bound
+            ]
             pairs = [*zip(parameters, [*passed, *map(named, call.args)], strict=False)]
-            pairs += [(its.arg, named(its.value)) for its in call.keywords if its.arg]
-            yield helper, {key: its for key, its in pairs if its.value is not UNKNOWN}
+            pairs += [
+                (keyword.arg, named(keyword.value)) for keyword in call.keywords if keyword.arg
+            ]
+            yield (
+                helper,
+                {key: argument for key, argument in pairs if argument.value is not UNKNOWN},
+            )
 
 
 def _function_behind(callee: Named) -> tuple[Any, list[Named]]:
@@ -132,7 +143,7 @@ def _function_behind(callee: Named) -> tuple[Any, list[Named]]:
     if type(value) is MethodType:
         return value.__func__, [Named(path, value.__self__)]
     if type(value) is functools.partial:
-        return value.func, [Named(path, its) for its in value.args]
+        return value.func, [Named(path, argument) for argument in value.args]
     method = "forward" if issubclass(type(value), nn.Module) else "__call__"
     return inspect.getattr_static(type(value), method, None), [callee]
 

@@ -37,13 +37,16 @@ def read_after_batches(names: Collection[str], frame: FrameType) -> list[str]:
     functions = _functions_of_script(sources)
     later, inner = _reached_from(around, functions, steps), _reached_from([steps], functions, None)
     # The source does not show the calls of a hook, or of the method `forward`.
-    of_steps = [steps, *(its for its in functions if its in inner or its not in later)]
+    of_steps = [
+        steps,
+        *(function for function in functions if function in inner or function not in later),
+    ]
     wanted = set(map(_last_part, names))
-    of_steps = [its for its in of_steps if not wanted.isdisjoint(map(_name_of, ast.walk(its)))]
-    of_steps = [its for its in of_steps if its is steps or steps not in ast.walk(its)]
-    updates = (source_writes.updated_in(its, source_writes.clocks_in(its)) for its in of_steps)
+    of_steps = [code for code in of_steps if not wanted.isdisjoint(map(_name_of, ast.walk(code)))]
+    of_steps = [code for code in of_steps if code is steps or steps not in ast.walk(code)]
+    updates = (source_writes.updated_in(code, source_writes.clocks_in(code)) for code in of_steps)
     collected = set(map(_last_part, itertools.chain(*updates)))
-    unread = collected - _read_in({node for its in of_steps for node in ast.walk(its)})
+    unread = collected - _read_in({node for code in of_steps for node in ast.walk(code)})
     late = unread & _read_in(later)
     return [name for name in names if _last_part(name) in late]
 
@@ -52,20 +55,21 @@ def _functions_of_script(sources: ParsedFiles) -> list[ast.FunctionDef]:
     modules = filter(imports.is_script_module, list(sys.modules))
     paths = {getattr(sys.modules[name], "__file__", None) or "" for name in modules}
     nodes = (node for path in paths for node in ast.walk(sources.of_file(path)))
-    return [its for its in nodes if isinstance(its, ast.FunctionDef)]
+    return [node for node in nodes if isinstance(node, ast.FunctionDef)]
 
 
 def _loops_behind(frame: FrameType, sources: ParsedFiles) -> tuple[ast.stmt | None, list[ast.stmt]]:
     """Return the innermost loop that runs, and the code of the outer loops that contains it."""
-    stack = (its for its, _ in traceback.walk_stack(frame))
+    stack = (outer for outer, _ in traceback.walk_stack(frame))
     frames = itertools.takewhile(
-        lambda its: its.f_globals.get("__name__") != "resilient.api.train", stack
+        lambda outer: outer.f_globals.get("__name__") != "resilient.api.train", stack
     )
     steps: ast.stmt | None = None
     around: list[ast.stmt] = []
     callees: list[ast.stmt] = []
-    for its in (one for one in frames if imports.may_be_edited(one, adapts=read_settings().adapts)):
-        function, loops = loops_around(sources.of_file(its.f_code.co_filename), its.f_lineno)
+    adapts = read_settings().adapts
+    for caller in (outer for outer in frames if imports.may_be_edited(outer, adapts=adapts)):
+        function, loops = loops_around(sources.of_file(caller.f_code.co_filename), caller.f_lineno)
         if steps is None and loops:
             steps, loops = loops[-1], loops[:-1]
         if loops:
@@ -93,10 +97,10 @@ def _reached_from(
 
 def _read_in(nodes: Collection[ast.AST]) -> set[str]:
     """Return the variables and the attributes that these nodes read, and do not only add to."""
-    methods = (its for its in nodes if isinstance(its, ast.Attribute))
-    owners = {its.value for its in methods if its.attr in _WITHOUT_READING}
-    reads = (its for its in nodes if isinstance(getattr(its, "ctx", None), ast.Load))
-    return {_name_of(its) for its in reads if its not in owners}
+    methods = (node for node in nodes if isinstance(node, ast.Attribute))
+    owners = {method.value for method in methods if method.attr in _WITHOUT_READING}
+    reads = (node for node in nodes if isinstance(getattr(node, "ctx", None), ast.Load))
+    return {_name_of(read) for read in reads if read not in owners}
 
 
 def _name_of(node: ast.AST) -> str:

@@ -56,13 +56,13 @@ def first_value(function: ast.FunctionDef, name: str, loop: Loop, tree: ast.Modu
     if not values:
         return None
     positions = positions_of(function, tree)
-    if any(POSITION.search(its) or its in positions for its in values):
+    if any(POSITION.search(value) or value in positions for value in values):
         return None
     if _is_stop_flag(name, function, loop) or _is_handle(name, loop):
         return None
-    changes = (its for its in loop.body if not _holds_from_now_on(its, loop))
+    changes = (statement for statement in loop.body if not _holds_from_now_on(statement, loop))
     counters = stored(loop.target) if isinstance(loop, ast.For) else frozenset()
-    is_lost = any(_sets(name, its, stored(loop), counters) for its in changes)
+    is_lost = any(_sets(name, change, stored(loop), counters) for change in changes)
     return values[0] if is_lost else None
 
 
@@ -87,13 +87,15 @@ def _is_read_later(name: str, loop: Loop) -> bool:
     uses = list(_uses(name, loop.body))
     if uses and isinstance(uses[0].ctx, ast.Load):
         return True
-    users = [its for its in loop.body if name in read_by(its) | stored(its)]
+    users = [statement for statement in loop.body if name in read_by(statement) | stored(statement)]
     first, others = next(iter(users), None), users[1:]
     if not isinstance(first, ast.If) or first.orelse or name not in stored(first):
         return False
     is_simple = (ast.Assign, ast.AugAssign, ast.Expr)
     direct = (
-        its for its in others if isinstance(its, is_simple) and " if " not in ast.unparse(its)
+        other
+        for other in others
+        if isinstance(other, is_simple) and " if " not in ast.unparse(other)
     )
     return name not in stored(*others) and name in read_by(*direct)
 
@@ -113,14 +115,14 @@ def is_warm_up(name: str, function: ast.FunctionDef, loop: Loop) -> bool:
     """Return whether only the first steps set a variable, as in `if job.step < 100: rate = ...`.
     Its last value may well be the one with which it begins."""
     counters = positions_in(function).union(
-        *(stored(its.target) for its in ast.walk(loop) if isinstance(its, ast.For))
+        *(stored(node.target) for node in ast.walk(loop) if isinstance(node, ast.For))
     )
     left = set(_assignments(name, loop))
-    for node in (its for its in ast.walk(loop) if isinstance(its, ast.If)):
+    for node in (node for node in ast.walk(loop) if isinstance(node, ast.If)):
         test, changing = node.test, stored(loop) - counters - stored(*node.body) | {name}
         if isinstance(test, ast.Compare) and isinstance(test.ops[0], (ast.Lt, ast.LtE)):
             is_counted = POSITION.search(ast.unparse(test.left)) or places_in(test.left) & counters
-            inside = {its for top in node.body for its in ast.walk(top)} & left
+            inside = {part for top in node.body for part in ast.walk(top)} & left
             if is_counted and not read_by(test, *inside) & changing:
                 left -= inside
     return not left
@@ -128,25 +130,25 @@ def is_warm_up(name: str, function: ast.FunctionDef, loop: Loop) -> bool:
 
 def _assignments(name: str, loop: Loop) -> list[ast.AST]:
     kinds = (ast.Assign, ast.AugAssign, ast.AnnAssign, ast.NamedExpr)
-    return [its for its in ast.walk(loop) if isinstance(its, kinds) and name in stored(its)]
+    return [node for node in ast.walk(loop) if isinstance(node, kinds) and name in stored(node)]
 
 
 def _is_stop_flag(name: str, function: ast.FunctionDef, loop: Loop) -> bool:
     """Return whether a variable only ends the loops, as in `done = True` before a `break`."""
-    if any(ast.unparse(its) != f"{name} = True" for its in _assignments(name, loop)):
+    if any(ast.unparse(assignment) != f"{name} = True" for assignment in _assignments(name, loop)):
         return False
     return any(
-        ast.unparse(its.test) == f"not {name}"
-        if isinstance(its, ast.While)
-        else ast.unparse(its.test) == name and isinstance(its.body[-1], (ast.Break, ast.Return))
-        for its in ast.walk(function)
-        if isinstance(its, (ast.If, ast.While))
+        ast.unparse(node.test) == f"not {name}"
+        if isinstance(node, ast.While)
+        else ast.unparse(node.test) == name and isinstance(node.body[-1], (ast.Break, ast.Return))
+        for node in ast.walk(function)
+        if isinstance(node, (ast.If, ast.While))
     )
 
 
 def _is_handle(name: str, loop: Loop) -> bool:
     """Return whether a variable stands for work in the background, which no state could hold."""
-    return any(_HANDLE.search(ast.unparse(its)) for its in _assignments(name, loop))
+    return any(_HANDLE.search(ast.unparse(assignment)) for assignment in _assignments(name, loop))
 
 
 def _sets(name: str, node: ast.AST, of_loop: Names, counters: Names) -> bool:
@@ -164,7 +166,7 @@ def _sets(name: str, node: ast.AST, of_loop: Names, counters: Names) -> bool:
         of_loop, counters = stored(node), counters | stored(node.target)
     elif not isinstance(node, (ast.If, ast.With, ast.While, ast.Try, ast.ExceptHandler)):
         return name in stored(node)
-    return any(_sets(name, its, of_loop, counters) for its in ast.iter_child_nodes(node))
+    return any(_sets(name, part, of_loop, counters) for part in ast.iter_child_nodes(node))
 
 
 def setters_of(
@@ -172,16 +174,20 @@ def setters_of(
 ) -> list[ast.FunctionDef]:
     """Return the functions that assign a variable with `nonlocal` or `global` while a loop runs."""
     if name in stored(function.args, *function.body):
-        scopes = [its for its in ast.walk(function) if its is not function]
+        scopes = [node for node in ast.walk(function) if node is not function]
     else:  # the others belong to the set-up
-        scopes = [its for its in tree.body if getattr(its, "name", "") in read_by(loop)]
-    found: list[Any] = [its for its in scopes if _assigns_outside(name, its)]
+        scopes = [
+            statement for statement in tree.body if getattr(statement, "name", "") in read_by(loop)
+        ]
+    found: list[Any] = [scope for scope in scopes if _assigns_outside(name, scope)]
     return [] if found and _is_stop_flag(name, function, loop) else found
 
 
 def is_set_first(name: str, helper: ast.FunctionDef, loop: Loop) -> bool:
     """Return whether each turn of a loop lets a helper assign a variable before it reads it."""
-    first = next((its for its in loop.body if read_by(its) & {name, helper.name}), loop)
+    first = next(
+        (statement for statement in loop.body if read_by(statement) & {name, helper.name}), loop
+    )
     is_whole = name not in LiveVariables().before(helper.body, frozenset([name]))
     return is_whole and helper.name in read_by(first) and not isinstance(first, ast.If)
 
@@ -190,12 +196,14 @@ def _assigns_outside(name: str, node: ast.AST) -> TypeGuard[ast.FunctionDef]:
     """Return whether a function assigns a variable of an outer scope that is no clock or cache."""
     if not isinstance(node, ast.FunctionDef):
         return False
-    scopes = (its for its in node.body if isinstance(its, (ast.Global, ast.Nonlocal)))
-    if not any(name in its.names for its in scopes) or name in clocks_in(node):
+    scopes = (
+        statement for statement in node.body if isinstance(statement, (ast.Global, ast.Nonlocal))
+    )
+    if not any(name in scope.names for scope in scopes) or name in clocks_in(node):
         return False
     if "signum" in stored(node.args) or "frame" in stored(node.args):  # a signal comes only once
         return False
-    return any(_sets(name, its, stored(node.args), frozenset()) for its in node.body)
+    return any(_sets(name, statement, stored(node.args), frozenset()) for statement in node.body)
 
 
 def is_switched(name: str, loop: Loop) -> bool:
@@ -211,8 +219,15 @@ def is_switched(name: str, loop: Loop) -> bool:
 
 def ends_with_step(name: str, loop: Loop) -> bool:
     """Return whether the loop resets a variable in each step, as a sum over microbatches."""
-    for block in [loop.body, *(its.body for its in _ends_of_steps(loop))]:
-        last = next((its for its in reversed(block) if name in read_by(its) | stored(its)), None)
+    for block in [loop.body, *(end.body for end in _ends_of_steps(loop))]:
+        last = next(
+            (
+                statement
+                for statement in reversed(block)
+                if name in read_by(statement) | stored(statement)
+            ),
+            None,
+        )
         if (
             isinstance(last, ast.Assign)
             and name in stored(last)
@@ -226,26 +241,35 @@ def ends_with_step(name: str, loop: Loop) -> bool:
 
 @remembered
 def _ends_of_steps(loop: Loop) -> list[ast.If]:
-    return [its for its in ast.walk(loop) if isinstance(its, ast.If) and _ends_step(its)]
+    return [node for node in ast.walk(loop) if isinstance(node, ast.If) and _ends_step(node)]
 
 
 def later_loops(function: ast.FunctionDef, running: Loop) -> list[Loop]:
     """Return the loops over `job.epochs` that follow the running one in the body of a function."""
     loops = (
-        its for its in function.body if isinstance(its, ast.For) and its.lineno > running.lineno
+        statement
+        for statement in function.body
+        if isinstance(statement, ast.For) and statement.lineno > running.lineno
     )
-    return [its for its in loops if ".epochs(" in ast.unparse(its.iter)]
+    return [candidate for candidate in loops if ".epochs(" in ast.unparse(candidate.iter)]
 
 
 def loops_over(loader: str, outer: Loop) -> list[ast.For]:
-    loops = (its for its in outer.body if isinstance(its, ast.For))
-    return [its for its in loops if loader in read_by(its.iter)][:1]
+    loops = (statement for statement in outer.body if isinstance(statement, ast.For))
+    return [candidate for candidate in loops if loader in read_by(candidate.iter)][:1]
 
 
 def empty_containers(function: ast.FunctionDef, first: Loop, second: Loop) -> dict[str, Any]:
     """Return the lists and dicts that a function will create between two of its loops."""
-    between = (its for its in function.body if first.lineno < its.lineno < second.lineno)
-    pairs = (pair for its in between if isinstance(its, ast.Assign) for pair in written_in(its))
+    between = (
+        statement for statement in function.body if first.lineno < statement.lineno < second.lineno
+    )
+    pairs = (
+        pair
+        for statement in between
+        if isinstance(statement, ast.Assign)
+        for pair in written_in(statement)
+    )
     texts = ((ast.unparse(place), ast.unparse(value)) for place, value in pairs)
     return {name: ast.literal_eval(text) for name, text in texts if text in ("[]", "{}")}
 
@@ -267,20 +291,22 @@ def emptied_by(node: ast.stmt) -> list[ast.expr]:
     if isinstance(node, ast.Expr):
         called: Any = getattr(node.value, "func", None)
         return [called.value] if getattr(called, "attr", "") == "clear" else []
-    places = [its for top in getattr(node, "targets", ()) for its in getattr(top, "elts", [top])]
-    return [its.value if ast.unparse(its).endswith("[:]") else its for its in places]
+    places = [
+        target for top in getattr(node, "targets", ()) for target in getattr(top, "elts", [top])
+    ]
+    return [place.value if ast.unparse(place).endswith("[:]") else place for place in places]
 
 
 @remembered
 def _ends_step(node: ast.If) -> bool:
-    direct = (its for its in node.body if isinstance(its, ast.Expr))
-    return any(_ENDS_STEP.search(ast.unparse(its)) for its in (node.test, *direct))
+    direct = (statement for statement in node.body if isinstance(statement, ast.Expr))
+    return any(_ENDS_STEP.search(ast.unparse(part)) for part in (node.test, *direct))
 
 
 def from_weights(statements: Iterable[ast.stmt], models: Names) -> list[str]:
     """Return the variables that these statements compute from the weights of these models."""
     derived: set[str] = set()
-    for node in (its for top in statements for its in ast.walk(top)):
+    for node in (node for top in statements for node in ast.walk(top)):
         if isinstance(node, ast.Assign):
             for place, value in written_in(node):
                 if _reads_weights(value, models) or used_by(value) & derived:
@@ -293,9 +319,11 @@ def from_weights(statements: Iterable[ast.stmt], models: Names) -> list[str]:
 def is_result(name: str, statements: Iterable[ast.stmt]) -> bool:
     """Return whether a variable gets a copy of the weights or a result of the model, and not an
     object that only refers to them, such as a wrapper or a list of parameters."""
-    given = (value for top in statements for its, value in written_in(top) if name in stored(its))
-    calls = (its for node in given for its in ast.walk(node) if isinstance(its, ast.Call))
-    called = {ast.unparse(its.func).rpartition(".")[2] for its in calls}
+    given = (
+        value for top in statements for target, value in written_in(top) if name in stored(target)
+    )
+    calls = (part for node in given for part in ast.walk(node) if isinstance(part, ast.Call))
+    called = {ast.unparse(call.func).rpartition(".")[2] for call in calls}
     return not called or not all(map(_REFERS.fullmatch, called))
 
 
@@ -315,17 +343,19 @@ def _reads_weights(node: ast.AST, models: Names) -> bool:
     if isinstance(node, ast.Attribute) and node.attr in _WEIGHTS and read_by(node) & models:
         return True
     if isinstance(node, ast.Call):
-        parts = [node.func, *node.args, *(its.value for its in node.keywords)]
-        if any(ast.unparse(its).removesuffix(".module") in models for its in parts):
+        parts = [node.func, *node.args, *(keyword.value for keyword in node.keywords)]
+        if any(ast.unparse(part).removesuffix(".module") in models for part in parts):
             return True
-    return any(_reads_weights(its, models) for its in ast.iter_child_nodes(node))
+    return any(_reads_weights(part, models) for part in ast.iter_child_nodes(node))
 
 
 def _value_of(name: str, node: Any) -> str:
     """Return the source of the value that an assignment gives to a variable."""
     target = node.targets[0] if isinstance(node, ast.Assign) else node.target
     pairs = zip(getattr(target, "elts", ()), getattr(node.value, "elts", ()), strict=False)
-    return ast.unparse(next((value for its, value in pairs if name in stored(its)), node.value))
+    return ast.unparse(
+        next((value for target, value in pairs if name in stored(target)), node.value)
+    )
 
 
 def _holds_from_now_on(node: ast.stmt, loop: Loop) -> bool:

@@ -43,7 +43,7 @@ class LoopPositions:
     """
 
     def __init__(self, protected: Iterable[Any], findings: LoopFindings) -> None:
-        self._loaders = {id(its) for its in protected if hasattr(type(its), "num_done")}
+        self._loaders = {id(value) for value in protected if hasattr(type(value), "num_done")}
         self._findings = findings
         self._first_items: dict[str, Any] = {}  # by the place of the loop
         self.protected_ids: set[int] = set()
@@ -55,17 +55,19 @@ class LoopPositions:
 
     def loader_in(self, values: dict[str, Any]) -> str:
         """Return the name of a variable that has a protected loader."""
-        return next((name for name, its in values.items() if id(its) in self._loaders), "loader")
+        return next(
+            (name for name, value in values.items() if id(value) in self._loaders), "loader"
+        )
 
     def reads_loader(self, value: Any) -> bool:
         """Return whether an iterator or a wrapper takes its items from a protected loader."""
         parts = [value] if hasattr(type(value), "__iter__") else []
         for _ in range(4):
-            own = [its for its in parts if is_of_runtime(type(its))]
-            if any(id(its) in self._loaders or hasattr(type(its), "__next__") for its in own):
+            own = [part for part in parts if is_of_runtime(type(part))]
+            if any(id(part) in self._loaders or hasattr(type(part), "__next__") for part in own):
                 return True
             closed = (*CODE, Tensor, nn.Module, *map(type, own))
-            inner = (its for its in parts if not issubclass(type(its), closed))
+            inner = (part for part in parts if not issubclass(type(part), closed))
             parts = gc.get_referents(*inner)[:MAX_COMPARED]
         return False
 
@@ -84,8 +86,9 @@ class LoopPositions:
         )
         if count and not self._counts_within_steps(count[0], loop, values):
             self._findings.note(count[0], place, Correction.COUNT, count[1])
-        for items in _zipped_in(function, loop) if self._loaders else ():
-            self._note_if_read_again(items, function, values, place)
+        if self._loaders:
+            for items in _zipped_in(function, loop):
+                self._note_if_read_again(items, function, values, place)
 
     def _counts_within_steps(self, counter: str, loop: ast.For, values: dict[str, Any]) -> bool:
         """Return whether a count only shows the place of a batch in its step, as in
@@ -96,7 +99,7 @@ class LoopPositions:
         with suppress(Exception):  # the script computes the same expressions
             start = ast.unparse(loop.iter).endswith((", 1)", "start=1)"))
             num_batches = values[counter] + 1 - start
-            return all(num_batches % eval(ast.unparse(its), values) == 0 for its in moduli)
+            return all(num_batches % eval(ast.unparse(modulus), values) == 0 for modulus in moduli)
         return False
 
     def note_steps(
@@ -144,14 +147,14 @@ class LoopPositions:
         arguments = stored(function.args) - {"self", "args"}
         if "job" not in arguments and read_by(*sources) & arguments:
             return True  # the caller may have thought of it
-        nodes = [node for its in sources for node in ast.walk(its)]
-        owners = {its.value for its in nodes if isinstance(its, ast.Attribute)}
-        found = [value_of(its, values) for its in nodes]
+        nodes = [node for source in sources for node in ast.walk(source)]
+        owners = {node.value for node in nodes if isinstance(node, ast.Attribute)}
+        found = [value_of(node, values) for node in nodes]
         is_given_job = any(
             is_of_runtime(type(value)) and node not in owners
             for node, value in zip(nodes, found, strict=True)
         )
-        has_position = any(POSITION.search(ast.unparse(its)) for its in sources)
+        has_position = any(POSITION.search(ast.unparse(source)) for source in sources)
         return has_position or is_given_job or any(map(self._keeps_position, found))
 
     def _keeps_position(self, value: Any) -> bool:
@@ -164,7 +167,7 @@ class LoopPositions:
         """Note what the code after a commit changes, or may change."""
         simple = (ast.Expr, ast.Assign, ast.AugAssign)
         changed = set()
-        for node in (its for its in outside_of_sections(tail) if isinstance(its, simple)):
+        for node in (node for node in outside_of_sections(tail) if isinstance(node, simple)):
             for target, _ in written_in(node):
                 name = _variable_in(ast.unparse(target))
                 if not isinstance(target, ast.Name) and id(values.get(name)) in self.protected_ids:
@@ -193,7 +196,7 @@ def _restarting(
             continue
         name, first = ast.unparse(call.func).rpartition(".")[2], ast.unparse(call.args[0])
         counter = ast.unparse(getattr(loop.target, "elts", [loop.target])[0])
-        rest = [ast.unparse(getattr(its, "value", its)) for its in call.keywords]
+        rest = [ast.unparse(getattr(keyword, "value", keyword)) for keyword in call.keywords]
         rest, done = [*map(ast.unparse, call.args[1:]), *rest], f"{loader}.num_done"
         if name == "enumerate" and counter in live:
             return counter, f"enumerate({first}, {' + '.join([done, *rest])})"
@@ -210,9 +213,9 @@ def _restarting(
 
 def _zipped_in(function: ast.FunctionDef, loop: ast.For) -> list[ast.expr]:
     """Return the iterables that a loop reads side by side, except for its counts."""
-    calls = (its for its in _calls_behind(function, loop) if ast.unparse(its.func) == "zip")
+    calls = (call for call in _calls_behind(function, loop) if ast.unparse(call.func) == "zip")
     return [
-        one for its in calls for one in its.args if _name_of_call(one) not in ("range", "count")
+        one for call in calls for one in call.args if _name_of_call(one) not in ("range", "count")
     ]
 
 
@@ -239,15 +242,15 @@ def _sources_of(node: ast.expr, function: ast.FunctionDef) -> list[ast.expr]:
     """Return an expression, and all that a function computes the variables in it from."""
     found = [node]
     for source in found:
-        names = (its for its in ast.walk(source) if isinstance(its, (ast.Name, ast.Attribute)))
-        found += {one for its in names for one in _values_of(its, function)} - {*found}
+        names = (node for node in ast.walk(source) if isinstance(node, (ast.Name, ast.Attribute)))
+        found += {one for name in names for one in _values_of(name, function)} - {*found}
     return found
 
 
 def _values_of(place: ast.expr, function: ast.FunctionDef) -> list[ast.expr]:
     text, assigned = ast.unparse(place), (n for n in ast.walk(function) if type(n) is ast.Assign)
-    pairs = (pair for its in assigned for pair in written_in(its))
-    return [value for its, value in pairs if ast.unparse(its) == text]
+    pairs = (pair for assignment in assigned for pair in written_in(assignment))
+    return [value for target, value in pairs if ast.unparse(target) == text]
 
 
 def _counted_from_step(loop: ast.For, items: ast.expr, is_used: bool) -> str:
@@ -262,8 +265,8 @@ def _counted_from_step(loop: ast.For, items: ast.expr, is_used: bool) -> str:
     start = given[0] if len(given) > (name != "count") else ast.Constant(0)
     if name not in _COUNTS or not isinstance(start, ast.Constant):
         return ""
-    tests = [its.test for its in ast.walk(loop) if isinstance(its, ast.If)]
-    tests = [its for its in tests if POSITION.search(ast.unparse(its))]
+    tests = [node.test for node in ast.walk(loop) if isinstance(node, ast.If)]
+    tests = [test for test in tests if POSITION.search(ast.unparse(test))]
     if is_used and read_by(*tests) & stored(loop.target):  # it skips the steps that were made
         return ""
     may_end = name == "count" or any(type(it) in (ast.Break, ast.Return) for it in ast.walk(loop))
@@ -274,16 +277,19 @@ def _counted_from_step(loop: ast.For, items: ast.expr, is_used: bool) -> str:
 
 def _calls_behind(function: ast.FunctionDef, loop: ast.For) -> list[ast.Call]:
     """Return the calls that make the iterable of a loop, as in `bar = tqdm(enumerate(loader))`."""
-    given = (its for its in ast.walk(function) if isinstance(its, ast.Assign))
-    sources = [loop.iter, *(its.value for its in given if stored(its) & read_by(loop.iter))]
-    nodes = (node for its in sources for node in ast.walk(its))
-    return [its for its in nodes if isinstance(its, ast.Call) and its.args]
+    given = (node for node in ast.walk(function) if isinstance(node, ast.Assign))
+    sources = [
+        loop.iter,
+        *(assignment.value for assignment in given if stored(assignment) & read_by(loop.iter)),
+    ]
+    nodes = (node for source in sources for node in ast.walk(source))
+    return [node for node in nodes if isinstance(node, ast.Call) and node.args]
 
 
 def _moduli_of(counter: str, loop: ast.For) -> list[ast.expr]:
     """Return each `n` if the loop reads its count only as in `(counter + 1) % n`."""
     nodes = [node for top in loop.body for node in ast.walk(top)]
-    rests = [its for its in nodes if isinstance(its, ast.BinOp) and isinstance(its.op, ast.Mod)]
-    rests = [its for its in rests if re.fullmatch(rf"{counter}( . \d+)?", ast.unparse(its.left))]
-    num_reads = sum(isinstance(its, ast.Name) and its.id == counter for its in nodes)
-    return [its.right for its in rests] if len(rests) == num_reads else []
+    rests = [node for node in nodes if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mod)]
+    rests = [rest for rest in rests if re.fullmatch(rf"{counter}( . \d+)?", ast.unparse(rest.left))]
+    num_reads = sum(isinstance(node, ast.Name) and node.id == counter for node in nodes)
+    return [rest.right for rest in rests] if len(rests) == num_reads else []

@@ -32,10 +32,10 @@ class RestoredObjects:
 
     def __init__(self, protected: Sequence[Any]) -> None:
         parts = list(_parts_of(protected))
-        kinds = {type(its) for its in parts if issubclass(type(its), nn.Module)}
+        kinds = {type(part) for part in parts if issubclass(type(part), nn.Module)}
         classes = (base for kind in kinds for base in kind.__mro__)
         self.ids = ids_in(protected).union(map(id, parts), map(id, classes))
-        self._memory = sorted((its.start, its.stop) for its in map(_memory_of, parts) if its)
+        self._memory = sorted((span.start, span.stop) for span in map(_memory_of, parts) if span)
 
     def has(self, value: Any) -> bool:
         """Return whether a value is restored, or lies in the memory of one, as a view does."""
@@ -67,11 +67,15 @@ def _parts_of(protected: Sequence[Any]) -> Iterator[Any]:
     seen: set[int] = set()
     level = list(protected)
     for depth in range(_MAX_DEPTH):
-        new = {id(its): its for its in level if id(its) not in seen and type(its) not in ATOMS}
+        new = {
+            id(value): value
+            for value in level
+            if id(value) not in seen and type(value) not in ATOMS
+        }
         seen.update(new)
         yield from new.values()
-        opened = (its for its in new.values() if _is_opened(type(its), not depth))
-        level = [part for its in opened for part in items_of(its)[:MAX_COMPARED]]
+        opened = (value for value in new.values() if _is_opened(type(value), not depth))
+        level = [part for value in opened for part in items_of(value)[:MAX_COMPARED]]
 
 
 def _is_opened(kind: type, is_given: bool) -> bool:

@@ -33,8 +33,12 @@ _ORDERS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
 @remembered
 def positions_in(code: ast.AST) -> Names:
     """Return the source of the places to which some code assigns the position of the job."""
-    assigned = (its for its in ast.walk(code) if isinstance(its, ast.Assign))
-    pairs = [(ast.unparse(k), ast.unparse(v)) for its in assigned for k, v in written_in(its)]
+    assigned = (node for node in ast.walk(code) if isinstance(node, ast.Assign))
+    pairs = [
+        (ast.unparse(k), ast.unparse(v))
+        for assignment in assigned
+        for k, v in written_in(assignment)
+    ]
     found = {place for place, value in pairs if POSITION.search(value)}
     return frozenset(found | {place for place, value in pairs if value in found})
 
@@ -57,7 +61,7 @@ def used_by(*nodes: ast.AST) -> Names:
 
 def _is_constant(value: ast.AST) -> bool:
     """Return whether an expression reads no variable, except for the functions that it calls."""
-    called = (its.func for its in ast.walk(value) if isinstance(its, ast.Call))
+    called = (node.func for node in ast.walk(value) if isinstance(node, ast.Call))
     return not used_by(value) - read_by(*called)
 
 
@@ -71,7 +75,9 @@ def clocks_in(code: ast.AST) -> Names:
             values.setdefault(_variable_of(place), []).append(value)
     clocks: Names = frozenset()
     while True:
-        found = {k for k, its in values.items() if all(_is_time(one, clocks) for one in its)}
+        found = {
+            k for k, assigned in values.items() if all(_is_time(one, clocks) for one in assigned)
+        }
         if found == clocks:
             return clocks | _counts_of_rates(code, clocks)
         clocks = frozenset(found)
@@ -82,15 +88,19 @@ def _counts_of_rates(code: ast.AST, clocks: Names) -> Names:
     if not clocks:
         return clocks
     nodes = list(ast.walk(code))
-    divisions = (its for its in nodes if isinstance(getattr(its, "op", None), ast.Div))
-    rates = [its for its in divisions if _is_time(its, clocks)]
+    divisions = (node for node in nodes if isinstance(getattr(node, "op", None), ast.Div))
+    rates = [division for division in divisions if _is_time(division, clocks)]
     counts = used_by(*rates) - clocks
-    parts = rates + [its.test for its in nodes if _is_time(its, clocks) and hasattr(its, "test")]
-    tests = (its for its in nodes if isinstance(its, ast.If))
-    parts += [its.test for its in tests if only_reports(its, clocks | counts)]
-    excused = {node for its in parts for node in ast.walk(its)}
-    reads = (its for its in nodes if isinstance(its, ast.Name) and isinstance(its.ctx, ast.Load))
-    return counts - {its.id for its in reads if its not in excused}
+    parts = rates + [
+        node.test for node in nodes if _is_time(node, clocks) and hasattr(node, "test")
+    ]
+    tests = (node for node in nodes if isinstance(node, ast.If))
+    parts += [branch.test for branch in tests if only_reports(branch, clocks | counts)]
+    excused = {node for part in parts for node in ast.walk(part)}
+    reads = (
+        node for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load)
+    )
+    return counts - {read.id for read in reads if read not in excused}
 
 
 def clock_attributes(methods: Sequence[ast.FunctionDef], user: ast.FunctionDef) -> Names:
@@ -100,10 +110,10 @@ def clock_attributes(methods: Sequence[ast.FunctionDef], user: ast.FunctionDef) 
         user: a function that may read these attributes, too.
     """
     nodes = [node for method in methods for node in ast.walk(method)]
-    if not any(isinstance(its, ast.Call) and _is_time(its, frozenset()) for its in nodes):
+    if not any(isinstance(node, ast.Call) and _is_time(node, frozenset()) for node in nodes):
         return frozenset()
-    places = (its for its in nodes if isinstance(its, ast.Attribute))
-    own = {its.attr for its in places if isinstance(its.ctx, ast.Store)}
+    places = (node for node in nodes if isinstance(node, ast.Attribute))
+    own = {place.attr for place in places if isinstance(place.ctx, ast.Store)}
 
     class AsVariables(ast.NodeTransformer):
         def visit_Attribute(self, node: ast.Attribute) -> Any:
@@ -111,13 +121,13 @@ def clock_attributes(methods: Sequence[ast.FunctionDef], user: ast.FunctionDef) 
             return ast.Name(f".{node.attr}", node.ctx) if is_own else self.generic_visit(node)
 
     code = AsVariables().visit(ast.Module(copy.deepcopy([*{*methods, user}]), []))
-    return frozenset(its[1:] for its in clocks_in(code) if its.startswith("."))
+    return frozenset(clock[1:] for clock in clocks_in(code) if clock.startswith("."))
 
 
 def only_reports(node: ast.AST, names: Names) -> bool:
     """Return whether a statement only prints, and changes nothing but these variables."""
     if isinstance(node, ast.If):
-        return all(only_reports(its, names) for its in (*node.body, *node.orelse))
+        return all(only_reports(statement, names) for statement in (*node.body, *node.orelse))
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Call):
         called = node.value.func
         return bool(_OUTPUT.fullmatch(ast.unparse(called))) or _variable_of(called) in names
@@ -131,8 +141,8 @@ def only_reports(node: ast.AST, names: Names) -> bool:
 def is_reminder(name: str, function: ast.FunctionDef) -> bool:
     """Return whether a flag or a set only keeps a message from being printed again."""
     nodes = list(ast.walk(function))
-    reads = {its for its in nodes if isinstance(its, ast.Name) and its.id == name}
-    reads = {its for its in reads if isinstance(its.ctx, ast.Load)}
+    reads = {node for node in nodes if isinstance(node, ast.Name) and node.id == name}
+    reads = {read for read in reads if isinstance(read.ctx, ast.Load)}
     for node in nodes:
         if isinstance(node, ast.AugAssign) and name in stored(node):
             return False
@@ -147,14 +157,16 @@ def is_reminder(name: str, function: ast.FunctionDef) -> bool:
 
 
 def _asks_once(test: ast.AST) -> bool:
-    comparisons = (op for its in ast.walk(test) for op in getattr(its, "ops", ()))
-    return not any(isinstance(its, _ORDERS) for its in comparisons)
+    comparisons = (op for node in ast.walk(test) for op in getattr(node, "ops", ()))
+    return not any(isinstance(comparison, _ORDERS) for comparison in comparisons)
 
 
 def _variables_beside(statement: ast.stmt, function: ast.FunctionDef) -> Iterator[ast.AST]:
     """Yield the variables in a function that are not a part of this statement."""
     inside = set(ast.walk(statement))
-    return (its for its in ast.walk(function) if isinstance(its, ast.Name) and its not in inside)
+    return (
+        node for node in ast.walk(function) if isinstance(node, ast.Name) and node not in inside
+    )
 
 
 def _is_time(node: ast.AST, clocks: Names) -> bool:
@@ -167,7 +179,7 @@ def _is_time(node: ast.AST, clocks: Names) -> bool:
         return _is_time(node.value, clocks)
     elif not isinstance(node, (ast.BinOp, ast.UnaryOp, ast.IfExp, ast.Attribute)):
         return isinstance(node, ast.Name) and node.id in clocks
-    return any(_is_time(its, clocks) for its in ast.iter_child_nodes(node))
+    return any(_is_time(part, clocks) for part in ast.iter_child_nodes(node))
 
 
 def written_in(code: ast.AST) -> Iterator[tuple[ast.expr, ast.expr]]:
@@ -182,7 +194,7 @@ def written_in(code: ast.AST) -> Iterator[tuple[ast.expr, ast.expr]]:
         elif isinstance(node, ast.AugAssign):
             yield node.target, node.value
         elif isinstance(node, ast.Call) and _changes(getattr(node.func, "attr", "")):
-            given = [*node.args, *(its.value for its in node.keywords)]
+            given = [*node.args, *(keyword.value for keyword in node.keywords)]
             yield node.func, next(iter(given), node.func)
 
 
@@ -219,14 +231,14 @@ def _cached_by(node: ast.AST) -> list[ast.expr]:
         names = read_by(node.test)
     else:
         return []
-    assigned = (its for its in ast.walk(node) if isinstance(its, ast.Assign))
-    places = (place for its in assigned for place, _ in written_in(its))
-    return [its for its in places if _variable_of(its) in names]
+    assigned = (part for part in ast.walk(node) if isinstance(part, ast.Assign))
+    places = (place for assignment in assigned for place, _ in written_in(assignment))
+    return [place for place in places if _variable_of(place) in names]
 
 
 def caches_in(code: ast.AST) -> Iterator[tuple[str, ast.AST]]:
     """Yield the variable of each cache that some code fills, and the statement that does so."""
-    return ((_variable_of(its), node) for node in ast.walk(code) for its in _cached_by(node))
+    return ((_variable_of(place), node) for node in ast.walk(code) for place in _cached_by(node))
 
 
 def _key_of(place: ast.AST) -> Any:
@@ -246,11 +258,13 @@ def _overwritten(block: Sequence[ast.stmt]) -> Iterator[ast.AST]:
     for node in block:
         if isinstance(node, (ast.With, ast.For)):
             inner = _overwritten(node.body)
-            yield from (its for its in inner if _text_of_whole(its) not in read)
+            yield from (place for place in inner if _text_of_whole(place) not in read)
         elif isinstance(node, ast.Assign):
-            places = (its for whole in node.targets for its in getattr(whole, "elts", [whole]))
-            unread = (its for its in places if ast.unparse(its) not in read | places_in(node.value))
-            yield from (its for its in unread if _is_fixed(its))
+            places = (place for whole in node.targets for place in getattr(whole, "elts", [whole]))
+            unread = (
+                place for place in places if ast.unparse(place) not in read | places_in(node.value)
+            )
+            yield from (place for place in unread if _is_fixed(place))
         elif isinstance(node, ast.Expr) and isinstance(call := node.value, ast.Call):
             is_read = _text_of_whole(call.func) in read.union(*map(places_in, call.args))
             if getattr(call.func, "attr", "") in FILLS and not is_read:
@@ -265,7 +279,7 @@ def _text_of_whole(place: ast.AST) -> str:
 
 def _is_fixed(place: ast.AST) -> bool:
     """Return whether a place is the same in each turn of a loop."""
-    indices = (its.slice for its in ast.walk(place) if isinstance(its, ast.Subscript))
+    indices = (node.slice for node in ast.walk(place) if isinstance(node, ast.Subscript))
     return not read_by(*indices)
 
 
@@ -325,7 +339,7 @@ def updated_in(node: ast.AST, clocks: Names, tested: Names = frozenset()) -> Ite
 def _updated_by(node: ast.AST, clocks: Names, tested: Names) -> set[str]:
     """Return the results of `updated_in` for this node alone."""
     if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("append", "extend"):
-        is_time = any(_is_time(its, clocks) for its in node.args)
+        is_time = any(_is_time(argument, clocks) for argument in node.args)
         return set() if is_time else {ast.unparse(node.func).rpartition(".")[0]}
     if (argument := _changed_argument(node)) is not None:
         return {ast.unparse(argument)}

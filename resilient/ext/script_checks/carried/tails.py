@@ -42,18 +42,22 @@ _HARMLESS_PACKAGES = (
 
 def tail_after(line: int, block: Sequence[ast.stmt]) -> list[ast.stmt]:
     """Return the statements of a block that follow the commit in this line."""
-    index = next((i for i, its in enumerate(block) if line <= (its.end_lineno or 0)), None)
+    index = next(
+        (i for i, statement in enumerate(block) if line <= (statement.end_lineno or 0)), None
+    )
     if index is None or block[index].lineno > line:
         return []
     parts = (getattr(block[index], name, ()) for name in ("body", "orelse", "finalbody"))
-    found = [its for part in parts for its in tail_after(line, part)] + list(block[index + 1 :])
-    return [] if any(".commit()" in ast.unparse(its) for its in found) else found
+    found = [statement for part in parts for statement in tail_after(line, part)] + list(
+        block[index + 1 :]
+    )
+    return [] if any(".commit()" in ast.unparse(statement) for statement in found) else found
 
 
 def outside_of_sections(nodes: Iterable[ast.AST]) -> Iterator[ast.AST]:
     """Yield all parts of some code, except for its functions and each `job.section`."""
     for node in nodes:
-        is_section = any(".section(" in ast.unparse(its) for its in getattr(node, "items", ()))
+        is_section = any(".section(" in ast.unparse(item) for item in getattr(node, "items", ()))
         if not (is_section or isinstance(node, FUNCTIONS)):
             yield node
             yield from outside_of_sections(ast.iter_child_nodes(node))
@@ -63,7 +67,7 @@ def calls_with_effects(
     code: Iterable[ast.AST], values: Mapping[str, Any], sources: ParsedFiles, depth: int = 3
 ) -> Iterator[str]:
     """Yield the function of each call that may change the state or draw a random number."""
-    for call in (its for its in outside_of_sections(code) if isinstance(its, ast.Call)):
+    for call in (node for node in outside_of_sections(code) if isinstance(node, ast.Call)):
         name, callee = ast.unparse(call.func), value_of(call.func, values)
         if is_helper(callee):
             is_harmless = depth > 0 and _is_harmless_helper(inspect.unwrap(callee), sources, depth)

@@ -129,15 +129,15 @@ class CarriedVariables:
         self._ids, self._has_loop, self._turn = self._restored.ids, False, ""
         if self._emptied:  # the helpers may have left something in them this time
             self._emptied, self._followed = set(), set()
-        stack = (its for its, _ in traceback.walk_stack(frame))
+        stack = (outer for outer, _ in traceback.walk_stack(frame))
         # A loop around the train function, as in a sweep, runs again from its beginning.
         frames = list(itertools.takewhile(_is_in_train_function, stack))
-        calls = ((its.f_globals.get("__name__"), its.f_code.co_name) for its in frames)
+        calls = ((frame.f_globals.get("__name__"), frame.f_code.co_name) for frame in frames)
         self._is_at_commit = ("resilient.api.job", "commit") in calls
         self._loops.protected_ids, self._loops.num_looks = self._ids, len(self._steps)
-        for its in reversed(frames):
-            if may_be_edited(its, adapts=read_settings().adapts):
-                self._look_at(its)
+        for caller in reversed(frames):
+            if may_be_edited(caller, adapts=read_settings().adapts):
+                self._look_at(caller)
         while self._tails:
             self._loops.note_tail(*self._tails.pop(0), self._sources)
         forget_results()  # they would keep the trees alive
@@ -166,7 +166,9 @@ class CarriedVariables:
         live, self._function = LiveVariables(), function
         live.before(function.body, frozenset())
         self._positions |= {
-            its.rpartition(".")[2] for its in source_writes.positions_in(tree) if "." in its
+            position.rpartition(".")[2]
+            for position in source_writes.positions_in(tree)
+            if "." in position
         }
         self._note_emptied(loops[-1].body, values)
         self._look_at_variables(tree, loops, live, values, path)
@@ -187,9 +189,13 @@ class CarriedVariables:
         own = stored(function.args, *function.body) if self._has_loop else frozenset()
         changing = frozenset(name for name in own if type(values.get(name)) in ATOMS)
         given = set(map(id, self._protected))
-        settings = values | {name: object() for name, its in values.items() if id(its) in given}
+        settings = values | {name: object() for name, value in values.items() if id(value) in given}
         changing |= stored(
-            *(its for its in function.body if loops and its.lineno > loops[0].lineno)
+            *(
+                statement
+                for statement in function.body
+                if loops and statement.lineno > loops[0].lineno
+            )
         )
         dead_code = DeadCode(self._rank, tree, settings, changing | stored(*loops))
         for loop in loops:
@@ -214,13 +220,13 @@ class CarriedVariables:
             self._note_harmless(loop, clocks, values)
             self._follow_calls(loop, values, set(names) - self._made_late, place)
             updates = source_writes.updated_in(loop, clocks)
-            self._updated[loop] = [re.findall(r"\w+", its) for its in self._lost_of(updates)]
+            self._updated[loop] = [re.findall(r"\w+", update) for update in self._lost_of(updates)]
             for name in names:
                 value = values.get(name, UNKNOWN)
                 if not (self._is_emptied(name, value) or loop_source.ends_with_step(name, loop)):
                     self._note_if_lost(name, value, tree, loop, place)
             caches = loop_source.unsteady_caches(loop, self._models_in(values)) & {*names}
-            for name in sorted(its for its in caches if self._is_open(values.get(its))):
+            for name in sorted(cache for cache in caches if self._is_open(values.get(cache))):
                 what = "fills it with values that may differ the next time"
                 self._findings.suspect(name, place, what, Correction.PROTECT)
             targets = sorted(stored(loop.target) if isinstance(loop, ast.For) else ())
@@ -251,29 +257,33 @@ class CarriedVariables:
         if len(loops) > 1 or self._has_loop:
             around = function.body if self._has_loop else loops[0].body
             self._note_from_weights(around, loop, live, values, place)
-        for its in loops if self._is_at_commit and not self._loops.has_loaders else ():
-            if isinstance(its, ast.For):
-                used, place = live.in_bodies.get(its, frozenset()), f"{path}:{its.lineno}"
-                is_first = its is loops[0] and not self._has_loop
-                self._loops.note_steps(function, its, used, values, place, is_outermost=is_first)
+        if not self._is_at_commit or self._loops.has_loaders:
+            return
+        for level in loops:
+            if isinstance(level, ast.For):
+                used, place = live.in_bodies.get(level, frozenset()), f"{path}:{level.lineno}"
+                is_first = level is loops[0] and not self._has_loop
+                self._loops.note_steps(function, level, used, values, place, is_outermost=is_first)
 
     def _note_emptied(self, block: list[ast.stmt], values: dict[str, Any], depth: int = 3) -> None:
         """Note what a helper empties in each step, such as the lines that it has written to a log.
         An entry of `_emptied` has the id of an object, and one of its attributes or ""."""
         for node in loop_source.in_each_step(block):
-            for place in loop_source.emptied_by(node) if depth < 3 else ():
-                value = value_of(place, values)
-                if type(value) in (int, float) and not value:
-                    owner = value_of(getattr(place, "value", place), values)
-                    self._emptied.add((id(owner), ast.unparse(place).rpartition(".")[2]))
-                elif issubclass(type(value), CONTAINERS) and not items_of(value):
-                    self._emptied.add((id(value), ""))
-            for helper, arguments in helpers_in(node, values) if depth else ():
-                if (function := self._sources.of_function(helper)) is not None:
-                    inner = _outer_values(helper, function) | {
-                        k: v for k, (_, v) in arguments.items()
-                    }
-                    self._note_emptied(function.body, inner, depth - 1)
+            if depth < 3:
+                for place in loop_source.emptied_by(node):
+                    value = value_of(place, values)
+                    if type(value) in (int, float) and not value:
+                        owner = value_of(getattr(place, "value", place), values)
+                        self._emptied.add((id(owner), ast.unparse(place).rpartition(".")[2]))
+                    elif issubclass(type(value), CONTAINERS) and not items_of(value):
+                        self._emptied.add((id(value), ""))
+            if depth:
+                for helper, arguments in helpers_in(node, values):
+                    if (function := self._sources.of_function(helper)) is not None:
+                        inner = _outer_values(helper, function) | {
+                            k: v for k, (_, v) in arguments.items()
+                        }
+                        self._note_emptied(function.body, inner, depth - 1)
 
     def _is_emptied(self, name: str, value: Any) -> bool:
         return not self._emptied.isdisjoint([(id(value), ""), (id(value), name)])
@@ -335,9 +345,9 @@ class CarriedVariables:
     ) -> None:
         """Note the copies of the weights, and the results of the model, that the code in an outer
         loop computes for this loop or for the code after it."""
-        if not any(isinstance(its, Writes) for its in self._protected):
+        if not any(isinstance(value, Writes) for value in self._protected):
             return  # without a loader, a recovery begins at the top of the outer loop
-        before = [its for its in around if (its.end_lineno or 0) < loop.lineno]
+        before = [statement for statement in around if (statement.end_lineno or 0) < loop.lineno]
         for name in loop_source.from_weights(before, self._models_in(values)):
             is_read = name in live.in_loops.get(loop, ()) and name not in stored(loop)
             if is_read and self._has_own_numbers(values.get(name)):
@@ -349,10 +359,15 @@ class CarriedVariables:
         """Note what the code after `job.protect` computes from the weights before one of these
         loops. A recovery runs it again, but with the weights of the committed step."""
         body, models = self._function.body, self._models_in(values)
-        line = next((its.lineno for its in body if ".protect(" in ast.unparse(its)), math.inf)
+        line = next(
+            (statement.lineno for statement in body if ".protect(" in ast.unparse(statement)),
+            math.inf,
+        )
         for loop in loops:
             before = [
-                its for its in body if line < its.lineno and (its.end_lineno or 0) < loop.lineno
+                statement
+                for statement in body
+                if line < statement.lineno and (statement.end_lineno or 0) < loop.lineno
             ]
             line, place = loop.end_lineno or 0, f"{path}:{loop.lineno}"
             used = live.in_loops.get(loop, frozenset()) - stored(loop)
@@ -364,11 +379,11 @@ class CarriedVariables:
                     self._findings.note(name, place, Correction.STATE, "None")
 
     def _models_in(self, values: dict[str, Any]) -> Names:
-        return frozenset(name for name, its in values.items() if self._is_protected_module(its))
+        return frozenset(name for name, value in values.items() if self._is_protected_module(value))
 
     def _is_protected_module(self, value: Any) -> bool:
         is_module = issubclass(type(value), nn.Module)
-        return is_module and any(id(its) in self._ids for its in module_parts(value))
+        return is_module and any(id(part) in self._ids for part in module_parts(value))
 
     def _has_own_numbers(self, value: Any, depth: int = 2) -> bool:
         """Return whether a value has floats that a restore does not change."""
@@ -378,7 +393,7 @@ class CarriedVariables:
         if issubclass(type(value), Tensor):
             return value.is_floating_point() and self._is_open(value)
         if type(value) in (list, tuple, dict, OrderedDict) and depth and self._is_open(value):
-            return any(self._has_own_numbers(its, depth - 1) for its in items_of(value)[:8])
+            return any(self._has_own_numbers(item, depth - 1) for item in items_of(value)[:8])
         return type(value) is float
 
     def _note_harmless(self, code: ast.AST, clocks: Names, values: dict[str, Any]) -> None:
@@ -409,10 +424,12 @@ class CarriedVariables:
             lasting: those of them whose objects the set-up has made.
         """
         for helper, arguments in helpers_in(node, values):
-            given = {key: its for key, its in arguments.items() if its.variable in lasting}
-            use = helper.__code__, *((key, id(its.value)) for key, its in given.items())
+            given = {
+                key: argument for key, argument in arguments.items() if argument.variable in lasting
+            }
+            use = helper.__code__, *((key, id(argument.value)) for key, argument in given.items())
             is_model = helper.__name__ == "forward" and any(
-                id(its.value) in self._ids for its in given.values()
+                id(argument.value) in self._ids for argument in given.values()
             )
             if use in self._followed or is_model:
                 continue
@@ -441,9 +458,9 @@ class CarriedVariables:
     def _lost_of(self, updates: Iterable[str]) -> list[str]:
         """Return the updated places, without the attributes that begin at `job.step`."""
         return [
-            its
-            for its in updates
-            if "." not in its or its.rpartition(".")[2] not in self._positions
+            update
+            for update in updates
+            if "." not in update or update.rpartition(".")[2] not in self._positions
         ]
 
     def _is_unprotected(self, value: Any, keys: list[str], is_outer: bool) -> bool:
@@ -466,8 +483,10 @@ class CarriedVariables:
         changed = (keys[0] for keys in updated if keys)
         if not all(self._loses_nothing(value, key, _part_of(parts, key)) for key in changed):
             return True
-        methods = (its for its in dir(type(value)) if not its.startswith("_"))
-        own = [its for its in methods if is_helper(inspect.getattr_static(type(value), its))]
+        methods = (name for name in dir(type(value)) if not name.startswith("_"))
+        own = [
+            method for method in methods if is_helper(inspect.getattr_static(type(value), method))
+        ]
         return any(
             not self._loses_nothing(value, key, parts[key])
             if key in parts
@@ -478,9 +497,9 @@ class CarriedVariables:
     def _note_if_changed(self, name: str, value: Any, loop: Loop, place: str) -> None:
         """Note a live variable if the loop changes its object in place."""
         if issubclass(type(value), nn.Module):
-            own = (its for its in (value, *module_parts(value)) if id(its) not in self._ids)
-            buffers = [its._buffers for its in own if isinstance(its, nn.Module)]
-            mark = [glance_at(its) for its in buffers]
+            own = (part for part in (value, *module_parts(value)) if id(part) not in self._ids)
+            buffers = [part._buffers for part in own if isinstance(part, nn.Module)]
+            mark = [glance_at(table) for table in buffers]
             if self._differs(name, loop, mark, ".buffers"):
                 self._findings.suspect(name, place, "changes its buffers", Correction.PROTECT)
         if self._is_changed(name, value, loop) and not is_container_of_library(name, value):
@@ -504,8 +523,8 @@ class CarriedVariables:
             is_of_loader = is_of_runtime(kind) or self._loops.reads_loader(value)
             return not is_of_loader and bool(re.search(rf"next\({name}\b", ast.unparse(loop)))
         if issubclass(kind, nn.Module):
-            own = [its for its in module_parts(value) if id(its) not in self._ids]
-            mark = [glance_at(its.detach())[1:] for its in own if isinstance(its, nn.Parameter)]
+            own = [part for part in module_parts(value) if id(part) not in self._ids]
+            mark = [glance_at(part.detach())[1:] for part in own if isinstance(part, nn.Parameter)]
             if mark and re.search(
                 rf"\b{name}\.(load_state_dict|update_par\w+)\(", ast.unparse(loop)
             ):
@@ -529,10 +548,10 @@ class CarriedVariables:
         if not (has_parts and self._is_open(value)) or len(parts) > MAX_COMPARED:
             return glance_at(value, self._is_open)
         return [
-            glance_at(its, self._is_open)
-            for key, its in parts.items()
-            if not (is_harmless.get(key) or key in self._positions or _is_output(its))
-            if not self._loses_nothing(value, key, its)
+            glance_at(part, self._is_open)
+            for key, part in parts.items()
+            if not (is_harmless.get(key) or key in self._positions or _is_output(part))
+            if not self._loses_nothing(value, key, part)
         ]
 
     def _is_stepped(self, name: str, value: Any, loop: Loop) -> bool:

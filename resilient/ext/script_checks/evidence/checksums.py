@@ -57,7 +57,9 @@ def read(live: LiveState) -> dict[str, bytes]:
 
 def _of_tensors(tensors: Tensors) -> dict[str, int]:
     with unobserved():
-        return checksums_of({key: its for key, its in tensors.items() if _has_elements(its)})
+        return checksums_of(
+            {key: tensor for key, tensor in tensors.items() if _has_elements(tensor)}
+        )
 
 
 def _has_elements(tensor: torch.Tensor) -> bool:
@@ -98,7 +100,7 @@ def names_of_all(own: Iterable[str], group: Any) -> list[str]:
     if group is not None:
         names = _union(gather_merged(encode(sorted(names)), group, _merge))
     sizes = Counter(map(object_of, names))
-    return sorted({its if sizes[object_of(its)] <= MAX_NAMES else _whole(its) for its in names})
+    return sorted({name if sizes[object_of(name)] <= MAX_NAMES else _whole(name) for name in names})
 
 
 def _union(messages: Collection[bytes]) -> set[str]:

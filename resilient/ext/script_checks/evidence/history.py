@@ -42,7 +42,7 @@ class TrainingHistory(Replicated):
         self.earlier_code = self.change = ""
         self.has_new_arguments = False
         self._point = place.resume_point
-        arguments = [its for its in sys.argv[1:] if not _NO_SETTING.search(its)]
+        arguments = [argument for argument in sys.argv[1:] if not _NO_SETTING.search(argument)]
         self._arguments = digest_of(encode(ascii(arguments)))
         self._mesh = "x".join(map(str, place.sizes))
         self._age, self._loaded_s = 0, time.monotonic()

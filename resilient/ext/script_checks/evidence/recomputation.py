@@ -85,12 +85,12 @@ class _Knowledge(NamedTuple):
 
 def _joined(messages: Collection[bytes]) -> _Knowledge:
     parts = [decode(data, _Knowledge) for data in messages]
-    handled = sorted({name for its in parts for name in its.handled})
+    handled = sorted({name for part in parts for name in part.handled})
     return _Knowledge(
-        suspicions.without((one for its in parts for one in its.suspicions), handled),
+        suspicions.without((one for part in parts for one in part.suspicions), handled),
         tuple(handled),
-        max(its.first_step for its in parts),
-        any(its.has_changes for its in parts),
+        max(part.first_step for part in parts),
+        any(part.has_changes for part in parts),
     )
 
 
@@ -185,10 +185,10 @@ class Evidence(CallExtension):
         if self._place.rank or context.checkpoints is None or point.kind is not ResumeKind.DISK:
             return []
         stored = files.read_stored(context.checkpoints.directory)
-        of_earlier_code = (its for its in stored if its.code == earlier_code)
-        self._earlier += [one for its in of_earlier_code for one in its.suspicions]
-        stored = [its for its in stored if its.code == CODE.digest]
-        for suspicion in (one for its in stored for one in its.suspicions):
+        of_earlier_code = (entry for entry in stored if entry.code == earlier_code)
+        self._earlier += [one for entry in of_earlier_code for one in entry.suspicions]
+        stored = [entry for entry in stored if entry.code == CODE.digest]
+        for suspicion in (one for entry in stored for one in entry.suspicions):
             suspicions.suspect(*suspicion)
         return stored
 
@@ -217,7 +217,7 @@ class Evidence(CallExtension):
             point.step,
             known.suspicions[:MAX_IN_PLAN],
             num_sections=self._protected.rank_state.num_sections,
-            checksums=tuple(its for its in sums if its[0] not in self.history.clocks),
+            checksums=tuple(pair for pair in sums if pair[0] not in self.history.clocks),
             mesh=place.sizes,
             first_step=known.first_step,
             has_older_on_disk=any(known.first_step <= step < point.step for step in on_disk),
@@ -350,12 +350,14 @@ class Evidence(CallExtension):
         if self._values is not None:
             group, rank = self._protected.context.peers(), self._place.rank
             sums = checksums.of_all(self._values, expected, rank, group)
-            differing = tuple((name, its) for name, its in sums if its != expected[name])
+            differing = tuple(
+                (name, checksum) for name, checksum in sums if checksum != expected[name]
+            )
         if not differing:
             self._refuse_late_reads(running)
             return
         known = self._of_all()
-        again = [name for name, its in differing if (name, its) in running.difference]
+        again = [name for name, checksum in differing if (name, checksum) in running.difference]
         varying = {name for name, _ in differing}.difference(again)
         is_model_steady = varying.isdisjoint((*checksums.OF_MODEL, _LAST_STEP))
         if (problem := self._why_inexact(running, known)) or not known.suspicions:
@@ -378,7 +380,9 @@ class Evidence(CallExtension):
         if not self._point.step:
             return
         known = self._of_all()
-        names = [] if self._has_ended_batches else [its.name for its in known.suspicions]
+        names = (
+            [] if self._has_ended_batches else [suspicion.name for suspicion in known.suspicions]
+        )
         late = names and read_after_batches(names, sys._getframe())
         if any(self._protected.context.reduce([bool(late)])):
             reason = f"The steps collect {', '.join(late) or 'it'} for the code after the batches"
@@ -443,10 +447,10 @@ def _list_of(found: tuple[Suspicion, ...]) -> str:
 
 def _refusal_in(stored: list[StoredSuspicions], step: int, known: _Knowledge) -> str:
     """Return the error with which the last start has ended, unless the user has acted on it."""
-    for its in stored:
-        is_same = suspicions.without(its.suspicions, known.handled) == its.suspicions
-        if its.step == step and is_same and not known.has_changes:
-            return its.refusal
+    for entry in stored:
+        is_same = suspicions.without(entry.suspicions, known.handled) == entry.suspicions
+        if entry.step == step and is_same and not known.has_changes:
+            return entry.refusal
     return ""
 
 
