@@ -34,14 +34,13 @@ from resilient.loop.extension import CallExtensions, Objects
 from resilient.loop.loaders import Loader, Loaders
 from resilient.loop.optimizer_hooks import OptimizerHooks
 from resilient.loop.steps import Steps
-from resilient.protocol.check_records import TRIAL_SEED
 from resilient.protocol.model import ResumeKind
 from resilient.setup import first_call, first_weights
 from resilient.setup.build import modules_in
 from resilient.setup.first_values import FirstValues
 from resilient.state.encoding import note_device
 from resilient.state.manifest import Mesh
-from resilient.state.small_state.rng import Generators, seed_rank
+from resilient.state.small_state.rng import seed_rank
 from resilient.torch_private import ddp
 from resilient.torch_private.process_groups import backend_of, join_axes, split_axis
 
@@ -132,10 +131,7 @@ class TrainCall:
             unseeded: the generators that the preamble has not seeded.
             seed_of_start: becomes the seed of the training, unless an earlier start has chosen one.
         """
-        first, trial = self.context.first_call, self.context.trial
-        if trial is not None and trial.is_seeded:
-            seed_of_start = TRIAL_SEED
-            unseeded = unseeded if self.generation_context.generation else Generators._fields
+        first = self.context.first_call
         if not first.seed:
             first.seed = self.saved_objects.get(first_call.NAME, {}).get("seed") or seed_of_start
         seed_rank(first.seed, self.generation_context.rank, unseeded)
@@ -174,7 +170,9 @@ class TrainCall:
         if self.is_rehearsal or (self.generation_context.world_size > 1 and not has_group):
             return None
         context, on_disk = self.context, self.saved_objects
-        return choices.choose_once(context, self.generation_context, on_disk, name, choose)
+        return choices.choose_once(
+            context, self.generation_context, on_disk, name, choose, lambda: self.goes_back
+        )
 
     def mesh(self) -> DeviceMesh:
         self.steps.check()

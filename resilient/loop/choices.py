@@ -28,11 +28,13 @@ def choose_once(
     on_disk: Mapping[str, Any],
     name: str,
     choose: Callable[[Any], Any],
+    goes_back: Callable[[], bool],
 ) -> Any:
     """See `Loop.choose_once`.
 
     Args:
         on_disk: the metadata of the newest checkpoint, or {}.
+        goes_back: returns whether the job gives up steps after its resume point.
     """
     key, choices = first_call.CHOICE + name, context.first_call.choices
     path = Path(context.node_directory, key) if context.node_directory else None
@@ -40,7 +42,7 @@ def choose_once(
     if not (text := _first_of_ranks(known, generation_context)):
         text = _first_of_ranks(on_disk.get(first_call.NAME, {}).get(key, ""), generation_context)
         if not text or generation_context.resume_point.is_start:
-            own = _choose(context, choose, text) if generation_context.rank == 0 else ""
+            own = _choose(choose, text, goes_back()) if generation_context.rank == 0 else ""
             text = _first_of_ranks(own, generation_context)
     choices[key] = text
     if path and not path.exists():
@@ -50,9 +52,8 @@ def choose_once(
     return json.loads(text)
 
 
-def _choose(context: ProcessContext, choose: Callable[[Any], Any], earlier: str) -> str:
+def _choose(choose: Callable[[Any], Any], earlier: str, goes_back: bool) -> str:
     # If the start goes back, the files of the later steps belong to another attempt.
-    goes_back = context.checkpoints is not None and context.checkpoints.must_go_back()
     return json.dumps(choose(json.loads(earlier) if earlier and not goes_back else None))
 
 

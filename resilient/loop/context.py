@@ -7,28 +7,21 @@ one.
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any, Protocol
-from weakref import WeakKeyDictionary
 
 import torch
 
 from resilient import extensions
 from resilient.data.base import ShardCache
 from resilient.errors import Interrupted
-from resilient.ext.arena.fills import Record
-from resilient.ext.inject.injector import Injector
-from resilient.ext.services.orders import OrderBook
-from resilient.ext.verify.repetition import Repetitions
 from resilient.extensions import ByType
 from resilient.loop.metrics import MetricsLog
 from resilient.protocol import wire
-from resilient.protocol.check_records import TrialRun
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.page import Page
-from resilient.protocol.startup import CheckpointOptions
+from resilient.protocol.startup import WorkerSettings
 from resilient.setup.build import BuildCache
 from resilient.setup.first_call import FirstCall
 from resilient.state.protect import Protected
@@ -112,6 +105,7 @@ class ProcessContext:
     Attributes:
         client: the connection to the agent.
         protected: the training state.
+        settings: the options of `resilient-run`. The defaults apply without an agent.
         step: number of committed steps in this state.
         first_world_size: number of ranks (with a mesh: of replicas) with which this start of the
             job began. The default size of the global batch follows from it.
@@ -122,24 +116,18 @@ class ProcessContext:
         exact, parallel: the arguments of `@resilient.train`. `parallel` also stands for `mesh=`.
         has_result: the train function has returned something else than None.
         has_named_back_end: this process has said what it trains on, if that is its task.
-        trial: the order of `resilient check`, if this command has started the job.
         metrics: writes the values of `job.log`.
         node_directory: a temporary directory that the workers of this node share, or "".
         first_random_state: state of the random number generators before the first call of the train
             function.
         streams: open sources of iterable data, which the next generation uses again.
         builds: results of `job.build`, which the next generation uses again.
-        fill_record: what the last complete set-up has drawn to initialise its tensors.
-        repetitions: the steps that `--verify-every` computes again.
-        resizing_option, wait_timeout_s, grace_s: see `WorkerSettings`.
-        abandoned: the futures that `job.wait` has given up, with their services.
-        orders: those of `job.service`, with their answers.
+        resizing_option, grace_s: see `WorkerSettings`.
     """
 
     client: AgentConnection
     protected: Protected
-    injector: Injector
-    checkpoints: CheckpointOptions | None = None
+    settings: WorkerSettings = field(default_factory=WorkerSettings)
     device: torch.device | None = None
     step: int = 0
     first_world_size: int = 1
@@ -151,20 +139,14 @@ class ProcessContext:
     parallel: Parallel | None = None
     has_result: bool = False
     has_named_back_end: bool = False
-    trial: TrialRun | None = None
     metrics: MetricsLog = field(default_factory=lambda: MetricsLog("", print))
     node_directory: str = ""
     first_random_state: Generators | None = None
     streams: ShardCache = field(default_factory=ShardCache)
     random_state: RandomState = field(default_factory=RandomState)
     builds: BuildCache = field(default_factory=BuildCache)
-    fill_record: Record = field(default_factory=dict)
-    repetitions: Repetitions = field(default_factory=Repetitions)
     resizing_option: str = ""
-    wait_timeout_s: float = 0.0
     grace_s: float = 30.0
-    abandoned: WeakKeyDictionary[Future[Any], str] = field(default_factory=WeakKeyDictionary)
-    orders: OrderBook = field(default_factory=OrderBook)
 
     def __post_init__(self) -> None:
         self.extensions = ByType(extensions.create(extensions.LIBRARY, "worker_extension", self))
@@ -188,11 +170,6 @@ class ProcessContext:
         parallel = self.parallel or Parallel()
         has_choice = parallel.min_world_size > 1 or len(parallel.tensor + parallel.pipeline) > 2
         return bool(self.resizing_option) or (has_choice and not isinstance(self.client, NoAgent))
-
-    @property
-    def has_sequel(self) -> bool:
-        """Whether this training has finished in an earlier job, and runs only for its result."""
-        return self.checkpoints is not None and self.checkpoints.has_sequel
 
     def check(self, generation: int) -> None:
         """Raise Interrupted if the agent has aborted this generation."""

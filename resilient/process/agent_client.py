@@ -65,17 +65,8 @@ _AGENT_LOST_EXIT_CODE = 70
 _OWN_SIGNAL_S = 0.5  # a scheduler signals all processes of a node within this time
 _RECEIVE_BYTES = 256 * 1024
 
-Order = (
-    wire.Start
-    | wire.Donate
-    | wire.ReturnFromMain
-    | wire.NextTraining
-    | wire.EndScript
-    | wire.LeaveRandom
-    | ev.Persist
-    | ev.ScanCheckpoints
-    | wire.Import
-)
+Order = wire.FromAgent
+"""A message of the agent that the training thread carries out."""
 
 
 class AgentClient:

@@ -11,7 +11,6 @@ from resilient.errors import (
     ConfigError,
     DeviceFault,
 )
-from resilient.ext.inject.injector import Injector
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.notices import warn
@@ -47,7 +46,6 @@ def run(training: Training) -> None:
     context = ProcessContext(
         client,
         new_state(client.page, training.exact, parallel),
-        Injector(None),
         first_world_size=world_size if axes is None else axes.num_replicas,
         options=training.options,
         exact=training.exact,

@@ -10,8 +10,6 @@ from typing import Any
 
 from resilient.ext.arena.arena import Arena
 from resilient.ext.arena.node_arenas import NodeArenas
-from resilient.ext.inject.injector import Injector
-from resilient.ext.services.orders import OrderBook
 from resilient.extensions import ByType
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
@@ -19,7 +17,6 @@ from resilient.loop.metrics import MetricsLog
 from resilient.notices import warn
 from resilient.process.agent_client import AgentClient
 from resilient.protocol import startup
-from resilient.protocol.check_records import read_trial
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page
@@ -55,19 +52,15 @@ def new_context(training: Training, client: AgentClient) -> ProcessContext:
     return ProcessContext(
         client,
         new_state(client.page, training.exact, training.parallel, client),
-        Injector(client.page, client.wait_abort),
-        settings.checkpoints,
+        settings,
         options=training.options,
         script=training.script,
         exact=training.exact,
         parallel=training.parallel,
-        trial=read_trial(),
         resizing_option=settings.resizing_option,
-        wait_timeout_s=settings.wait_timeout_s,
         grace_s=settings.grace_s,
         metrics=MetricsLog(settings.metrics_directory, say),
         node_directory=os.path.dirname(client.handover.directory),
-        orders=OrderBook(settings.desk_path, settings.services),
     )
 
 

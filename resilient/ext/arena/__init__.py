@@ -15,8 +15,10 @@ if TYPE_CHECKING:
 
 def call_extension(call: TrainCall) -> CallExtension:
     from resilient.ext.arena.call import DeferredInitialization
+    from resilient.ext.arena.worker import ArenaWorker
 
-    return DeferredInitialization(call)
+    worker = call.context.extensions.get(ArenaWorker)
+    return DeferredInitialization(call, {} if worker is None else worker.fill_record)
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:

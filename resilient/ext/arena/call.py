@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
-from resilient.ext.arena.fills import Fills, allocate
+from resilient.ext.arena.fills import Fills, Record, allocate
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
 from resilient.state.manifest import Mesh
@@ -15,11 +15,11 @@ from resilient.torch_private.tensors import sharded_parameters
 class DeferredInitialization(CallExtension):
     """Tells the `Fills` of one call of the train function what happens to the tensors."""
 
-    def __init__(self, call: TrainCall) -> None:
+    def __init__(self, call: TrainCall, record: Record) -> None:
         self._call, point = call, call.generation_context.resume_point
         # A checkpoint of an earlier start may lack a module, which then needs its first values.
         puts_off = point.step > 0 and not point.may_lack_objects
-        self.fills = Fills(call.context.fill_record, puts_off=puts_off)
+        self.fills = Fills(record, puts_off=puts_off)
 
     def before_broadcast(self, tensors: list[Tensor]) -> None:
         for tensor in tensors:

@@ -1,4 +1,4 @@
-"""Binds the arena to the device of a worker, and shares what deferred initialization has recorded."""
+"""Binds the arena to the device of a worker, and shares the record of deferred initialization."""
 
 from __future__ import annotations
 
@@ -17,8 +17,15 @@ from resilient.torch_private.names import FILLS
 
 
 class ArenaWorker(WorkerExtension):
+    """The arena of this process.
+
+    Attributes:
+        fill_record: what the last complete set-up has drawn to initialize its tensors.
+    """
+
     def __init__(self, context: ProcessContext) -> None:
         super().__init__(context)
+        self.fill_record: fills.Record = {}
         self._is_new = False  # this process has never been in a generation
 
     def open(self) -> None:
@@ -38,11 +45,11 @@ class ArenaWorker(WorkerExtension):
             state.arena = None
 
     def before_groups(self, store: dist.Store) -> None:
-        fills.offer_record(store, self.context.fill_record)
+        fills.offer_record(store, self.fill_record)
 
     def after_groups(self, store: dist.Store, start: wire.Start) -> None:
         if start.resume_point.step and self._is_new:
-            self.context.fill_record = fills.fetch_record(store)
+            self.fill_record = fills.fetch_record(store)
 
     def begin_call(self, call: TrainCall) -> None:
         if FILLS.is_usable():

@@ -14,19 +14,25 @@ if TYPE_CHECKING:
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
+    from resilient.ext.inject.worker import InjectWorker
+
     parts: list[CallExtension] = []
-    if call.context.injector.points:
+    if (worker := call.context.extensions.get(InjectWorker)) is None:
+        return ()
+    if worker.injector is not None and worker.injector.points:
         from resilient.ext.inject.call import InjectedFaults
 
-        parts.append(InjectedFaults(call, call.context.injector))
-    if call.context.trial is not None:
+        parts.append(InjectedFaults(call, worker.injector))
+    if worker.trial is not None:
         from resilient.ext.inject.recording import RecordedCall  # it imports torch's slow compiler
 
-        parts.append(RecordedCall(call, call.context.trial))
+        parts.append(RecordedCall(call, worker.trial))
     return tuple(parts)
 
 
-def worker_extension(context: ProcessContext) -> WorkerExtension:
+def worker_extension(context: ProcessContext) -> WorkerExtension | None:
+    if not context.client.has_agent:
+        return None
     from resilient.ext.inject.worker import InjectWorker
 
     return InjectWorker(context)

@@ -56,7 +56,7 @@ class Anomalies(CallExtension):
         self._watch: StepWatch | None = None
         self._scanned_step = -1
         self._roll_backs = RollBacks(
-            self._protected, context.checkpoints, context.node_directory, point
+            self._protected, context.settings.checkpoints, context.node_directory, point
         )
         call.monitors.needed_step = self._precautions.wrong_step  # the last good step
 
@@ -87,7 +87,7 @@ class Anomalies(CallExtension):
         place, memory = self._generation_context, self._protected.context.memory_checkpoints
         if self._precautions.spike and memory is not None:
             memory.give_up_after(place.resume_point.step)
-        reads = place.rank == 0 or self._context.checkpoints is None
+        reads = place.rank == 0 or self._context.settings.checkpoints is None
         if reads and not isinstance(self._context.client, NoAgent):
             self._steps.leave_with(self._roll_backs.unfinished())
 

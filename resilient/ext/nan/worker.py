@@ -15,6 +15,6 @@ class NanWorker(WorkerExtension):
     def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
         call, context = failed.call, self.context
         if isinstance(failed.error, NameError) and call and call.steps.follows_empty_pass:
-            empty = roll_backs.describe_empty_pass(context.protected, context.checkpoints)
+            empty = roll_backs.describe_empty_pass(context.protected, context.settings.checkpoints)
             return replace(info, empty_pass=empty)
         return info

@@ -33,8 +33,6 @@ from resilient.devices.device import free_memory
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import watch_meshes
 from resilient.errors import ConfigError, Interrupted
-from resilient.ext.inject.injector import Injector
-from resilient.ext.services.orders import OrderBook
 from resilient.imports import user_line
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
@@ -214,11 +212,10 @@ def _call(
     context = ProcessContext(
         director,
         make_state(director.page),
-        Injector(None),
         first_world_size=order.first_world_size,
         exact=real.exact,
         parallel=real.parallel,
-        orders=OrderBook(services=real.orders.services),
+        options=real.options,
     )
     generation = GenerationContext(
         order.generation,

@@ -14,7 +14,10 @@ if TYPE_CHECKING:
 
 
 def call_extension(call: TrainCall) -> CallExtension | None:
-    if not (call.context.orders.services or call.context.abandoned):
+    from resilient.ext.services.worker import ServicesWorker
+
+    worker = call.context.extensions[ServicesWorker]
+    if not (worker.services or worker.abandoned):
         return None
     from resilient.ext.services.call import Services
 

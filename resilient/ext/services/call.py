@@ -12,6 +12,7 @@ from resilient.ext.services.orders import Load, Loaded, Service
 from resilient.ext.services.publishing import VersionWriter
 from resilient.ext.services.versions import Versions
 from resilient.ext.services.waiting import ServiceWaits
+from resilient.ext.services.worker import ServicesWorker
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
 from resilient.state.objects.shard import shards_in
@@ -21,7 +22,7 @@ class Services(CallExtension):
     """The services of one call of the train function. Their first use turns this extension on."""
 
     def __init__(self, call: TrainCall) -> None:
-        self._call, self.orders = call, call.context.orders
+        self._call, self.orders = call, call.context.extensions[ServicesWorker].orders
         self.waits = ServiceWaits(call.context, call.steps, call.thread)
         self._created: list[Versions] = []
         self._attached: list[Versions] = []
@@ -40,7 +41,7 @@ class Services(CallExtension):
                 steps.check()
             return steps.step, not (call.generation_context.generation or steps.has_committed)
 
-        default_s = context.wait_timeout_s or sys.float_info.max  # JSON has no infinity
+        default_s = context.settings.wait_timeout_s or sys.float_info.max  # JSON has no infinity
         limit_s = default_s if timeout_s is None else timeout_s
         return Service(name, self.orders, (load, loaded), limit_s, place)
 

@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from resilient.devices import timeouts
 from resilient.errors import ConfigError, Interrupted
+from resilient.ext.services.worker import ServicesWorker, blame_service
 from resilient.notices import warn
-from resilient.outages import wrapped_errors
 from resilient.patches import around, patch
 from resilient.protocol.activity import QUANTUM_S
 
@@ -37,15 +37,6 @@ Result = TypeVar("Result")
 
 SLICE_S = 0.02
 MAX_NAME_BYTES = 100
-_SERVICE = "_resilient_service"
-
-
-def service_of(error: BaseException) -> str:
-    """Return the service that has caused the error, or ""."""
-    if isinstance(error, ConfigError):
-        return ""
-    names = (vars(cause).get(_SERVICE) for cause in wrapped_errors(error))
-    return next(filter(None, names), "")
 
 
 class ServiceWaits:
@@ -58,7 +49,7 @@ class ServiceWaits:
     def __init__(self, context: ProcessContext, steps: Steps, caller: tuple[int, int]) -> None:
         self.cause_of_abort: Exception | None = None
         self._context, self._steps = context, steps
-        self._caller = caller
+        self._caller, self._abandoned = caller, context.extensions[ServicesWorker].abandoned
         self._patches = ExitStack()
 
     def wait(self, future: futures.Future[Result], name: str, timeout_s: float | None) -> Result:
@@ -71,11 +62,11 @@ class ServiceWaits:
         page.count_for_service(row, num_waits=1)
         try:
             if not future.done():
-                limit_s = timeout_s or self._context.wait_timeout_s or math.inf
+                limit_s = timeout_s or self._context.settings.wait_timeout_s or math.inf
                 self._block(future, name, row, limit_s)
             return future.result()
         except Exception as error:
-            vars(error)[_SERVICE] = name
+            blame_service(error, name)
             page.count_for_service(row, num_errors=1)
             raise
 
@@ -133,7 +124,7 @@ class ServiceWaits:
             is_leaving = isinstance(sys.exc_info()[1], Interrupted | TimeoutError)
             below(executor, wait and not is_leaving, **options)
 
-        self._context.abandoned[future] = name
+        self._abandoned[future] = name
         self._patches.close()
         patch(futures.ThreadPoolExecutor, "shutdown", around(shutdown), until=self._patches)
 
@@ -145,7 +136,7 @@ class ServiceWaits:
                 f"the service {name} has not answered in {waited_s:.0f} s, and a process group of "
                 f"the script has a timeout of {timeout_s:g} s"
             )
-            vars(self.cause_of_abort)[_SERVICE] = name
+            blame_service(self.cause_of_abort, name)
             self._context.page.count_for_service(row, num_errors=1)
         if self._steps.is_made and self._steps.optimizers:
             warn(
@@ -157,7 +148,7 @@ class ServiceWaits:
 
     def finish(self) -> None:
         """Name the requests that may keep this process from ending."""
-        names = {name for future, name in self._context.abandoned.items() if future.running()}
+        names = {name for future, name in self._abandoned.items() if future.running()}
         for name in sorted(names):
             warn(
                 f"old request to {name}",

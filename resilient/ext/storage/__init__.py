@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...] | None:
-    if (options := call.context.checkpoints) is None:
+    if (options := call.context.settings.checkpoints) is None:
         return None
     from resilient.ext.storage.call import StoredCall
     from resilient.ext.storage.final_weights import FinalWeights

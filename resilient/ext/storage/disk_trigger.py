@@ -35,7 +35,7 @@ class DiskTrigger(DurableCopies):
         self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
     ) -> None:
         self._context, self._generation_context, self._steps = context, generation_context, steps
-        self._protected, self._options = context.protected, context.checkpoints
+        self._protected, self._options = context.protected, context.settings.checkpoints
         self._considered_step = self._written_step = -1
         # A fault may have cancelled the newest checkpoint that was due.
         self._may_lack_checkpoint = generation_context.generation > 0

@@ -37,7 +37,7 @@ WRITER_WAIT_S = 30.0
 
 class StorageWorker(WorkerExtension):
     def open(self) -> None:
-        if (checkpoints := self.context.checkpoints) is not None:
+        if (checkpoints := self.context.settings.checkpoints) is not None:
             self.context.protected.context.checkpoint_directory = checkpoints.directory
             with suppress(CheckpointError):  # rank 0 reports it if the job is to begin at step 0
                 self._find_checkpoint()
@@ -55,7 +55,7 @@ class StorageWorker(WorkerExtension):
 
     def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
         """Check that the job may begin, or complete a checkpoint that a dead rank has left."""
-        checkpoints, point = self.context.checkpoints, start.resume_point
+        checkpoints, point = self.context.settings.checkpoints, start.resume_point
         if checkpoints is None:
             return
         self.context.protected.context.start_id = start.seed
@@ -84,8 +84,8 @@ class StorageWorker(WorkerExtension):
         return replace(info, checkpoint=BadCheckpoint(error.step or 0, problem, is_damaged))
 
     def close(self, rank: int, *, has_finished: bool) -> None:
-        if has_finished and self.context.checkpoints is not None and rank == 0:
-            starts.finish(self.context.checkpoints, self.context.step)
+        if has_finished and self.context.settings.checkpoints is not None and rank == 0:
+            starts.finish(self.context.settings.checkpoints, self.context.step)
 
     def _find_checkpoint(
         self, damaged_steps: tuple[int, ...] = (), last_step: int | None = None
@@ -96,7 +96,7 @@ class StorageWorker(WorkerExtension):
         Raises:
             CheckpointUnreadable: the directory cannot be read.
         """
-        checkpoints = self.context.checkpoints
+        checkpoints = self.context.settings.checkpoints
         step = (
             None if checkpoints is None else step_to_resume(checkpoints, damaged_steps, last_step)
         )
@@ -134,7 +134,7 @@ class StorageWorker(WorkerExtension):
         Args:
             replaces: see `write_record`.
         """
-        if (checkpoints := self.context.checkpoints) is None:
+        if (checkpoints := self.context.settings.checkpoints) is None:
             return
         by_rank: dict[int, list[bytes]] = {}
         for record in records:
@@ -147,7 +147,7 @@ class StorageWorker(WorkerExtension):
 
     def _persist(self, order: ev.Persist) -> None:
         """Write a checkpoint, or this worker's shard of it."""
-        client, checkpoints = self.context.client, self.context.checkpoints
+        client, checkpoints = self.context.client, self.context.settings.checkpoints
         if checkpoints is None:
             note = "the job has no checkpoint directory"
             client.send(ev.Persisted(wire.SELF, None, note, order.attempt))

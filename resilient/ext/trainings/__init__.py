@@ -14,7 +14,8 @@ if TYPE_CHECKING:
 
 
 def call_extension(call: TrainCall) -> CallExtension | None:
-    if not call.context.has_sequel:
+    checkpoints = call.context.settings.checkpoints
+    if checkpoints is None or not checkpoints.has_sequel:
         return None
     from resilient.ext.trainings.call import FinishedTraining
 

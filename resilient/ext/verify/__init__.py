@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
+    from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
+    from resilient.process.extension import WorkerExtension
 
 
 def call_extension(call: TrainCall) -> CallExtension | None:
@@ -17,3 +19,9 @@ def call_extension(call: TrainCall) -> CallExtension | None:
     from resilient.ext.verify.call import VerifyIfAgreed
 
     return VerifyIfAgreed(call)
+
+
+def worker_extension(context: ProcessContext) -> WorkerExtension:
+    from resilient.ext.verify.worker import VerifyWorker
+
+    return VerifyWorker(context)

@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 from resilient.errors import ConfigError
 from resilient.ext.verify.repetition import NO_LOADER, CheckSite
 from resilient.ext.verify.verifier import Verifier
+from resilient.ext.verify.worker import VerifyWorker
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Finding, Objects
 from resilient.loop.steps import StepPhase
@@ -75,7 +76,8 @@ class RepeatedSteps(CallExtension):
         context, place = call.context, call.generation_context
         self._call, self._every, self._steps = call, every, call.steps
         self._context, self._generation_context, self._protected = context, place, context.protected
-        self._precautions, self._repetitions = place.resume_point.precautions, context.repetitions
+        self._precautions = place.resume_point.precautions
+        self._repetitions = context.extensions[VerifyWorker].repetitions
         generators = self._protected.rank_state.generators
         self._place = CheckSite(place, call.device, context.node_directory, generators)
         self._must_repeat = False  # the step in progress is computed again

@@ -22,7 +22,6 @@ import resilient
 from resilient.checks import suspicions
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
-from resilient.ext.inject.injector import Injector
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.loop.votes import VotePlace
@@ -42,9 +41,7 @@ class Process:
     def __init__(self, rank: int = 0, world_size: int = 1) -> None:
         self._place, self._generation = (rank, rank, world_size), -1
         client = NoAgent()
-        self.context = ProcessContext(
-            client, Protected(client.page), Injector(None), first_world_size=world_size
-        )
+        self.context = ProcessContext(client, Protected(client.page), first_world_size=world_size)
 
     @contextmanager
     def enter(self, resume_point: ResumePoint = BEGINNING) -> Iterator[resilient.Job]:

@@ -13,7 +13,6 @@ from torch.utils.data import TensorDataset
 
 from resilient.api.job import Job
 from resilient.devices.generation import GenerationContext
-from resilient.ext.inject.injector import Injector
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.protocol.model import ResumeKind, ResumePoint
@@ -30,9 +29,7 @@ def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
     below, calls = torch.amp.GradScaler.step, []
     torch.amp.GradScaler.step = of_library = lambda *args: calls.append(below(*args))
     client = NoAgent()
-    context = ProcessContext(
-        client, Protected(client.page), Injector(None), first_world_size=NUM_REPLICAS
-    )
+    context = ProcessContext(client, Protected(client.page), first_world_size=NUM_REPLICAS)
     resume_point = ResumePoint(ResumeKind.INITIAL, 0)
     call = TrainCall(
         context, GenerationContext(0, rank, rank, world_size, resume_point), torch.device("cpu")

@@ -9,10 +9,20 @@ import torch
 
 from resilient.errors import ConfigError, Interrupted
 from resilient.ext.inject.plain_job import PlainJob
+from resilient.ext.services.worker import ServicesWorker
 from resilient.process import failure
+from resilient.process.extension import Failure
+from resilient.process.reports import is_in_collective
+from resilient.protocol.model import ErrorInfo, Harm
 from resilient.protocol.page import MAX_SERVICES, OTHER_SERVICES
 from tests.components.loop.test_steps import DATA, Process, begin_training, train_on
 from tests.support.waiting import wait_until
+
+
+def described(error: BaseException) -> ErrorInfo:
+    worker = Process().context.extensions[ServicesWorker]
+    failed = Failure(error, None, Harm.NONE, worker.origin_of(error), is_joining=False)
+    return worker.describe_error(failure.describe(error), failed)
 
 
 def answered(value: object = 7) -> Future:
@@ -32,11 +42,12 @@ def test_errors_come_as_they_are_and_belong_to_the_service() -> None:
             job.wait(cancelled, name="a")
         with pytest.raises(TimeoutError) as late:
             job.wait(Future(), name="b", timeout_s=0.01)
-    assert raised.value is error and not failure.is_in_collective(error, True)
+    worker = process.context.extensions[ServicesWorker]
+    assert raised.value is error and not is_in_collective(error, None, worker.origin_of(error))
     wrapped = KeyError()
     wrapped.__cause__ = error
     errors = error, wrapped, late.value, KeyError()
-    assert [failure.describe(one).service for one in errors] == ["a", "a", "b", ""]
+    assert [described(one).service for one in errors] == ["a", "a", "b", ""]
     assert process.context.page.services()["a"] == (3, 2, 0.0, 0)
     assert process.context.page.service_wait() is None
 
@@ -49,7 +60,7 @@ def test_a_bug_in_a_request_or_in_its_handler_is_no_outage() -> None:
                 job.wait(answered(error), name="a")
     of_handler.__context__ = of_server
     errors = of_server, of_request, of_handler
-    assert [failure.describe(error).is_outage for error in errors] == [True, False, False]
+    assert [described(error).is_outage for error in errors] == [True, False, False]
 
 
 def test_an_abort_ends_the_wait_and_keeps_the_step_and_the_future() -> None:

@@ -52,7 +52,7 @@ from resilient.notices import warn
 from resilient.patches import around, patch
 from resilient.protocol import startup
 from resilient.protocol.anomalies import Checksums, Recomputation, RecomputationStage, Suspicion
-from resilient.protocol.check_records import SUSPICIONS, read_suspicions
+from resilient.protocol.check_records import SUSPICIONS, read_suspicions, read_trial
 from resilient.protocol.model import ResumeKind
 from resilient.setup import repeated_saves
 from resilient.state.encoding import decode, encode
@@ -109,7 +109,7 @@ class Evidence(CallExtension):
         self._order = self._point.precautions.recomputation
         self._running = self._point.precautions.running_recomputation  # until its conclusion
         self._is_on = (
-            context.client.has_agent and context.trial is None and not self._point.only_keeps
+            context.client.has_agent and read_trial() is None and not self._point.only_keeps
         )
         self.history = TrainingHistory(place)
         # The suspicions from the leader, from other ranks and from other code versions.
@@ -182,9 +182,13 @@ class Evidence(CallExtension):
             suspicions.found.setdefault(suspicion.name, suspicion)
         if earlier_code and (path := _path_of(context, earlier_code)):
             self._earlier += read_suspicions(path)
-        if self._place.rank or context.checkpoints is None or point.kind is not ResumeKind.DISK:
+        if (
+            self._place.rank
+            or context.settings.checkpoints is None
+            or point.kind is not ResumeKind.DISK
+        ):
             return []
-        stored = files.read_stored(context.checkpoints.directory)
+        stored = files.read_stored(context.settings.checkpoints.directory)
         of_earlier_code = (entry for entry in stored if entry.code == earlier_code)
         self._earlier += [one for entry in of_earlier_code for one in entry.suspicions]
         stored = [entry for entry in stored if entry.code == CODE.digest]
@@ -207,7 +211,7 @@ class Evidence(CallExtension):
 
     def _request(self, known: _Knowledge) -> Recomputation:
         """Return the request to compute the restored step again. Collective."""
-        point, place, options = self._point, self._place, self._context.checkpoints
+        point, place, options = self._point, self._place, self._context.settings.checkpoints
         values, group = checksums.read(self._protected.live), self._protected.context.peers()
         names = checksums.names_of_all(values, group)
         sums = checksums.of_all(values, names, place.rank, group)
@@ -418,7 +422,7 @@ class Evidence(CallExtension):
         kept = "With --checkpoint-dir, the corrected script could have continued from this step"
         if running.is_saved:
             kept = f"The corrected script will continue from the checkpoint of step {running.step}"
-        elif self._context.checkpoints is not None:
+        elif self._context.settings.checkpoints is not None:
             kept = f"Step {running.step} could not be written to disk"
         text = (
             f"the training depends on a value that a recovery does not restore. {reason}. "
@@ -459,21 +463,25 @@ def _refusal_in(stored: list[StoredSuspicions], step: int, known: _Knowledge) ->
 
 def _path_of(context: ProcessContext, code: str) -> str:
     """Return the file of this node with the suspicions of a code version, or ""."""
-    if context.trial is not None:
-        return f"{context.trial.directory}/{SUSPICIONS}"
+    if context.client.has_agent and (trial := read_trial()) is not None:
+        return f"{trial.directory}/{SUSPICIONS}"
     training = startup.read_settings().training
     return context.node_directory and files.path_on_node(context.node_directory, training, code)
 
 
 def _store(context: ProcessContext, content: StoredSuspicions) -> None:
-    if context.checkpoints is not None and context.client.may_persist and content.suspicions:
+    if (
+        context.settings.checkpoints is not None
+        and context.client.may_persist
+        and content.suspicions
+    ):
         with suppress(OSError):  # the write of the checkpoint has failed, too, and has said so
-            files.store(context.checkpoints.directory, content)
+            files.store(context.settings.checkpoints.directory, content)
 
 
 def keep_for_next_start(context: ProcessContext) -> None:
     """Store the suspicions of this node in the checkpoint directory. Any thread may call this."""
-    if context.step and context.trial is None:
+    if context.step and read_trial() is None:
         found = [*suspicions.found.values(), *read_suspicions(_path_of(context, CODE.digest))]
         unhandled = suspicions.without(found, [*suspicions.handled])
         _store(context, StoredSuspicions(CODE.digest, unhandled))
@@ -482,5 +490,5 @@ def keep_for_next_start(context: ProcessContext) -> None:
 def end_training(context: ProcessContext, rank: int) -> None:
     """Forget the suspicions, because the training has finished."""
     suspicions.clear()
-    if context.checkpoints is not None and rank == 0:
-        files.remove_stored(context.checkpoints.directory)
+    if context.settings.checkpoints is not None and rank == 0:
+        files.remove_stored(context.settings.checkpoints.directory)

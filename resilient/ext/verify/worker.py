@@ -1,0 +1,21 @@
+"""Keeps the results of a step from one call to the next, which computes this step again."""
+
+from __future__ import annotations
+
+import functools
+from typing import TYPE_CHECKING
+
+from resilient.process.extension import WorkerExtension
+
+if TYPE_CHECKING:
+    from resilient.ext.verify.repetition import Repetitions
+
+
+class VerifyWorker(WorkerExtension):
+    """Exists also without `--verify-every`, because another node may have this option."""
+
+    @functools.cached_property
+    def repetitions(self) -> Repetitions:
+        from resilient.ext.verify.repetition import Repetitions
+
+        return Repetitions()
