@@ -66,7 +66,7 @@ class FrameworkLoop:
         self.is_repeated = call.is_repeated
         self.resizing_option = call.context.resizing_option
         self.has_mesh = call.context.has_own_mesh
-        self.is_rehearsal = call.is_rehearsal
+        self.is_rehearsal = call.is_dry_run
         self._call, self._steps, self._objects = call, call.steps, objects
 
     @property

@@ -61,7 +61,7 @@ class Job:
         self.world_size = call.generation_context.world_size
         self.generation = call.generation_context.generation
         self.device = call.device
-        self.is_rehearsal = call.is_rehearsal
+        self.is_rehearsal = call.is_dry_run
         self._call = call
 
     def __repr__(self) -> str:

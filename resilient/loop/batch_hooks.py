@@ -491,13 +491,13 @@ class BatchHooks:
         Repeated steps would show this only if they used the changed entries. In the loop of a
         framework, the change may be its own bookkeeping, so it is only suspected.
         """
-        if self.loader in self._epochs.all_loaders:
-            for name in self.writes.lost():
-                if not self.is_handled(name):
-                    self.refuse(
-                        f"the training has changed {name}, and a recovery cannot restore it. {REMAKE} "
-                        f'To go on without the change, call job.mark_handled("{name}")'
-                    )
+        lost = self.writes.lost() if self.loader in self._epochs.all_loaders else ()
+        for name in lost:
+            if not self.is_handled(name):
+                self.refuse(
+                    f"the training has changed {name}, and a recovery cannot restore it. {REMAKE} "
+                    f'To go on without the change, call job.mark_handled("{name}")'
+                )
         self.writes.suspect_missing()
 
     def announce_step(self, *, is_last: bool) -> None:

@@ -51,6 +51,8 @@ class TrainCall:
     The methods that `Job` also has are described there.
 
     Attributes:
+        is_dry_run: the results are thrown away, and no other rank answers. So the call must
+            change nothing outside of this process.
         first_values: None if this process calls the train function only once.
         handled_names: the arguments of `job.mark_handled`.
         needs_first_weights: the set-up may have used a weight that the broadcast of DDP has
@@ -60,7 +62,7 @@ class TrainCall:
         began_s: the value of `time.monotonic` at the beginning of the call.
     """
 
-    is_rehearsal = False
+    is_dry_run = False
 
     def __init__(
         self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
@@ -167,7 +169,7 @@ class TrainCall:
     def choose_once(self, name: str, choose: Callable[[Any], Any]) -> Any:
         """See `Loop.choose_once`."""
         has_group = dist.is_initialized() and backend_of(dist.group.WORLD, "cpu") is not None
-        if self.is_rehearsal or (self.generation_context.world_size > 1 and not has_group):
+        if self.is_dry_run or (self.generation_context.world_size > 1 and not has_group):
             return None
         context, on_disk = self.context, self.saved_objects
         return choices.choose_once(
@@ -347,7 +349,7 @@ class TrainCall:
         adapters.end_call()
         self.steps.close()
         self.epochs.close()
-        looks_at_data = is_interrupted and not self.is_rehearsal
+        looks_at_data = is_interrupted and not self.is_dry_run
         self.loaders.close(is_interrupted=is_interrupted, looks_at_data=looks_at_data)
         self._mesh = self._data_mesh = None
         self.context.protected.release()

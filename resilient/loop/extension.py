@@ -4,6 +4,9 @@ The factory `call_extension(call)` of each extension returns one `CallExtension`
 The hooks are listed in the order in which a call reaches them, and each does nothing by default.
 All ranks call the extensions in the order of `resilient.ext.ORDER`, so a hook that says "all ranks"
 may run collectives. A hook ends the generation with `Steps.leave_with`.
+
+An extension that takes over a decision of the kernel does not use a hook, but sets the one object
+that makes it: `Steps.strategy`, `Gradients.custom`, `Monitors.durable` or `Monitors.schedule`.
 """
 
 from __future__ import annotations
@@ -15,8 +18,8 @@ from msgspec import Struct
 from torch import Tensor
 from torch.optim import Optimizer
 
+from resilient import extensions
 from resilient.errors import ConfigError
-from resilient.ext import ORDER
 from resilient.state.manifest import Mesh
 
 Finding = Struct | ConfigError
@@ -63,7 +66,7 @@ class StepHooks:
         """A step is committed. This hook must not run collectives."""
 
     def between_steps(self) -> None:
-        """All ranks come here after a commit, before the tasks and the checkpoints of the step."""
+        """All ranks come here before each step, ahead of the due tasks and checkpoints."""
 
     def before_last_step(self) -> None:
         """All ranks come here when the loop receives the last batch of an epoch."""
@@ -217,6 +220,64 @@ class CallExtension(StepHooks):
         """Remove all patches, and release the objects of the script. This comes in any case."""
 
 
+class StepStrategy:
+    """Decides when a step is made. An extension may replace `Steps.strategy` before the set-up.
+
+    Attributes:
+        ends_with_update: the update of the protected optimizers makes the step, and a vote precedes
+            it. False: they update many times in a step, and change the committed state at once.
+        has_prepared: an optimizer was about to make the step since the last commit.
+        has_stepped: an optimizer has used the newest batch, although the step is not made yet.
+    """
+
+    ends_with_update = True
+    has_prepared = has_stepped = False
+
+    @property
+    def is_made(self) -> bool:
+        """Whether the step in progress is made."""
+        return False
+
+    def add_objects(self, objects: Objects, mesh: Mesh | None) -> None:
+        """Add the state of the strategy to the protected objects."""
+
+    def watch(self, optimizers: list[Optimizer]) -> None:
+        """Hook into the protected optimizers, before the state is restored."""
+
+    def begin(self) -> None:
+        """Begin to train, because the state is restored."""
+
+    def before_request(self, *, is_at_end: bool) -> None:
+        """The script asks a protected loader for a batch. Collective."""
+
+    def begin_batch(self) -> None:
+        """The loop receives a protected batch."""
+
+    def count_batches(self, number: int) -> None:
+        """Correct the number of batches that the step has received."""
+
+    def allow_more_updates(self) -> None:
+        """The optimizers use the protected batches, although no commit is possible."""
+
+    def check_may_commit(self, call: str) -> None:
+        """Raise ConfigError if this call of the script cannot commit a step now."""
+
+    def leave_loop(self) -> None:
+        """The script has left its loop over the batches after more than one of them. Collective."""
+
+    def end_batches(self) -> None:
+        """The step gets no further batch. Collective."""
+
+    def close_step(self) -> None:
+        """The step is about to be committed or held."""
+
+    def after_commit(self) -> None:
+        """The step is committed."""
+
+    def close(self) -> None:
+        """Remove all hooks."""
+
+
 class AfterCommit(CallExtension):
     """Calls a function after each commit."""
 
@@ -255,5 +316,6 @@ class CallExtensions:
 
 def _position(extension: CallExtension) -> int:
     """Return the position of an extension's folder in `ORDER`. Any other class comes last."""
-    folder = type(extension).__module__.removeprefix("resilient.ext.").partition(".")[0]
-    return ORDER.index(folder) if folder in ORDER else len(ORDER)
+    folder = type(extension).__module__.removeprefix(f"{extensions.LIBRARY}.").partition(".")[0]
+    order = list(extensions.installed(extensions.LIBRARY))
+    return order.index(folder) if folder in order else len(order)

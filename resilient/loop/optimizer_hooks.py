@@ -22,7 +22,8 @@ from resilient.devices.gate import Gate, has_gate
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.loop.context import ProcessContext
-from resilient.loop.steps import StepPhase, Steps, StepStrategy
+from resilient.loop.extension import StepStrategy
+from resilient.loop.steps import StepPhase, Steps
 from resilient.loop.votes import ABORT_WAIT_S
 from resilient.patches import around, patch
 from resilient.torch_private.closures import before_update

@@ -177,7 +177,7 @@ def _end_set_up(call: TrainCall, objects: Objects) -> None:
         return
     call.first_values.end_set_up(restored_ids(objects))
     context = call.generation_context
-    place = context.rank, context.world_size, context.mesh, call.is_rehearsal
+    place = context.rank, context.world_size, context.mesh, call.is_dry_run
     call.context.first_call.compare_settings(objects, place)
 
 

@@ -62,7 +62,7 @@ from resilient.loop.between_steps.body import LoopBody
 from resilient.loop.between_steps.call_sites import CallSite
 from resilient.loop.commits import Commits
 from resilient.loop.context import ProcessContext
-from resilient.loop.extension import CallExtensions, Finding, Objects, StepHooks
+from resilient.loop.extension import CallExtensions, Finding, Objects, StepHooks, StepStrategy
 from resilient.loop.metrics import LineQueue
 from resilient.loop.sections import AFTER_BATCHES, Section, Sections
 from resilient.loop.votes import ABORT_WAIT_S
@@ -131,64 +131,6 @@ TRANSITIONS: dict[StepPhase, dict[StepPhase, str]] = {
 """For each phase, the phases that can follow, and why. ENDED can follow every phase."""
 
 
-class StepStrategy:
-    """Decides when a step is made. An extension may replace `Steps.strategy` before the set-up.
-
-    Attributes:
-        ends_with_update: the update of the protected optimizers makes the step, and a vote precedes
-            it. False: they update many times in a step, and change the committed state at once.
-        has_prepared: an optimizer was about to make the step since the last commit.
-        has_stepped: an optimizer has used the newest batch, although the step is not made yet.
-    """
-
-    ends_with_update = True
-    has_prepared = has_stepped = False
-
-    @property
-    def is_made(self) -> bool:
-        """Whether the step in progress is made."""
-        return False
-
-    def add_objects(self, objects: Objects, mesh: Mesh | None) -> None:
-        """Add the state of the strategy to the protected objects."""
-
-    def watch(self, optimizers: list[Optimizer]) -> None:
-        """Hook into the protected optimizers, before the state is restored."""
-
-    def begin(self) -> None:
-        """Begin to train, because the state is restored."""
-
-    def before_request(self, *, is_at_end: bool) -> None:
-        """The script asks a protected loader for a batch. Collective."""
-
-    def begin_batch(self) -> None:
-        """The loop receives a protected batch."""
-
-    def count_batches(self, number: int) -> None:
-        """Correct the number of batches that the step has received."""
-
-    def allow_more_updates(self) -> None:
-        """The optimizers use the protected batches, although no commit is possible."""
-
-    def check_may_commit(self, call: str) -> None:
-        """Raise ConfigError if this call of the script cannot commit a step now."""
-
-    def leave_loop(self) -> None:
-        """The script has left its loop over the batches after more than one of them. Collective."""
-
-    def end_batches(self) -> None:
-        """The step gets no further batch. Collective."""
-
-    def close_step(self) -> None:
-        """The step is about to be committed or held."""
-
-    def after_commit(self) -> None:
-        """The step is committed."""
-
-    def close(self) -> None:
-        """Remove all hooks."""
-
-
 class Steps:
     """The steps of one call of the train function.
 
@@ -199,8 +141,6 @@ class Steps:
         reports_early: a step before `job.protect` already tells the agent that the rank trains.
         set_up_s: see `events.WorkerRestored`.
         pending: the sources of the protected batches that the loop has received in this step.
-        with_untrained_batch: those of the first two steps that have requested a further batch
-            before any backward pass.
         has_failed_read: a protected loader has raised an error since the newest batch.
         finding: why this rank leaves the generation by itself; see `leave_with`.
         lines: those of `job.log` that are not written yet.
@@ -224,7 +164,6 @@ class Steps:
         self.reports_early = True
         self.set_up_s: float | None = None
         self.pending: set[object] = set()
-        self.with_untrained_batch: set[int] = set()
         self.has_failed_read = False
         self.finding: Finding | None = None
         self.optimizers: Sequence[Optimizer] = ()
@@ -520,18 +459,17 @@ class Steps:
         if self.connections.has_new_break():
             self._context.client.wait_abort(self._generation_context.generation, ABORT_WAIT_S)
             self.check()
-        if self.strategy.ends_with_update:
+        is_long = False
+        if self.strategy.ends_with_update:  # otherwise each step has many batches
             self._num_further_batches += 1
             is_long = self._num_further_batches % MAX_BATCHES_IN_STEP == 0
-            for hooks in self.hooks:
-                hooks.extend_step(is_long=is_long, ends_epoch=ends_epoch)
+        for hooks in self.hooks:
+            hooks.extend_step(is_long=is_long, ends_epoch=ends_epoch)
         self.pending.clear()
         self._has_left_out |= not self.gradients.has_run
         self._context.page.progress()
         if self.phase is StepPhase.LAST_STEP:
             self._move(StepPhase.STEPPING)
-        if self.step < 2 and not (self.gradients.has_run and self._protected.live.has_gradients()):
-            self.with_untrained_batch.add(self.step)
 
     def vote_for_step(
         self, optimizer: Optimizer | None, *, is_gated: bool = False, may_pause: bool = False

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 def call_extension(call: TrainCall) -> CallExtension | None:
     options = call.context.options.get(DiLoCo)
-    if options is None or call.is_rehearsal:  # DDP warms up the same kernels
+    if options is None or call.is_dry_run:  # DDP warms up the same kernels
         return None
     from resilient.ext.diloco.call import DiLoCoCall
 

@@ -13,9 +13,8 @@ from resilient.ext.diloco.options import DiLoCo
 from resilient.ext.diloco.rounds import Rounds
 from resilient.gradients.averaging import CustomAveraging
 from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects
+from resilient.loop.extension import CallExtension, Objects, StepStrategy
 from resilient.loop.protect import refuse_shards
-from resilient.loop.steps import StepStrategy
 from resilient.state.gather import distinct_words
 from resilient.state.manifest import Mesh
 

@@ -17,8 +17,8 @@ good step can be written to disk.
 Only the state decides whether a step is wrong. A loss or a gradient that is not finite is no fault,
 because a gradient scaler, the script or the optimizer may deal with it.
 
-`--verify-every` also finds wrong steps with finite results; see ext/verify/repetition.py. The leader
-treats both kinds alike; see ext/nan/policy.py.
+`--verify-every` also finds wrong steps with finite results; see ext/verify/repetition.py. The
+leader treats both kinds alike; see ext/nan/policy.py.
 
 Only the user knows what a spike is, and asks for a roll-back; see ext/nan/roll_backs.py.
 """
@@ -64,7 +64,7 @@ class Anomalies(CallExtension):
         return bool(self._precautions.spike)
 
     def begin_training(self, objects: Objects) -> None:
-        if self._call.is_rehearsal:
+        if self._call.is_dry_run:
             return
         place, skipped = self._generation_context, self._protected.skipped.steps
         self._refuse_poisoned_start()
@@ -103,7 +103,7 @@ class Anomalies(CallExtension):
         is_range = isinstance(skip, range) and skip.step == 1 and skip.stop > max(skip.start, 0)
         if skip is not None and not is_range:
             raise ConfigError(f"job.roll_back(skip={skip!r}): give steps such as range(100, 300)")
-        if not self._call.is_rehearsal:
+        if not self._call.is_dry_run:
             self._ask_for_roll_back(num_steps, skip)
 
     def _ask_for_roll_back(self, num_steps: int, skip: range | None) -> None:

@@ -88,7 +88,8 @@ class Skipping(CallExtension):
 
     def extend_step(self, *, is_long: bool, ends_epoch: bool) -> None:
         """Refuse a script that waits for the end of a skipped step, but never makes it."""
-        if (is_long or ends_epoch) and self._has_asked and self.is_skipped:
+        is_endless = is_long or (ends_epoch and self._steps.strategy.ends_with_update)
+        if is_endless and self._has_asked and self.is_skipped:
             raise ConfigError(
                 f"step {self._steps.step} is skipped, and never ends: call optimizer.step() as "
                 "usual, or write `if job.is_skipped: job.skip(); continue`"

@@ -146,7 +146,7 @@ class _UntilFirstStep(CallExtension):
 class _RehearsedCall(TrainCall):
     """A call that protects its state as if it were the only rank, because no other rank answers."""
 
-    is_rehearsal = True
+    is_dry_run = True
 
     def restore(self, objects: dict[str, Any], mesh: Any) -> int:
         point = self.generation_context.resume_point

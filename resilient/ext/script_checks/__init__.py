@@ -17,7 +17,7 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
     from resilient.ext.script_checks.call import CheckedCall
     from resilient.ext.script_checks.evidence.recomputation import Evidence
 
-    return (CheckedCall(call),) if call.is_rehearsal else (Evidence(call), CheckedCall(call))
+    return (CheckedCall(call),) if call.is_dry_run else (Evidence(call), CheckedCall(call))
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:

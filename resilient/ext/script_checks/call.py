@@ -47,6 +47,13 @@ class CheckedCall(CallExtension):
             watched = call.epochs.new_loaders.watched
             self._other_reads = OtherReads(watched, call.steps, call.handled_names)
 
+    def extend_step(self, *, is_long: bool, ends_epoch: bool) -> None:
+        steps, live = self._call.steps, self._call.context.protected.live
+        if self._checks is None or steps.step >= 2:
+            return
+        if not (steps.gradients.has_run and live.has_gradients()):
+            self._checks.note_untrained_batch()
+
     def between_steps(self) -> None:
         if self._checks is not None:
             self._checks.look()

@@ -69,6 +69,7 @@ class ScriptChecks:
         # A fault may have come before the check was complete.
         is_new = generation_context.generation == 0 or generation_context.resume_point.step <= 2
         self._carried = carried if is_new else None
+        self._with_untrained_batch: set[int] = set()  # of the first two steps
         self._hook = None
         if all(isinstance(value, _WITHOUT_OPTIMIZERS) for value in objects.values()):
             self._hook = register_optimizer_step_pre_hook(self._check_optimizer)
@@ -77,6 +78,10 @@ class ScriptChecks:
         """Stop to watch the optimizers of the process."""
         if self._hook is not None:
             self._hook.remove()
+
+    def note_untrained_batch(self) -> None:
+        """Note that the step in progress requests a further batch before any backward pass."""
+        self._with_untrained_batch.add(self._steps.step)
 
     def look(self) -> None:
         """Run the checks that are due after this step."""
@@ -108,8 +113,8 @@ class ScriptChecks:
 
         The script may also have left this batch out, so the job continues.
         """
-        if self._steps.with_untrained_batch == {0}:
-            self._steps.with_untrained_batch.clear()
+        if self._with_untrained_batch == {0}:
+            self._with_untrained_batch.clear()
             suspect(
                 "prefetched batches",
                 "the first step has taken more batches than it has trained on, as if something "

@@ -35,7 +35,7 @@ class Services(CallExtension):
         steps.check()
 
         def place() -> tuple[int, bool]:
-            if call.is_rehearsal:
+            if call.is_dry_run:
                 raise ConfigError("a rehearsal gives no orders to a service")
             if not steps.is_made:  # a step that is made can still be committed
                 steps.check()
@@ -68,7 +68,7 @@ class Services(CallExtension):
             VersionWriter, call.generation_context, steps.votes.wait_for_all, context.page.progress
         )
         for name, value in sorted(objects.items()):
-            if isinstance(value, Versions) and not call.is_rehearsal:
+            if isinstance(value, Versions) and not call.is_dry_run:
                 value.attach(name, context, steps, writer)
                 self._attached.append(value)
 

@@ -96,7 +96,7 @@ class TrainingSequence:
         early = EarlyReturn(self.trainings.num_passed + 1, call.generation_context.rank)
         call.extensions.add(SkippedLoop(lambda: early.repeat(call.steps.step, call.device)))
         value = function()
-        if call.epochs.may_have_returned and not call.is_rehearsal:
+        if call.epochs.may_have_returned and not call.is_dry_run:
             early.note(call.steps.step + call.steps.is_made, value)
         early.compare(value)
         return value

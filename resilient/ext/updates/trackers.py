@@ -32,7 +32,7 @@ def continuing_run(call: TrainCall, training: int) -> Iterator[None]:
     """Run a call of the train function of the training with this number."""
     paths, place = startup.read_settings().shelf_paths, call.generation_context
     has_shelf = bool(paths) and os.path.exists(paths[0])
-    if not has_shelf or call.is_rehearsal or _active_run():  # such a run outlives the call
+    if not has_shelf or call.is_dry_run or _active_run():  # such a run outlives the call
         yield
         return
     shelf, key = Shelf(paths), f"{training} {place.rank}"

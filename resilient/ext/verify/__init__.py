@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def call_extension(call: TrainCall) -> CallExtension | None:
-    if call.is_rehearsal:
+    if call.is_dry_run:
         return None
     from resilient.ext.verify.call import VerifyIfAgreed
 

@@ -4,7 +4,8 @@ All ranks apply the same averaged gradients, so their parameters and optimizer s
 bits. If one rank differs, its memory or its arithmetic is faulty. This rank has already sent wrong
 gradients to the others, so no rank may keep its state. The coordinator replaces all processes, and
 the job returns to a checkpoint. Checkpoints are only made at steps where the ranks have agreed.
-ext/verify/corruption.py decides which rank is wrong. ext/verify/repetition.py finds wrong gradients.
+ext/verify/corruption.py decides which rank is wrong. ext/verify/repetition.py finds wrong
+gradients.
 """
 
 from __future__ import annotations
