@@ -23,11 +23,17 @@ T = TypeVar("T")
 def installed(package: str) -> dict[str, ModuleType]:
     """Return the extensions of `LIBRARY` or `LAUNCHER` by name, in the order of their hooks.
 
-    The folder of an extension may have been deleted. It is then left out.
+    The folder of an extension may have been deleted. It is then left out, and so is every extension
+    that names it in `REQUIRES`.
     """
     names = importlib.import_module(package).ORDER
     found = [name for name in names if importlib.util.find_spec(f"{package}.{name}")]
-    return {name: importlib.import_module(f"{package}.{name}") for name in found}
+    present = {name: importlib.import_module(f"{package}.{name}") for name in found}
+
+    def is_complete(name: str) -> bool:
+        return name in present and all(map(is_complete, getattr(present[name], "REQUIRES", ())))
+
+    return {name: module for name, module in present.items() if is_complete(name)}
 
 
 def is_installed(name: str) -> bool:

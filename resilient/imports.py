@@ -181,8 +181,8 @@ def imports_resilient(path: str) -> bool:
             nodes = list(ast.walk(ast.parse(file.read())))
     except (OSError, SyntaxError, ValueError):  # the workers report this, too
         return False
-    names = [its.name for node in nodes if isinstance(node, ast.Import) for its in node.names]
-    names += [its.module or "" for its in nodes if isinstance(its, ast.ImportFrom)]
+    names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
+    names += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
     return any(name.partition(".")[0] == "resilient" for name in names)
 
 

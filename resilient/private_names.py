@@ -98,7 +98,7 @@ def _missing_in(place: str, words: str) -> list[str]:
             return [name for name in words.split() if not hasattr(owner, name)]
         package, *folders, module = place.split("/")
         spec: Any = importlib.util.find_spec(package)
-        paths = [os.path.join(its, *folders) for its in spec.submodule_search_locations]
+        paths = [os.path.join(location, *folders) for location in spec.submodule_search_locations]
         spec = PathFinder.find_spec(module, paths)
         used = set(_names_in(spec.loader.get_code(module)))
     except (ImportError, AttributeError):  # the place itself is gone

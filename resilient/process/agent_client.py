@@ -328,8 +328,10 @@ class AgentClient:
     @property
     def has_handled_signal(self) -> bool:
         """Whether a handler of the script has got a signal that may ask it to return."""
-        handlers = (signal.getsignal(its) for its in _PLANNED_SIGNALS if its in self._own_signals)
-        is_handled = any(callable(its) and its != self._on_signal for its in handlers)
+        handlers = (
+            signal.getsignal(signum) for signum in _PLANNED_SIGNALS if signum in self._own_signals
+        )
+        is_handled = any(callable(handler) and handler != self._on_signal for handler in handlers)
         return is_handled or self._has_called_handler
 
     def _call_handler(

@@ -7,10 +7,7 @@ from contextlib import suppress
 
 from resilient.devices import groups
 from resilient.devices.generation import GenerationContext
-from resilient.errors import (
-    ConfigError,
-    DeviceFault,
-)
+from resilient.errors import ConfigError, DeviceFault
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.notices import warn
@@ -18,10 +15,7 @@ from resilient.process.training import Training, new_state
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.mesh.layout import MeshLayout, choose
 from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.model import (
-    ResumeKind,
-    ResumePoint,
-)
+from resilient.protocol.model import ResumeKind, ResumePoint
 
 
 def run(training: Training) -> None:

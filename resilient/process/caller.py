@@ -14,11 +14,7 @@ from typing import Protocol
 from resilient.adapter import registry as adapters
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
-from resilient.process import (
-    exits,
-    new_process,
-    preamble,
-)
+from resilient.process import exits, new_process, preamble
 from resilient.process.agent_client import AgentClient
 from resilient.process.extension import WorkerExtension
 from resilient.process.process import Process

@@ -8,12 +8,8 @@ import traceback
 from contextlib import suppress
 from typing import NoReturn
 
-from resilient.process import (
-    failure,
-)
-from resilient.protocol.model import (
-    DEVICE_LOST_EXIT_CODE,
-)
+from resilient.process import failure
+from resilient.protocol.model import DEVICE_LOST_EXIT_CODE
 from resilient.stderr import MAX_TRACEBACK_CHARS, say_directly, shortened, write
 
 

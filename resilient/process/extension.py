@@ -20,10 +20,7 @@ from resilient.loop.context import ProcessContext
 from resilient.process.agent_client import Order
 from resilient.protocol import events as ev
 from resilient.protocol import wire
-from resilient.protocol.model import (
-    ErrorInfo,
-    Harm,
-)
+from resilient.protocol.model import ErrorInfo, Harm
 from resilient.protocol.page import Page
 from resilient.state.small_state.rng import Generators
 

@@ -17,19 +17,11 @@ import torch.distributed as dist
 from resilient.devices import groups, nccl
 from resilient.devices.device import free_memory, harm_of
 from resilient.devices.generation import GenerationContext
-from resilient.errors import (
-    ConfigError,
-    DeviceFault,
-    Interrupted,
-)
+from resilient.errors import ConfigError, DeviceFault, Interrupted
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
 from resilient.loop.extension import AfterCommit
-from resilient.process import (
-    exits,
-    failure,
-    idle_rank_transfer,
-)
+from resilient.process import exits, failure, idle_rank_transfer
 from resilient.process.agent_client import AgentClient
 from resilient.process.caller import Caller
 from resilient.process.extension import Failure, Origin, WorkerExtension
@@ -40,10 +32,7 @@ from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
-from resilient.protocol.model import (
-    Harm,
-    ResumeKind,
-)
+from resilient.protocol.model import Harm, ResumeKind
 from resilient.protocol.page import Page
 from resilient.protocol.peer_page import RecordSender
 from resilient.torch_private import lazy_gloo

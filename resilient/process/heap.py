@@ -48,7 +48,9 @@ def keep_freed_memory(expected_bytes: int = 0) -> None:
     Args:
         expected_bytes: the `private_bytes` of the process that this one replaces.
     """
-    if (libc := _own_malloc()) is None or not all(libc.mallopt(*its) for its in _KEEPING.items()):
+    if (libc := _own_malloc()) is None or not all(
+        libc.mallopt(*setting) for setting in _KEEPING.items()
+    ):
         return
     with suppress(OSError):
         if _are_addresses_limited():

@@ -136,7 +136,9 @@ def _inherited_image(fds: Sequence[int], last_step: int) -> HeldImage:
     """Return the image of the last process, with only the parts up to this step."""
     image = _read(fds[0]).image
     parts = zip(image.places, image.open(fds[1]), strict=True)
-    return image._replace(places=[its for its, part in parts if part.manifest.step <= last_step])
+    return image._replace(
+        places=[place for place, part in parts if part.manifest.step <= last_step]
+    )
 
 
 def outlast_stop_signals() -> None:

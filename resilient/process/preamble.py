@@ -96,7 +96,7 @@ def begin(handover: Handover, variables: Collection[str], wait: Callable[[], Non
 
     patch(os.environ, "__class__", lambda _: Environment)
     _preamble.callback(
-        patch, os.environ, "__class__", lambda its: below if its is Environment else its
+        patch, os.environ, "__class__", lambda current: below if current is Environment else current
     )
     _preamble.callback(watched.clear)  # a library may have derived its own class from this one
     _report_debugger(handover.page_fd)

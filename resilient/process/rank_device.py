@@ -9,11 +9,7 @@ from resilient.devices.device import needed_bytes, wait_for_memory
 from resilient.devices.streams import side_streams
 from resilient.host_memory import private_bytes
 from resilient.loop.context import ProcessContext
-from resilient.process import (
-    heap,
-    preamble,
-    unseeded,
-)
+from resilient.process import heap, preamble, unseeded
 from resilient.process.extension import WorkerExtension
 from resilient.process.process import Process
 from resilient.protocol import wire

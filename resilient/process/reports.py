@@ -13,29 +13,18 @@ from msgspec.structs import replace
 
 from resilient.devices import nccl
 from resilient.devices.device import harm_of
-from resilient.errors import (
-    ConfigError,
-)
+from resilient.errors import ConfigError
 from resilient.loop.batch_hooks import bad_batch_of
 from resilient.loop.between_steps.call_sites import site_of_error
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
-from resilient.process import (
-    exits,
-    failure,
-)
+from resilient.process import exits, failure
 from resilient.process.extension import Failure, Origin, WorkerExtension
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.anomalies import FirstResult, Recomputation, Rereading
-from resilient.protocol.model import (
-    BadBatch,
-    ErrorInfo,
-    Harm,
-    Mismatch,
-    StateCopy,
-)
+from resilient.protocol.model import BadBatch, ErrorInfo, Harm, Mismatch, StateCopy
 from resilient.state.small_state.rank_state import RecordsLost
 
 

@@ -1,4 +1,4 @@
-"""The ways into a worker: a train function, a preamble that needs a rank, and one that has failed."""
+"""The ways into a worker: a train function, and a preamble that needs a rank or has failed."""
 
 from __future__ import annotations
 
@@ -12,18 +12,10 @@ from contextlib import nullcontext
 from typing import Any, NoReturn
 
 from resilient.devices import groups
-from resilient.errors import (
-    ConfigError,
-)
+from resilient.errors import ConfigError
 from resilient.loop.call import TrainCall
 from resilient.loop.epochs import AlreadyReturned
-from resilient.process import (
-    alone,
-    exits,
-    failure,
-    preamble,
-    worker,
-)
+from resilient.process import alone, exits, failure, preamble, worker
 from resilient.process.caller import FailedPreamble
 from resilient.process.extension import WorkerExtension
 from resilient.process.process import connect

@@ -28,7 +28,7 @@ def begin() -> None:
 def find() -> frozenset[str]:
     """Return the generators that nobody has seeded since `begin`, as fields of `Generators`."""
     now = _read()
-    return frozenset(name for name, its in _first.items() if _follows(now.get(name), its))
+    return frozenset(name for name, first in _first.items() if _follows(now.get(name), first))
 
 
 def with_device(unseeded: frozenset[str]) -> frozenset[str]:

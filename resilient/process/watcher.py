@@ -150,7 +150,9 @@ def _stack_of(thread: threading.Thread) -> tuple[list[tuple[str, str]], str, int
     top: FrameType | None = sys._current_frames().get(thread.ident or 0)
     calls: list[tuple[str, str]] = []
     place, depth = "", None
-    for frame, line in traceback.walk_stack(top) if top else ():
+    if top is None:
+        return calls, place, depth
+    for frame, line in traceback.walk_stack(top):
         calls.append((str(frame.f_globals.get("__name__")), frame.f_code.co_name))
         if not place and imports.is_of_script(frame):
             place = f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{line})"

@@ -18,18 +18,8 @@ import torch
 from resilient import imports
 from resilient.devices import groups, timeouts
 from resilient.devices.device import harm_of
-from resilient.errors import (
-    ConfigError,
-    DeviceFault,
-    Interrupted,
-    ResilientError,
-)
-from resilient.process import (
-    exits,
-    failure,
-    idle_rank_transfer,
-    new_process,
-)
+from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
+from resilient.process import exits, failure, idle_rank_transfer, new_process
 from resilient.process.caller import Admission, Caller
 from resilient.process.extension import WorkerExtension
 from resilient.process.generation import Generation, connect_to_store, leave_groups
@@ -40,9 +30,7 @@ from resilient.process.watcher import Watcher
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.activity import Activity
-from resilient.protocol.model import (
-    Harm,
-)
+from resilient.protocol.model import Harm
 from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.stderr import say, say_directly

@@ -118,12 +118,12 @@ class BuildCache:
         _check(result)
         modules = modules_in(result)
         for module in modules:
-            if any(its.device != device for its in (*module.parameters(), *module.buffers())):
+            if any(tensor.device != device for tensor in (*module.parameters(), *module.buffers())):
                 module.to(device)  # FSDP2 reads all its shards in this call
         if key not in self._changing and not (has_mesh and modules):
-            training = [(part, part.training) for its in modules for part in its.modules()]
+            training = [(part, part.training) for module in modules for part in module.modules()]
             trained = [
-                (param, param.requires_grad) for its in modules for param in its.parameters()
+                (param, param.requires_grad) for module in modules for param in module.parameters()
             ]
             self._built[key] = _Built(
                 result, self._num_calls, before, random.read(), training, trained, effects
@@ -178,7 +178,7 @@ class BuildCache:
         change them. A parameter whose fill is put off is not read, because that would fill it.
         """
         params = [
-            its for module in modules_in(self._built[key].result) for its in module.parameters()
+            param for module in modules_in(self._built[key].result) for param in module.parameters()
         ]
         writes = [pending_writes(param) for param in params]
         readable: dict[str, torch.Tensor] = {
@@ -191,7 +191,7 @@ class BuildCache:
 
 def modules_in(result: Any) -> list[nn.Module]:
     """Return the result of a factory if it is a module, or the modules in a tuple."""
-    return [its for its in _parts_of(result) if isinstance(its, nn.Module)]
+    return [part for part in _parts_of(result) if isinstance(part, nn.Module)]
 
 
 def name_of(factory: Any) -> str:

@@ -162,7 +162,9 @@ class FirstValues:
         Returns:
             The new values of the switches by their paths, and the path of any other value or "".
         """
-        switched = {its.path: its.changes(its.first) for its in self._switches if its.write}
+        switched = {
+            holder.path: holder.changes(holder.first) for holder in self._switches if holder.write
+        }
         others = map(Holder.first_change, (self._libraries, *self._script.dropped))
         path = self._script.first_change() or next(filter(None, others), "")
         return {name: values for name, values in switched.items() if values}, path

@@ -471,7 +471,8 @@ class HolderTable:
             if not isinstance(place.reference(), type)
         ]
         for key in found.keys() & {*roots, *(key for scope in scopes for key in scope.parts)}:
-            for holder in found[key].holders[:1] if base_of(type(found[key].reference())) else ():
+            if found[key].holders and base_of(type(found[key].reference())):
+                holder = found[key].holders[0]
                 holder.is_collector = not holder.first[""]
 
     def _choose_watched(self, roots: list[int], found: dict[int, _Found]) -> None:
@@ -525,7 +526,9 @@ def _owners_in(found: dict[int, _Found]) -> defaultdict[int, list[int]]:
     """Return for the id of each object those of the objects that have it as a part."""
     owners = defaultdict(list)
     for key, place in found.items():
-        for part in place.parts if place.kind not in ("code", "library") else ():
+        if place.kind in ("code", "library"):
+            continue
+        for part in place.parts:
             owners[part].append(key)
     return owners
 

@@ -128,7 +128,7 @@ class PlainJob:
             dataset = prefetcher.plain
         if isinstance(dataset, DataLoader):
             dataset, batch_size, options = arguments_of(dataset)
-        options = {name: its for name, its in options.items() if name in known}
+        options = {name: value for name, value in options.items() if name in known}
         state = sys.modules.get("accelerate.state")
         name = "sampler" if options.get("batch_sampler") is None else "batch_sampler"
         if state is not None and state.is_initialized():  # `Accelerator.prepare` divides the data
@@ -181,10 +181,10 @@ class PlainJob:
     def _follow(self, loader: Any) -> None:
         """Count the steps in the loop over a loader, which Accelerate may have created."""
 
-        def batches(its: Any, iterator: Iterator[Any]) -> Iterator[Any]:
+        def batches(source: Any, iterator: Iterator[Any]) -> Iterator[Any]:
             for batch in iterator:
                 yield batch
-                if its is loader:
+                if source is loader:
                     self.commit()
                     if self.step >= self._max_steps:
                         return
@@ -192,7 +192,9 @@ class PlainJob:
         iterate = patch(type(loader), "__iter__", lambda _: lambda one: batches(one, iterate(one)))
 
     def adapt(self, trainer: Any, *, rebuild: bool | None = None, **objects: Any) -> None:
-        adapters.of_trainer(trainer).observe(trainer, lambda its: self.protect(**its, **objects))
+        adapters.of_trainer(trainer).observe(
+            trainer, lambda found: self.protect(**found, **objects)
+        )
 
     def commit(self) -> None:
         if self._is_made:
@@ -251,7 +253,7 @@ class DividedSampler:
         return -(-len(self._sampler) // dist.get_world_size())
 
     def __iter__(self) -> Iterator[Any]:
-        own = msgspec.msgpack.encode(list(self._sampler), enc_hook=lambda its: its.tolist())
+        own = msgspec.msgpack.encode(list(self._sampler), enc_hook=lambda value: value.tolist())
         items = msgspec.msgpack.decode(broadcast(own, 0, None))  # a random order is that of rank 0
         places: Iterable[int] = DistributedSampler(items, shuffle=False)
         yield from (items[place] for place in places)

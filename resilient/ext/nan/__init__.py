@@ -12,6 +12,9 @@ if TYPE_CHECKING:
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
 
+REQUIRES = ("storage",)
+"""A rollback looks for checkpoints, and keeps its request beside them."""
+
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
     from resilient.ext.nan.call import Anomalies

@@ -32,7 +32,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from resilient.errors import ConfigError
-from resilient.ext.nan.roll_backs import RollBacks
+from resilient.ext.nan.roll_backs import RollBacks, note_option
 from resilient.ext.nan.skipping import Skipping
 from resilient.loop.batch_hooks import describe_batches
 from resilient.loop.call import TrainCall
@@ -62,6 +62,12 @@ class Anomalies(CallExtension):
 
     def goes_back(self) -> bool:
         return bool(self._precautions.spike)
+
+    def restored(self, objects: Objects, step: int) -> None:
+        options, spike = self._context.settings.checkpoints, self._precautions.spike
+        is_real = not self._precautions.running_recomputation
+        if options is not None and spike and is_real and self._generation_context.rank == 0:
+            note_option(options, spike, self._generation_context.resume_point.step)
 
     def begin_training(self, objects: Objects) -> None:
         if self._call.is_dry_run:

@@ -1,4 +1,4 @@
-"""The part of the ranks in a roll-back. ext/nan/roll_backs.py has that of the leader.
+"""The part of the ranks in a roll-back. The launcher's extension has that of the leader.
 
 **A rank writes its request to a file before it reports it.** The report can get lost with the rank,
 and the decision of the leader ends with the job. So each generation reads these files, and repeats
@@ -21,7 +21,7 @@ import msgspec
 from resilient import migration
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.ext.storage.checkpoint_catalog import steps_in
-from resilient.ext.storage.checkpoint_files import storage_errors
+from resilient.ext.storage.checkpoint_files import REQUEST_PREFIX, storage_errors
 from resilient.ext.storage.places import place_of
 from resilient.protocol.anomalies import EmptyPass, Spike, StepSpans, describe_steps, has_steps
 from resilient.protocol.model import ResumeKind, ResumePoint
@@ -29,7 +29,6 @@ from resilient.protocol.startup import CheckpointOptions
 from resilient.state.protect import Protected
 from resilient.stderr import say
 
-_PREFIX = ".roll-back-"
 _KEEP_MORE = (
     "To reach N steps back, set --checkpoint-dir, --checkpoint-every E, and --checkpoint-keep to "
     "at least N / E + 2"
@@ -39,13 +38,24 @@ _KEEP_MORE = (
 def write_request(directory: str, spike: Spike) -> None:
     """Write a request durably. Equal requests of many ranks make one file. Raises OSError."""
     data = msgspec.json.encode(migration.with_version(msgspec.structs.replace(spike, is_new=False)))
-    place_of(directory).put(f"{_PREFIX}{hashlib.sha256(data).hexdigest()[:16]}.json", data)
+    place_of(directory).put(f"{REQUEST_PREFIX}{hashlib.sha256(data).hexdigest()[:16]}.json", data)
 
 
-def forget_requests(directory: str) -> None:
-    with suppress(OSError):
-        place = place_of(directory)
-        place.remove(*(name for name in place.names() if name.startswith(_PREFIX)))
+def note_option(options: CheckpointOptions, spike: Spike, step: int) -> None:
+    """Turn `--roll-back` into a request on disk, before the newer checkpoints are set aside.
+
+    After a kill between any two of these writes, the next start goes back exactly once.
+
+    Raises:
+        CheckpointUnreadable: the directory cannot be changed.
+    """
+    try:
+        if options.roll_back and options.must_go_back():
+            write_request(options.directory, spike)
+            options.note_going_back()
+    except OSError as error:
+        problem = f"the checkpoints after step {step} cannot be set aside: {error}"
+        raise CheckpointUnreadable(problem, step=step) from None
 
 
 def check_skips(point: ResumePoint, loaded: StepSpans) -> None:
@@ -57,7 +67,9 @@ def check_skips(point: ResumePoint, loaded: StepSpans) -> None:
     if not point.is_start or point.kind is not ResumeKind.DISK:
         return
     past = ((first, min(last, point.step - 1)) for first, last in point.precautions.skipped)
-    if late := tuple(its for its in past if its[0] <= its[1] and not has_steps(loaded, (its,))):
+    if late := tuple(
+        span for span in past if span[0] <= span[1] and not has_steps(loaded, (span,))
+    ):
         raise ConfigError(
             f"--skip-steps: the checkpoint of step {point.step} has already trained on "
             f"{describe_steps(late)}. Add --roll-back {point.step - late[0][0]} to return to an "
@@ -124,7 +136,7 @@ class RollBacks:
         if not self._directory:
             return found
         with storage_errors(place := place_of(self._directory)):
-            names = [its for its in place.names() if fnmatchcase(its, f"{_PREFIX}*.json")]
+            names = [name for name in place.names() if fnmatchcase(name, f"{REQUEST_PREFIX}*.json")]
         for name in names:
             try:
                 data = migration.request(place.read(name), str(place / name))

@@ -6,9 +6,7 @@ from msgspec.structs import replace
 
 from resilient.ext.nan import roll_backs
 from resilient.process.extension import Failure, WorkerExtension
-from resilient.protocol.model import (
-    ErrorInfo,
-)
+from resilient.protocol.model import ErrorInfo
 
 
 class NanWorker(WorkerExtension):

@@ -5,14 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from resilient.outages import outage_of
-from resilient.process import (
-    failure,
-)
+from resilient.process import failure
 from resilient.process.extension import Failure, Origin, WorkerExtension
-from resilient.protocol.model import (
-    ErrorInfo,
-    Harm,
-)
+from resilient.protocol.model import ErrorInfo, Harm
 
 
 class OutagesWorker(WorkerExtension):

@@ -119,13 +119,13 @@ def _may_interrupt(frame: FrameType | None, function: Callable[..., None]) -> bo
     done there that outlives the call: an import, a mode of torch, or a patch of ours."""
     if isinstance(sys.exc_info()[1], Interrupted):  # the script is cleaning up already
         return False
-    for its, _ in traceback.walk_stack(frame):
-        package = its.f_globals.get("__name__", "").partition(".")[0]
-        if its.f_code.co_name in ("_find_and_load", "__enter__", "__exit__"):
+    for outer, _ in traceback.walk_stack(frame):
+        package = outer.f_globals.get("__name__", "").partition(".")[0]
+        if outer.f_code.co_name in ("_find_and_load", "__enter__", "__exit__"):
             return False
-        if its is frame and package in ("resilient", "contextlib"):
+        if outer is frame and package in ("resilient", "contextlib"):
             return False
-        if its.f_code is function.__code__:
+        if outer.f_code is function.__code__:
             return True
     return False
 

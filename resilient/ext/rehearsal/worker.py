@@ -11,9 +11,7 @@ from resilient.ext.rehearsal.rehearsal import Rehearsed, rehearse
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
 from resilient.notices import warn
-from resilient.process import (
-    worker,
-)
+from resilient.process import worker
 from resilient.process.agent_client import Order
 from resilient.process.extension import WorkerExtension
 from resilient.process.training import new_state

@@ -11,10 +11,14 @@ from __future__ import annotations
 from contextlib import suppress
 
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
-from resilient.ext.nan import roll_backs
 from resilient.ext.storage import checkpoint_catalog, checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import FolderStatus, steps_in
-from resilient.ext.storage.checkpoint_files import INDEX, manifest_name, storage_errors
+from resilient.ext.storage.checkpoint_files import (
+    INDEX,
+    REQUEST_PREFIX,
+    manifest_name,
+    storage_errors,
+)
 from resilient.protocol.model import ResumePoint
 from resilient.protocol.startup import GIVEN_UP, RESUMED_FROM, CheckpointOptions
 from resilient.protocol.wire import checkpoint_name
@@ -67,16 +71,13 @@ def _leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
     if is_chosen or spike or point.damaged_steps:
         try:
             # After a kill between any two of these writes, the next start goes back exactly once.
-            if spike and options.roll_back and options.must_go_back():
-                roll_backs.write_request(options.directory, spike)
-                options.note_going_back()
             if is_chosen and (chosen := checkpoint_catalog.find(options.place, point.step)):
                 checkpoint_retention.keep_for_ever(chosen)
             _set_newer_aside(options, point.step)
             if spike and options.has_bucket:
                 _note_return(options, point.step)
             if is_chosen:
-                roll_backs.forget_requests(options.directory)
+                _forget_requests(options)
                 options.note_going_back()
         except OSError as error:
             problem = f"the checkpoints after step {point.step} cannot be set aside: {error}"
@@ -99,7 +100,8 @@ def _set_newer_aside(options: CheckpointOptions, step: int) -> None:
     ]
     if newer:
         where = checkpoint_retention.set_aside(newer, step)
-        say(f"the newer checkpoints (step {_listed([its.step for its in newer])}) are now {where}")
+        steps = _listed([folder.step for folder in newer])
+        say(f"the newer checkpoints (step {steps}) are now {where}")
 
 
 def _note_return(options: CheckpointOptions, step: int) -> None:
@@ -122,8 +124,14 @@ def finish(options: CheckpointOptions, last_step: int) -> None:
     """Let the command go back again if the training that it has begun is complete on disk."""
     with suppress(CheckpointError):
         if checkpoint_catalog.find(options.directory, last_step):
-            roll_backs.forget_requests(options.directory)
+            _forget_requests(options)
             _forget_choice(options)
+
+
+def _forget_requests(options: CheckpointOptions) -> None:
+    with suppress(OSError):
+        place = options.place
+        place.remove(*(name for name in place.names() if name.startswith(REQUEST_PREFIX)))
 
 
 def _forget_choice(options: CheckpointOptions) -> None:

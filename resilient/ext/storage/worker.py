@@ -7,27 +7,18 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from resilient.errors import (
-    CheckpointCorrupt,
-    CheckpointError,
-)
+from resilient.errors import CheckpointCorrupt, CheckpointError
 from resilient.ext.storage import checkpoint_writer, starts
 from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name
 from resilient.ext.storage.checkpoint_reader import step_to_resume
 from resilient.outages import outage_of
-from resilient.process import (
-    failure,
-)
+from resilient.process import failure
 from resilient.process.agent_client import Order
 from resilient.process.extension import Failure, WorkerExtension
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
-from resilient.protocol.model import (
-    BadCheckpoint,
-    ErrorInfo,
-    ResumeKind,
-)
+from resilient.protocol.model import BadCheckpoint, ErrorInfo, ResumeKind
 from resilient.protocol.page import Page
 from resilient.state.small_state.record import by_sections, record_of
 

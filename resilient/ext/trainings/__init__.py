@@ -12,6 +12,9 @@ if TYPE_CHECKING:
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
 
+REQUIRES = ("storage",)
+"""The results of the trainings lie in its places."""
+
 
 def call_extension(call: TrainCall) -> CallExtension | None:
     checkpoints = call.context.settings.checkpoints

@@ -1,4 +1,4 @@
-"""Tells the trainings of a script apart by the values of their calls; see sequence.py.
+"""Tells the trainings of a script apart by the values of their calls.
 
 A value is compared by its content if it is a setting or small data. Any other object, such as a
 model or a logger, is compared only by its class, because its attributes may differ in each process.
@@ -67,16 +67,16 @@ class Call(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, name: str, arguments: Mapping[str, Any]) -> Call:
         leaves = dict(leaf for item in arguments.items() for leaf in _leaves_of(dict([item])))
-        found = {path: its for path, its in leaves.items() if isinstance(its, numbers.Real)}
+        found = {path: leaf for path, leaf in leaves.items() if isinstance(leaf, numbers.Real)}
         world_size, now_s = int(os.environ.get("WORLD_SIZE", "1")), time.time()
         incidental = (
             path
-            for path, its in found.items()
-            if (its == world_size and "world" in path.lower())
-            or (type(its) is float and abs(its - now_s) < _DAY_S)
+            for path, leaf in found.items()
+            if (leaf == world_size and "world" in path.lower())
+            or (type(leaf) is float and abs(leaf - now_s) < _DAY_S)
         )
-        digests = {path: _digest_of(its) for path, its in leaves.items()}
-        floats = (path for path, its in found.items() if not isinstance(its, numbers.Integral))
+        digests = {path: _digest_of(leaf) for path, leaf in leaves.items()}
+        floats = (path for path, leaf in found.items() if not isinstance(leaf, numbers.Integral))
         return cls(name, digests, tuple(found), tuple(incidental), True, tuple(floats))
 
     def difference_from(
@@ -91,13 +91,15 @@ class Call(msgspec.Struct, frozen=True):
             ignored |= paths.keys() - {*self.numbers, *stored.numbers}
         if only_floats:
             ignored |= paths.keys() - {*self.floats, *stored.floats}
-        differing = (its for its in paths if self.arguments.get(its) != stored.arguments.get(its))
+        differing = (
+            name for name in paths if self.arguments.get(name) != stored.arguments.get(name)
+        )
         return next((path for path in differing if path not in ignored), "")
 
 
 def digests_of(values: Mapping[str, Any]) -> Digests:
     """Return the checksums of the numbers and strings in these values and in their containers."""
-    return {path: _digest_of(its) for path, its in _leaves_of(values) if isinstance(its, _PLAIN)}
+    return {path: _digest_of(leaf) for path, leaf in _leaves_of(values) if isinstance(leaf, _PLAIN)}
 
 
 def first_difference(one: Digests, other: Digests) -> str:
@@ -128,11 +130,11 @@ def _parts_of(path: str, value: Any) -> list[tuple[str, Any]] | None:
     kind = type(value)
     if isinstance(value, Mapping) and value is not os.environ:
         items = islice(dict.items(value) if isinstance(value, dict) else value.items(), MAX_PARTS)
-        return [(f"{path}[{key!r}]", its) for key, its in items if isinstance(key, _PLAIN)]
+        return [(f"{path}[{key!r}]", part) for key, part in items if isinstance(key, _PLAIN)]
     if isinstance(value, set | frozenset) and len(value) <= MAX_PARTS:
-        value = sorted((its for its in value if isinstance(its, _PLAIN)), key=repr)
+        value = sorted((item for item in value if isinstance(item, _PLAIN)), key=repr)
     if isinstance(value, list | tuple) or kind.__name__ == "ListConfig":  # of OmegaConf
-        return [(f"{path}[{index}]", its) for index, its in enumerate(islice(value, MAX_PARTS))]
+        return [(f"{path}[{index}]", part) for index, part in enumerate(islice(value, MAX_PARTS))]
     return _attributes_of(path, value)
 
 
@@ -144,19 +146,21 @@ def _attributes_of(path: str, value: Any) -> list[tuple[str, Any]] | None:
         names = vars(value) if hasattr(value, "__dict__") else value.__dataclass_fields__
         attributes = {name: getattr(value, name) for name in names}
     elif hasattr(kind, "model_fields"):  # of pydantic
-        attributes = {name: its for name, its in vars(value).items() if not name.startswith("_")}
+        attributes = {name: part for name, part in vars(value).items() if not name.startswith("_")}
     elif _is_record_of_script(kind):
         holders = *reversed(kind.__mro__), value  # the class may have the settings
         attributes = {k: v for holder in holders for k, v in vars(holder).items() if k[0] != "_"}
     else:
         return None
-    return [(f"{path}.{name}", its) for name, its in attributes.items()]
+    return [(f"{path}.{name}", part) for name, part in attributes.items()]
 
 
 def _is_record_of_script(kind: type) -> bool:
     """Return whether this is a class of the script without public methods, as for its settings."""
     bases = kind.__mro__[:-1]
-    public = (its for base in bases for name, its in vars(base).items() if name[0] != "_")
+    public = (
+        attribute for base in bases for name, attribute in vars(base).items() if name[0] != "_"
+    )
     modules = {base.__module__ for base in bases} - {"__main__"}
     return all(map(imports.is_script_module, modules)) and not any(map(inspect.isfunction, public))
 

@@ -14,23 +14,14 @@ from collections.abc import Callable
 from typing import Any
 
 from resilient.data import libraries
-from resilient.errors import (
-    ConfigError,
-    Interrupted,
-    UnsupportedFormat,
-)
+from resilient.errors import ConfigError, Interrupted, UnsupportedFormat
 from resilient.ext.trainings.call import SkippedLoop
 from resilient.ext.trainings.calls import Call
 from resilient.ext.trainings.early_return import EarlyReturn
 from resilient.ext.trainings.sequence import IN_TRAINER, Behind, Trainings
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
-from resilient.process import (
-    exits,
-    preamble,
-    run,
-    worker,
-)
+from resilient.process import exits, preamble, run, worker
 from resilient.process.agent_client import AgentClient
 from resilient.process.generation import Generation
 from resilient.process.process import Process, connect, is_before_training
@@ -73,7 +64,7 @@ class TrainingSequence:
         return is_before_training() and self.trainings.is_at_finished
 
     def take_result(self) -> Any:
-        """Return the value of a finished training. Without it, wait until the script starts again."""
+        """Return the value of a finished training, or else wait until the script starts again."""
         is_program = startup.read_settings().adapts
         result = Behind(1, IN_TRAINER) if is_program else self.trainings.take_result()
         if type(result) is not Behind:

@@ -15,9 +15,9 @@ from typing import Any
 
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ext.trainings import files
-from resilient.ext.updates.inputs import changed_ns, descriptor_with
 from resilient.patches import around, patch
 from resilient.process import preamble
+from resilient.setup.read_files import changed_ns, descriptor_with
 from resilient.state.encoding import decode, encode
 
 _NAME = f"{files.RESULTS}/reads"

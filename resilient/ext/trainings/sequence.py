@@ -341,8 +341,8 @@ def _known_calls(number: int, rank: int) -> Iterator[Call]:
     """Yield the calls of the trainings that have begun, from the finished one with this number."""
     result = None
     with suppress(OSError, CheckpointCorrupt):
-        for its in itertools.count(number):
-            result = _read_result(its, rank)
+        for training in itertools.count(number):
+            result = _read_result(training, rank)
             yield result.call
     if result is not None:
         yield result.next_call
@@ -354,12 +354,12 @@ def _with_result(empty: _ResultFile, value: Any, first_values: FirstValues | Non
         is_program = startup.read_settings().adapts
         raise ConfigError(IN_TRAINER if is_program else "--new-processes hides what it has changed")
     switched, path = first_values.left_behind()
-    unknown = (its for its in switched.get("os.environ", ()) if not its.startswith(_SETTINGS))
-    if path := path or next((f"the variable {its}" for its in unknown), ""):
+    unknown = (name for name in switched.get("os.environ", ()) if not name.startswith(_SETTINGS))
+    if path := path or next((f"the variable {name}" for name in unknown), ""):
         raise ConfigError(f"it has changed {path}")
     tensors: dict[str, Any] = {}
     for path, values in switched.items():
-        values.update({name: None for name, its in values.items() if its is MISSING})
+        values.update({name: None for name, value in values.items() if value is MISSING})
         files.pack(values.get(""), path, tensors)
     return msgspec.structs.replace(
         empty,
@@ -371,4 +371,6 @@ def _with_result(empty: _ResultFile, value: Any, first_values: FirstValues | Non
 
 
 def _read_result(number: int, rank: int) -> _ResultFile:
-    return files.load_of_rank(lambda its: files.load(number, f"rank-{its}", _ResultFile), rank)
+    return files.load_of_rank(
+        lambda of_rank: files.load(number, f"rank-{of_rank}", _ResultFile), rank
+    )

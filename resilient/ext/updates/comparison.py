@@ -45,7 +45,7 @@ def compare(descriptions: Sequence[bytes]) -> set[str]:
         for name, (value, is_kept) in json.loads(description).items():
             ranks.setdefault(name, {}).setdefault(value, rank)
             kept.update([name] if is_kept else [])
-    for name in sorted(its.removesuffix(NEWER) for its in ranks if its.endswith(NEWER)):
+    for name in sorted(key.removesuffix(NEWER) for key in ranks if key.endswith(NEWER)):
         old = ranks.get(name + KEPT, {})
         if old and (others := ranks[name + NEWER].keys() - old.keys()):
             path, rank = name.partition(" ")[2], ranks[name + NEWER][min(others)]

@@ -19,7 +19,6 @@ import builtins
 import io
 import os
 import re
-import stat
 import sys
 import time
 import traceback
@@ -32,7 +31,7 @@ from resilient.ext.updates.shelf import Shelf, changed_inputs_of, inputs_of, set
 from resilient.ext.updates.version import MAX_FILE_BYTES, Folders, checksum
 from resilient.imports import is_library
 from resilient.patches import around, patch
-from resilient.system_calls import memfd_create
+from resilient.setup.read_files import changed_ns, descriptor_with
 
 KEPT, NEWER = " (kept)", " (newer)"
 """The ends of the names in `SetUpFiles.seen`."""
@@ -208,25 +207,9 @@ def _read(path: str) -> tuple[bytes | None, int]:
         return file.readall() if status.st_size <= MAX_FILE_BYTES else None, status.st_mtime_ns
 
 
-def changed_ns(file: Any) -> int:
-    """Return the time of day at which the ordinary file with this name was written, or 0."""
-    with suppress(OSError, TypeError, ValueError):
-        if not os.fsdecode(file).startswith(("/proc/", "/sys/")):
-            status = os.stat(file)
-            return status.st_mtime_ns * stat.S_ISREG(status.st_mode)
-    return 0
-
-
 def _is_read_by_runtime() -> bool:
     """Return whether this package has called `open`, for example to read a checkpoint."""
     frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
     modules = (str(frame.f_globals.get("__name__")) for frame in frames)
     caller = next((name for name in modules if not name.startswith(_ON_THE_WAY)), "")
     return caller.startswith(("resilient.", "resilient_run."))
-
-
-def descriptor_with(content: bytes) -> int:
-    """Return a new file descriptor, from which this content can be read."""
-    descriptor = memfd_create("resilient-input")
-    os.pwrite(descriptor, content, 0)
-    return descriptor

@@ -154,7 +154,7 @@ class ProcessCode:
         return Keeping(self._shelf, self.digest, self._version.taken_ns)
 
     def describe(self) -> dict[str, tuple[str, bool]]:
-        """Return the releases and the checksums that the ranks compare; see comparison.py."""
+        """Return the releases and the checksums that the ranks compare before they train."""
         if self._version is None:
             return {}
         found = {name: (release, True) for name, release in _imported_releases().items()}

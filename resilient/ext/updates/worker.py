@@ -7,15 +7,11 @@ from contextlib import contextmanager
 
 from msgspec.structs import replace
 
-from resilient.errors import (
-    ConfigError,
-)
+from resilient.errors import ConfigError
 from resilient.ext.updates import trackers
 from resilient.ext.updates.loading import CODE
 from resilient.loop.call import TrainCall
-from resilient.process import (
-    worker,
-)
+from resilient.process import worker
 from resilient.process.extension import Successor, WorkerExtension
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
