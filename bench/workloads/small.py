@@ -236,7 +236,7 @@ def load(path: Path, model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
 
 def run_plain() -> None:
     if args.transformer:
-        from resilient.process.heap import keep_freed_memory
+        from resilient.devices.heap import keep_freed_memory
 
         keep_freed_memory()  # as resilient-run does
     dist.init_process_group("gloo", timeout=timedelta(seconds=args.timeout_s))

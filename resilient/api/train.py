@@ -20,10 +20,12 @@ from resilient.adapter import registry as adapters
 from resilient.api.framework_loop import FrameworkLoop
 from resilient.api.job import Job
 from resilient.data import libraries
+from resilient.devices import heap
 from resilient.errors import ConfigError
 from resilient.extensions import ByType
 from resilient.loop.call import TrainCall
-from resilient.process import children, failure, heap, preamble, run
+from resilient.process import failure, run
+from resilient.process.script import children, preamble
 from resilient.process.training import Training
 from resilient.protocol import startup
 from resilient.protocol.check_records import read_trial

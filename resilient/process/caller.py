@@ -14,10 +14,11 @@ from typing import Protocol
 from resilient.adapter import registry as adapters
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
-from resilient.process import exits, new_process, preamble
+from resilient.process import exits, new_process
 from resilient.process.agent_client import AgentClient
 from resilient.process.extension import WorkerExtension
 from resilient.process.process import Process
+from resilient.process.script import preamble
 from resilient.process.training import Training
 from resilient.protocol import startup, wire
 from resilient.protocol.page import Page

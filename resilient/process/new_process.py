@@ -33,9 +33,9 @@ import msgspec
 from resilient.errors import Interrupted
 from resilient.loop.context import ProcessContext
 from resilient.notices import warn
-from resilient.process import preamble
 from resilient.process.agent_client import AgentClient
 from resilient.process.extension import Successor, WorkerExtension
+from resilient.process.script import preamble
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.node_memory.images import ImageKind

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import torch
 
-from resilient.devices import groups, nccl
+from resilient.devices import groups, heap, nccl
 from resilient.devices.device import needed_bytes, wait_for_memory
 from resilient.devices.streams import side_streams
 from resilient.host_memory import private_bytes
 from resilient.loop.context import ProcessContext
-from resilient.process import heap, preamble, unseeded
 from resilient.process.extension import WorkerExtension
 from resilient.process.process import Process
+from resilient.process.script import preamble, unseeded
 from resilient.protocol import wire
 from resilient.protocol.page import Page
 from resilient.state.committed_step.live import FIRST_STEPS

@@ -15,10 +15,11 @@ from resilient.devices import groups
 from resilient.errors import ConfigError
 from resilient.loop.call import TrainCall
 from resilient.loop.epochs import AlreadyReturned
-from resilient.process import alone, exits, failure, preamble, worker
+from resilient.process import alone, exits, failure, worker
 from resilient.process.caller import FailedPreamble
 from resilient.process.extension import WorkerExtension
 from resilient.process.process import connect
+from resilient.process.script import preamble
 from resilient.process.training import Training
 from resilient.process.worker import Worker
 from resilient.process_title import set_process_title, title_of_rank

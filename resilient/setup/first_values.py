@@ -192,9 +192,11 @@ class FirstValues:
         """Undo the last call. Returns the path of a value that cannot be set back, or ""."""
         self.thaw()
         self.has_set_back = False
+        if not self._is_used:
+            return self._stuck
         # A scan may reach objects that are set back, so the watched holders come last.
         holders = sorted((*self._switches, *self._script), key=lambda holder: holder.write is None)
-        for holder in holders if self._is_used else ():
+        for holder in holders:
             try:
                 path = self._set_back(holder)
             except Exception:  # an odd object costs only this process

@@ -110,7 +110,7 @@ def run_spawned() -> None:
 
 def _watch_preamble(handover: startup.Handover) -> None:
     """Give the script its rank, if it reads it before the train function."""
-    from resilient.process import preamble, unseeded
+    from resilient.process.script import preamble, unseeded
 
     def wait() -> None:
         from resilient.process.run import wait_for_rank
@@ -126,7 +126,7 @@ def _watch_preamble(handover: startup.Handover) -> None:
 
 def _set_up_observation(handover: startup.Handover) -> None:
     """Install the handlers, and leave the completed handover for `@resilient.train`."""
-    from resilient.process import children
+    from resilient.process.script import children
 
     if handover.continuation:
         from resilient.process.new_process import outlast_stop_signals
@@ -168,7 +168,7 @@ def _end_children_with_worker() -> None:
 def _count_optimizer_steps(handover: startup.Handover) -> None:
     from torch.optim.optimizer import register_optimizer_step_post_hook
 
-    from resilient.process import first_step
+    from resilient.process.script import first_step
     from resilient.torch_private.gloo import keep_back_ends
 
     keep_back_ends(True)  # `@resilient.train` ends its process groups in another way

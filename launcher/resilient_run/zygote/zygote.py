@@ -69,7 +69,7 @@ DEFAULT_PRELOAD = (
     "torch._dynamo",
     "encodings.idna",  # for the first name of a host
     "pdb",  # each worker patches it
-    "resilient.process.first_step",
+    "resilient.process.script.first_step",
     "resilient.api.program",
 )
 WRITER_MODULE = "resilient_run.helpers.writer_process"

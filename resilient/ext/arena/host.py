@@ -181,7 +181,7 @@ def _give_back(pages: range, allocation: UntypedStorage) -> None:
     with suppress(OSError):
         _map_at(pages, _ACCESS, _ANONYMOUS)
         _never_freed.remove(allocation)
-        _advise(pages, mmap.MADV_HUGEPAGE)  # as process/heap.py wishes
+        _advise(pages, mmap.MADV_HUGEPAGE)  # as devices/heap.py wishes
 
 
 def _map_file(fd: int, position: int, num_bytes: int) -> range:

@@ -21,10 +21,11 @@ from resilient.ext.trainings.early_return import EarlyReturn
 from resilient.ext.trainings.sequence import IN_TRAINER, Behind, Trainings
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
-from resilient.process import exits, preamble, run, worker
+from resilient.process import exits, run, worker
 from resilient.process.agent_client import AgentClient
 from resilient.process.generation import Generation
 from resilient.process.process import Process, connect, is_before_training
+from resilient.process.script import preamble
 from resilient.process.training import Training
 from resilient.process.worker import Worker
 from resilient.protocol import events as ev

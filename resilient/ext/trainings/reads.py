@@ -16,7 +16,7 @@ from typing import Any
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ext.trainings import files
 from resilient.patches import around, patch
-from resilient.process import preamble
+from resilient.process.script import preamble
 from resilient.setup.read_files import changed_ns, descriptor_with
 from resilient.state.encoding import decode, encode
 

@@ -37,7 +37,7 @@ from resilient.ext.trainings import files
 from resilient.ext.trainings.calls import Call, Digests, digests_of, first_difference
 from resilient.ext.trainings.reads import ReadsBetween
 from resilient.notices import warn
-from resilient.process import preamble
+from resilient.process.script import preamble
 from resilient.protocol import startup
 from resilient.setup import switches
 from resilient.setup.first_values import FirstValues
