@@ -37,7 +37,7 @@ from resilient.loop.steps import Steps
 from resilient.protocol.model import ResumeKind
 from resilient.setup import first_call, first_weights
 from resilient.setup.build import modules_in
-from resilient.setup.first_values import FirstValues
+from resilient.setup.initial_globals import InitialGlobals
 from resilient.state.encoding import note_device
 from resilient.state.manifest import Mesh
 from resilient.state.small_state.rng import seed_rank
@@ -53,7 +53,7 @@ class TrainCall:
     Attributes:
         is_dry_run: the results are thrown away, and no other rank answers. So the call must
             change nothing outside of this process.
-        first_values: None if this process calls the train function only once.
+        initial_globals: None if this process calls the train function only once.
         handled_names: the arguments of `job.mark_handled`.
         needs_first_weights: the set-up may have used a weight that the broadcast of DDP has
             changed. An extension that watches the uses may find that it has not.
@@ -69,7 +69,7 @@ class TrainCall:
     ) -> None:
         self.context, self.generation_context, self.device = context, generation_context, device
         note_device(device)
-        self.first_values: FirstValues | None = None
+        self.initial_globals: InitialGlobals | None = None
         self.handled_names: set[str] = set()
         self.needs_first_weights = False
         self.extensions = CallExtensions()
@@ -202,7 +202,7 @@ class TrainCall:
         self.begin_building()
         has_mesh = self.generation_context.mesh is not None
         result = self.context.builds.build(
-            factory, self.device, has_mesh=has_mesh, first_values=self.first_values
+            factory, self.device, has_mesh=has_mesh, initial_globals=self.initial_globals
         )
         if not has_mesh and any(ddp.unwrap(module) is not module for module in modules_in(result)):
             raise ConfigError(

@@ -29,7 +29,7 @@ from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.model import ResumeKind
 from resilient.setup import first_call
-from resilient.setup.first_values import restored_ids
+from resilient.setup.initial_globals import restored_ids
 from resilient.state.gather import make_own_group
 from resilient.state.manifest import Mesh
 from resilient.state.objects.nested import SEPARATOR, with_nested
@@ -173,9 +173,9 @@ def _check_mesh_shrinks(call: TrainCall) -> None:
 
 
 def _end_set_up(call: TrainCall, objects: Objects) -> None:
-    if call.first_values is None:
+    if call.initial_globals is None:
         return
-    call.first_values.end_set_up(restored_ids(objects))
+    call.initial_globals.end_set_up(restored_ids(objects))
     context = call.generation_context
     place = context.rank, context.world_size, context.mesh, call.is_dry_run
     call.context.first_call.compare_settings(objects, place)

@@ -23,7 +23,7 @@ from resilient.process.training import Training
 from resilient.protocol import startup, wire
 from resilient.protocol.page import Page
 from resilient.setup import profilers
-from resilient.setup.first_values import FirstValues
+from resilient.setup.initial_globals import InitialGlobals
 from resilient.stderr import say
 from resilient.torch_private import compiler
 from resilient.torch_private.names import RECOMPILE_LIMITS
@@ -46,7 +46,7 @@ class Caller:
     """The calls of one train function in this process. It is the usual `Admission`.
 
     Attributes:
-        first_values: the values with which each call begins. It is None if this process calls the
+        initial_globals: the values with which each call begins. It is None if this process calls the
             train function only once.
         can_start_again: a new process could take over from this one.
         has_entered: a call has come to `job.protect`, or only an abort prevented this.
@@ -55,9 +55,9 @@ class Caller:
     def __init__(self, process: Process, training: Training) -> None:
         self._client, self._function = process.client, training.function
         self._calls_once = startup.read_settings().new_processes
-        self.first_values: FirstValues | None = None
+        self.initial_globals: InitialGlobals | None = None
         if training.script is not None and not self._calls_once:
-            self.first_values = FirstValues(*training.script)
+            self.initial_globals = InitialGlobals(*training.script)
         self.can_start_again = bool(process.client.handover.directory)
         self.has_entered = False
         self._has_called = process.device is not None and adapters.need_new_process()
@@ -72,9 +72,9 @@ class Caller:
             if step:
                 profilers.allow_missed_starts(step, stack)
             self._has_called = True
-            call.first_values = self.first_values
-            if self.first_values is not None:
-                stack.enter_context(self.first_values.calling())
+            call.initial_globals = self.initial_globals
+            if self.initial_globals is not None:
+                stack.enter_context(self.initial_globals.calling())
             for extension in extensions:
                 stack.enter_context(extension.calling(call))
             self._function(call)
@@ -114,12 +114,12 @@ class Caller:
 
     def _set_back(self, context: ProcessContext, start: wire.Start) -> bool:
         """Undo what the last call has changed, and return whether all of it could be undone."""
-        if self.first_values is None:
+        if self.initial_globals is None:
             return True
-        path = self.first_values.set_back()
-        if self.first_values.has_set_back:
+        path = self.initial_globals.set_back()
+        if self.initial_globals.has_set_back:
             context.streams.close()  # an open source may depend on these objects
-        if self.first_values.is_unsure:
+        if self.initial_globals.is_unsure:
             say(
                 f"rank {start.rank} needs a new process, because {path} is too large to be "
                 "compared with its first value, or cannot be read. To avoid this delay, map large "

@@ -202,8 +202,8 @@ class Generation:
         if not keeps_traceback:
             failed.error.__traceback__ = None
         leave_groups()
-        if caller.first_values is not None:
-            caller.first_values.thaw()
+        if caller.initial_globals is not None:
+            caller.initial_globals.thaw()
         device, is_cut = self._context.device, self._context.protected.live.placement.is_cut
         free_memory(device, all_of_it=failed.harm is Harm.MEMORY, has_cycles=is_cut)
         self._client.leave()

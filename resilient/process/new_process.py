@@ -9,7 +9,7 @@ for a new process:
 * The second call has failed. `multiprocessing.set_start_method()`, for example, raises an error
   then.
 * The GPU is too full for the recovery, or the leader suspects the old process of a fault.
-* The last call has changed a value that cannot be set back (setup/first_values.py).
+* The last call has changed a value that cannot be set back (setup/initial_globals.py).
 * An adapter finds that the last call has left memory or work behind.
 * The last call has started a profiler, and has not stopped it.
 * The worker gets another rank than its preamble has read.

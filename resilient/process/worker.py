@@ -162,9 +162,7 @@ class Worker:
     def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
         """Run one generation, and answer its order with exactly one report."""
         context = self.context
-        if context.parallel is not None and self.rank not in (-1, start.rank):
-            torch.compiler.reset()  # the compiled code has the groups of the old rank
-        self.rank = start.rank
+        self._take_rank(start.rank)
         context.protected.sections.include(start.resume_point.version)
         context.protected.rank_state.borrowed.extend(self._client.take_lent_records())
         self._error = None  # its traceback may keep the objects of the last call
@@ -194,6 +192,11 @@ class Worker:
                 predecessor.close()
         for extension in self.extensions:
             extension.reached("waiting")
+
+    def _take_rank(self, rank: int) -> None:
+        if self.context.parallel is not None and self.rank not in (-1, rank):
+            torch.compiler.reset()  # code for the old rank would be used if its mesh returned
+        self.rank = rank
 
     def _donate(self, order: wire.Donate) -> None:
         """Send this worker's part of the state to a rank.
@@ -230,6 +233,9 @@ class Worker:
         if has_finished:
             with suppress(RuntimeError):  # a lost device does not undo the success
                 self.context.protected.free()
+            # The context and its extensions refer to each other, so only a collection frees them.
+            self.context.builds.drop()
+            self.context.script = None
         for extension in reversed(self.extensions):
             extension.close(self.rank, has_finished=has_finished)
         self.process.has_finished = True

@@ -15,7 +15,7 @@ Other results, such as data sets, may be the share of one rank. So they are kept
 process has the same place in the job.
 
 A factory may also change options, global variables or the environment. Each call of the train
-function begins with the first values of these, so the changes are repeated (first_values.py). If
+function begins with the first values of these, so the changes are repeated (initial_globals.py). If
 that is not possible, or if the script has changed the result, the factory is called again.
 """
 
@@ -32,7 +32,7 @@ from torch.optim import Optimizer
 from resilient.data.kept import AnyLoader
 from resilient.errors import ConfigError
 from resilient.ext.arena.fills import pending_writes
-from resilient.setup.first_values import Effects, FirstValues
+from resilient.setup.initial_globals import Effects, InitialGlobals
 from resilient.state.fingerprint import checksums_of
 from resilient.state.small_state.rng import Generators, RandomState
 from resilient.stderr import say
@@ -96,7 +96,7 @@ class BuildCache:
         device: torch.device,
         *,
         has_mesh: bool = False,
-        first_values: FirstValues | None = None,
+        initial_globals: InitialGlobals | None = None,
     ) -> Any:
         """Return the result from the last call of the train function, or else a new one.
 
@@ -114,7 +114,9 @@ class BuildCache:
             random.write(Generators(*(new if now == old else b"" for now, old, new in states)))
             self._num_calls = built.num_calls
             return built.result
-        result, effects = first_values.run_factory(factory) if first_values else (factory(), None)
+        result, effects = (
+            initial_globals.run_factory(factory) if initial_globals else (factory(), None)
+        )
         _check(result)
         modules = modules_in(result)
         for module in modules:

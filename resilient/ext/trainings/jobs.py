@@ -95,7 +95,7 @@ class TrainingSequence:
 
     def end(self, value: Any, finished: Worker) -> Any:
         """Note the result of the training that has just returned, and return it for the script."""
-        return self.trainings.end(value, finished.context.step, finished.caller.first_values)
+        return self.trainings.end(value, finished.context.step, finished.caller.initial_globals)
 
     def _wait_for_next_job(self, process: Process) -> None:
         """Ask for the next training, and take the settings of its job."""

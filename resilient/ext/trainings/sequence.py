@@ -40,8 +40,8 @@ from resilient.notices import warn
 from resilient.process.script import preamble
 from resilient.protocol import startup
 from resilient.setup import switches
-from resilient.setup.first_values import FirstValues
 from resilient.setup.holders import MISSING
+from resilient.setup.initial_globals import InitialGlobals
 from resilient.state import encoding
 from resilient.state.small_state.rng import Generators, RandomState
 
@@ -64,7 +64,7 @@ class _ResultFile(msgspec.Struct, frozen=True):
         lack: why this file cannot stand for the training. The further fields are empty then.
         value: the return value as a node, whose tensors are in `tensors`. With a lack, it is the
             result of `files.pack_plain_parts`.
-        switched: the new values of the switches as a node; see `FirstValues.left_behind`.
+        switched: the new values of the switches as a node; see `InitialGlobals.left_behind`.
         start: the temporary directory of the job that has written the file.
     """
 
@@ -203,7 +203,7 @@ class Trainings:
 
     # ------------------------------------------------------------ in a rank that has trained
 
-    def end(self, value: Any, step: int, first_values: FirstValues | None) -> Any:
+    def end(self, value: Any, step: int, initial_globals: InitialGlobals | None) -> Any:
         """Note the result of the training that has just returned, before the script changes it.
 
         Returns:
@@ -228,7 +228,7 @@ class Trainings:
             empty = msgspec.structs.replace(empty, returned=digests_of({"result": value}))
             parts = files.pack_plain_parts(value)
             empty = msgspec.structs.replace(empty, value=parts)
-            self._last = _with_result(empty, value, first_values)
+            self._last = _with_result(empty, value, initial_globals)
         except Exception as error:  # an odd value must not end a script that has trained
             self._last = msgspec.structs.replace(empty, lack=str(error))
         self._reads.begin(self.num_passed, is_repeated=is_repeated)
@@ -348,12 +348,14 @@ def _known_calls(number: int, rank: int) -> Iterator[Call]:
         yield result.next_call
 
 
-def _with_result(empty: _ResultFile, value: Any, first_values: FirstValues | None) -> _ResultFile:
+def _with_result(
+    empty: _ResultFile, value: Any, initial_globals: InitialGlobals | None
+) -> _ResultFile:
     """Raise ConfigError with the reason if a file cannot hold all that the training has left."""
-    if first_values is None:
+    if initial_globals is None:
         is_program = startup.read_settings().adapts
         raise ConfigError(IN_TRAINER if is_program else "--new-processes hides what it has changed")
-    switched, path = first_values.left_behind()
+    switched, path = initial_globals.left_behind()
     unknown = (name for name in switched.get("os.environ", ()) if not name.startswith(_SETTINGS))
     if path := path or next((f"the variable {name}" for name in unknown), ""):
         raise ConfigError(f"it has changed {path}")

@@ -25,7 +25,7 @@ from resilient.packages import LIBRARIES
 from resilient.setup import holders
 from resilient.setup.build import BuildCache
 from resilient.setup.first_call import FirstCall
-from resilient.setup.first_values import FirstValues, restored_ids
+from resilient.setup.initial_globals import InitialGlobals, restored_ids
 from resilient.state.objects.walk import Classifier
 
 IMPORTS = """
@@ -42,7 +42,7 @@ class Process:
         (folder / "case_script.py").write_text(text)
         importlib.invalidate_caches()
         self.script = importlib.import_module("case_script")
-        self.first, self.cache = FirstValues(self.script.main, {}), BuildCache()
+        self.first, self.cache = InitialGlobals(self.script.main, {}), BuildCache()
         self.num_factories = 0
 
     def call(self, place: int = 0) -> Any:
@@ -54,7 +54,7 @@ class Process:
 
     def _build(self, factory: Callable[[], Any]) -> Any:
         known = [built.result for built in self.cache._built.values()]
-        result = self.cache.build(factory, torch.device("cpu"), first_values=self.first)
+        result = self.cache.build(factory, torch.device("cpu"), initial_globals=self.first)
         self.num_factories += not any(result is old for old in known)
         return result
 

@@ -89,7 +89,7 @@ class Effects(NamedTuple):
         return ""
 
 
-class FirstValues:
+class InitialGlobals:
     """The values with which each call of the train function begins.
 
     Create this object at the end of the preamble. Run each call within `calling`, and `set_back`
