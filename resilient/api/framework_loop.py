@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
-from resilient import migration
 from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
 from resilient.data.kinds import is_standard, plain_sampler_of
@@ -98,6 +97,8 @@ class FrameworkLoop:
         return self._call.choose_once(name, choose)
 
     def rebuilds(self, loader: Any, *, is_same: bool = False) -> bool:
+        from resilient import migration
+
         if self._rebuild is not None:
             return self._rebuild
         if migration.has_built_loader(self._call.saved_objects.get("loader")):

@@ -171,9 +171,9 @@ class TrainCall:
         has_group = dist.is_initialized() and backend_of(dist.group.WORLD, "cpu") is not None
         if self.is_dry_run or (self.generation_context.world_size > 1 and not has_group):
             return None
-        context, on_disk = self.context, self.saved_objects
+        context, saved = self.context, self.saved_objects
         return choices.choose_once(
-            context, self.generation_context, on_disk, name, choose, lambda: self.goes_back
+            context, self.generation_context, saved, name, choose, lambda: self.goes_back
         )
 
     def mesh(self) -> DeviceMesh:

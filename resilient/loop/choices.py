@@ -25,7 +25,7 @@ from resilient.state.gather import gather_distinct
 def choose_once(
     context: ProcessContext,
     generation_context: GenerationContext,
-    on_disk: Mapping[str, Any],
+    saved: Mapping[str, Any],
     name: str,
     choose: Callable[[Any], Any],
     goes_back: Callable[[], bool],
@@ -33,14 +33,14 @@ def choose_once(
     """See `Loop.choose_once`.
 
     Args:
-        on_disk: the metadata of the newest checkpoint, or {}.
+        saved: the metadata of the newest checkpoint, or {}.
         goes_back: returns whether the job gives up steps after its resume point.
     """
     key, choices = first_call.CHOICE + name, context.first_call.choices
     path = Path(context.node_directory, key) if context.node_directory else None
     known = choices.get(key) or (path.read_text() if path and path.exists() else "")
     if not (text := _first_of_ranks(known, generation_context)):
-        text = _first_of_ranks(on_disk.get(first_call.NAME, {}).get(key, ""), generation_context)
+        text = _first_of_ranks(saved.get(first_call.NAME, {}).get(key, ""), generation_context)
         if not text or generation_context.resume_point.is_start:
             own = _choose(choose, text, goes_back()) if generation_context.rank == 0 else ""
             text = _first_of_ranks(own, generation_context)

@@ -147,6 +147,10 @@ class CallExtension(StepHooks):
         """
         return {}
 
+    def feature_in_use(self) -> str:
+        """Return what the script uses of this extension that plain torch lacks, or ""."""
+        return ""
+
     def check_objects(self, objects: Objects) -> None:
         """Look at all protected objects, and raise ConfigError for those that are not supported."""
 

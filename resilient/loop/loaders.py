@@ -10,7 +10,6 @@ from weakref import WeakSet
 import torch
 from torch.utils.data import DataLoader
 
-from resilient import migration
 from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader
 from resilient.data import libraries
@@ -104,7 +103,7 @@ class Loaders:
         if isinstance(loader, JobLoader):
             for adapter in adapters.active():
                 adapter.add_loader(loader, hooks)
-            if len(self._of_set_up) in migration.read_loaders(saved_objects):
+            if saved_objects and len(self._of_set_up) in _loaders_with_seeds(saved_objects):
                 self._first_passes.note_drawn(loader)
         else:
             adapters.accept_kept_loaders()
@@ -241,3 +240,10 @@ class Loaders:
         libraries.end_call(is_interrupted=is_interrupted)
         self._context.protected.rank_state.before_record.clear()
         self._of_set_up, self._epochs.loaders, self.links.inputs = [], [], None
+
+
+def _loaders_with_seeds(saved_objects: Objects) -> list[int]:
+    """Return the loaders whose data workers have drawn their seeds, if an old format lists them."""
+    from resilient import migration
+
+    return migration.read_loaders(saved_objects)

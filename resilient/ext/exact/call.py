@@ -31,6 +31,9 @@ class ExactCall(CallExtension):
         self._call = call
         call.steps.gradients.custom = ExactAveraging(call.generation_context, call.device)
 
+    def feature_in_use(self) -> str:
+        return "exact=True"
+
     def check_objects(self, objects: Objects) -> None:
         refuse_shards(objects, "exact=True")
         if is_fully_sharded(objects.values(), self._call.generation_context.world_size):

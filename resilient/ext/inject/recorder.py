@@ -35,7 +35,6 @@ from resilient.data.kinds import is_stream
 from resilient.data.loader import JobLoader
 from resilient.devices.device import is_capturing
 from resilient.errors import ConfigError
-from resilient.ext.services.versions import Versions
 from resilient.packages import Packages
 from resilient.patches import patch
 from resilient.protocol.check_records import PATHS, Digest, Heading, Role, StepRecord, TrialRun
@@ -128,14 +127,19 @@ class Recorder:
         for optimizer in self.optimizers:
             self._hooks.append(optimizer.register_step_post_hook(lambda *_: self._record(step())))
 
-    def begin(self, step: int, world_size: int, *, is_exact: bool, has_mesh: bool) -> None:
-        """Write the heading."""
+    def begin(
+        self, step: int, world_size: int, *, is_exact: bool, has_mesh: bool, feature: str = ""
+    ) -> None:
+        """Write the heading.
+
+        Args:
+            feature: what the script uses of an extension that plain torch lacks.
+        """
         loaders = [value for value in self._objects.values() if isinstance(value, JobLoader)]
         keeps_loader = any(isinstance(value, KeptLoader) for value in self._objects.values())
         features = {
-            "exact=True": is_exact,
             "parallel= or mesh=": has_mesh,
-            "job.versions()": any(isinstance(one, Versions) for one in self._objects.values()),
+            feature: bool(feature),
             "iterable data": any(is_stream(loader.dataset) for loader in loaders),
             "num_replicas=": any(loader.first_world_size != world_size for loader in loaders),
         }

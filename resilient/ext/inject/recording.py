@@ -23,7 +23,12 @@ class RecordedCall(CallExtension):
         name = f"{place.generation}-{place.rank}"
         recorder = self._recorder = Recorder(self._trial, objects, name, lambda: steps.step)
         has_mesh = context.parallel is not None
-        recorder.begin(steps.step, place.world_size, is_exact=context.exact, has_mesh=has_mesh)
+        is_exact = steps.gradients.custom is not None and steps.gradients.custom.is_ordered
+        features = (extension.feature_in_use() for extension in self._call.extensions)
+        feature = next(filter(None, features), "")
+        recorder.begin(
+            steps.step, place.world_size, is_exact=is_exact, has_mesh=has_mesh, feature=feature
+        )
 
     def reached(self, point: str) -> None:
         call, trial, recorder = self._call, self._trial, self._recorder

@@ -15,14 +15,12 @@ from __future__ import annotations
 import hashlib
 from contextlib import suppress
 from fnmatch import fnmatchcase
+from pathlib import Path
 
 import msgspec
 
-from resilient import migration
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
-from resilient.ext.storage.checkpoint_catalog import steps_in
-from resilient.ext.storage.checkpoint_files import REQUEST_PREFIX, storage_errors
-from resilient.ext.storage.places import place_of
+from resilient.ext.storage import REQUEST_PREFIX
 from resilient.protocol.anomalies import EmptyPass, Spike, StepSpans, describe_steps, has_steps
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.startup import CheckpointOptions
@@ -37,6 +35,9 @@ _KEEP_MORE = (
 
 def write_request(directory: str, spike: Spike) -> None:
     """Write a request durably. Equal requests of many ranks make one file. Raises OSError."""
+    from resilient import migration
+    from resilient.ext.storage.places import place_of
+
     data = msgspec.json.encode(migration.with_version(msgspec.structs.replace(spike, is_new=False)))
     place_of(directory).put(f"{REQUEST_PREFIX}{hashlib.sha256(data).hexdigest()[:16]}.json", data)
 
@@ -81,6 +82,8 @@ def describe_empty_pass(
     protected: Protected, options: CheckpointOptions | None
 ) -> EmptyPass | None:
     """Return what the leader needs for a roll-back after such a pass; None if the storage fails."""
+    from resilient.ext.storage.checkpoint_catalog import steps_in
+
     with suppress(CheckpointError):
         on_disk = steps_in(options.directory) if options else []
         return EmptyPass(min(on_disk, default=None), protected.skipped.steps)
@@ -132,9 +135,21 @@ class RollBacks:
             ConfigError: no checkpoint is old enough for `--roll-back`.
             CheckpointUnreadable: the storage has failed.
         """
-        skipped, found = self._protected.skipped, self._of_option() or self._missed()
-        if not self._directory:
+        found = self._of_option() or self._missed()
+        if self._options is None and not self._has_file_on_node():
             return found
+        return self._with_stored(found)
+
+    def _has_file_on_node(self) -> bool:
+        return bool(self._directory) and any(Path(self._directory).glob(f"{REQUEST_PREFIX}*"))
+
+    def _with_stored(self, found: Spike | None) -> Spike | None:
+        """Join the requests in the files with this one, and remove the obsolete files."""
+        from resilient import migration
+        from resilient.ext.storage.checkpoint_files import storage_errors
+        from resilient.ext.storage.places import place_of
+
+        skipped = self._protected.skipped
         with storage_errors(place := place_of(self._directory)):
             names = [name for name in place.names() if fnmatchcase(name, f"{REQUEST_PREFIX}*.json")]
         for name in names:
@@ -172,6 +187,8 @@ class RollBacks:
             return None
         if step and (self._point.follows_update or not self._point.is_start):
             return None  # the user has removed the marker for the next start
+        from resilient.ext.storage.checkpoint_catalog import steps_in
+
         first = max(step - options.roll_back, 0)
         steps = options.skip_steps or ((first, step - 1),)
         spike = Spike(step, min(first, steps[0][0]), steps, self._protected.skipped.steps, False)
@@ -193,6 +210,8 @@ class RollBacks:
         If the disk has checkpoints, one of them must be old enough. Otherwise the job would give up
         all of them, and a power cut would lose the whole training.
         """
+        from resilient.ext.storage.checkpoint_catalog import steps_in
+
         memory = self._protected.context.memory_checkpoints
         try:
             on_disk = steps_in(self._directory) if self._options else []

@@ -12,6 +12,9 @@ if TYPE_CHECKING:
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
 
+REQUIRES = ("storage", "updates")
+"""The suspicions belong to a code version, and repeated steps begin at a stored checkpoint."""
+
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
     from resilient.ext.script_checks.call import CheckedCall

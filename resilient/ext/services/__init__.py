@@ -12,6 +12,9 @@ if TYPE_CHECKING:
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
 
+REQUIRES = ("nan",)
+"""Only finite weights are published."""
+
 
 def call_extension(call: TrainCall) -> CallExtension | None:
     from resilient.ext.services.worker import ServicesWorker

@@ -62,6 +62,9 @@ class Services(CallExtension):
         numbered = enumerate(self._created)
         return {f"versions-{n}": one for n, one in numbered if id(one) not in given}
 
+    def feature_in_use(self) -> str:
+        return "job.versions()" if self._created else ""
+
     def before_loop(self, objects: Objects) -> None:
         call, context, steps = self._call, self._call.context, self._call.steps
         writer = partial(

@@ -12,6 +12,9 @@ if TYPE_CHECKING:
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
 
+REQUEST_PREFIX = ".roll-back-"
+"""Begins the names of the files beside the checkpoints that ask a job to go back."""
+
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...] | None:
     if (options := call.context.settings.checkpoints) is None:

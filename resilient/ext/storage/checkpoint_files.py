@@ -32,8 +32,6 @@ from resilient.errors import (
 from resilient.ext.storage.places import Place
 from resilient.ext.storage.places.place import MAX_WHOLE_BYTES, blocks_of
 
-REQUEST_PREFIX = ".roll-back-"
-"""Begins the names of the files beside the checkpoints that ask a job to go back."""
 INDEX = "index.json"
 METADATA = "metadata"
 """The directory with the values that are not tensors. Other tools need not open its files."""

@@ -11,14 +11,9 @@ from __future__ import annotations
 from contextlib import suppress
 
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
-from resilient.ext.storage import checkpoint_catalog, checkpoint_retention
+from resilient.ext.storage import REQUEST_PREFIX, checkpoint_catalog, checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import FolderStatus, steps_in
-from resilient.ext.storage.checkpoint_files import (
-    INDEX,
-    REQUEST_PREFIX,
-    manifest_name,
-    storage_errors,
-)
+from resilient.ext.storage.checkpoint_files import INDEX, manifest_name, storage_errors
 from resilient.protocol.model import ResumePoint
 from resilient.protocol.startup import GIVEN_UP, RESUMED_FROM, CheckpointOptions
 from resilient.protocol.wire import checkpoint_name

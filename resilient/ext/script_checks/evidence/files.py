@@ -17,9 +17,6 @@ from contextlib import suppress
 
 import msgspec
 
-from resilient import migration
-from resilient.ext.storage.checkpoint_files import storage_errors
-from resilient.ext.storage.places import place_of
 from resilient.protocol.anomalies import Suspicion
 
 _PREFIX = ".suspicions-"
@@ -56,6 +53,9 @@ def store(directory: str, content: StoredSuspicions) -> None:
     Raises:
         OSError: the storage has failed.
     """
+    from resilient import migration
+    from resilient.ext.storage.places import place_of
+
     data, place = msgspec.json.encode(migration.with_version(content)), place_of(directory)
     if not place.has(name := f"{_PREFIX}{hashlib.sha256(data).hexdigest()[:16]}.json"):
         place.put(name, data)
@@ -67,6 +67,10 @@ def read_stored(directory: str) -> list[StoredSuspicions]:
     Raises:
         CheckpointUnreadable: the storage has failed.
     """
+    from resilient import migration
+    from resilient.ext.storage.checkpoint_files import storage_errors
+    from resilient.ext.storage.places import place_of
+
     found = []
     with storage_errors(place := place_of(directory)):
         for name in _own(place.names()):
@@ -77,6 +81,8 @@ def read_stored(directory: str) -> list[StoredSuspicions]:
 
 
 def remove_stored(directory: str) -> None:
+    from resilient.ext.storage.places import place_of
+
     with suppress(OSError):
         place = place_of(directory)
         place.remove(*_own(place.names()))

@@ -39,11 +39,9 @@ from torch.optim import Optimizer
 
 from resilient.checks import suspicions
 from resilient.errors import ConfigError
-from resilient.ext.script_checks.carried.late_reads import read_after_batches
 from resilient.ext.script_checks.evidence import checksums, files
 from resilient.ext.script_checks.evidence.files import StoredSuspicions
 from resilient.ext.script_checks.evidence.history import TrainingHistory
-from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient.ext.updates.loading import CODE
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
@@ -211,6 +209,8 @@ class Evidence(CallExtension):
 
     def _request(self, known: _Knowledge) -> Recomputation:
         """Return the request to compute the restored step again. Collective."""
+        from resilient.ext.storage.checkpoint_catalog import steps_in
+
         point, place, options = self._point, self._place, self._context.settings.checkpoints
         values, group = checksums.read(self._protected.live), self._protected.context.peers()
         names = checksums.names_of_all(values, group)
@@ -381,6 +381,8 @@ class Evidence(CallExtension):
 
     def _refuse_late_reads(self, running: Recomputation) -> None:
         """End the job if the equal steps could not show the effect of a lost value. Collective."""
+        from resilient.ext.script_checks.carried.late_reads import read_after_batches
+
         if not self._point.step:
             return
         known = self._of_all()
