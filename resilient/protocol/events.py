@@ -8,14 +8,17 @@ what the coordinator knows about this process.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 from msgspec import Struct
+from msgspec.structs import replace
 
 from resilient.protocol.activity import ServiceUse
 from resilient.protocol.anomalies import Poison, StepSpans, describe_steps
 from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.messages import Delivery, FromAgent, FromWorker
 from resilient.protocol.messages import Effect as Effect
 from resilient.protocol.messages import Event as Event
-from resilient.protocol.messages import FromAgent, FromWorker
 from resilient.protocol.model import (
     ErrorInfo,
     Fault,
@@ -35,6 +38,7 @@ from resilient.protocol.model import (
     WaitKind,
     Worker,
     WorkerReport,
+    workers_by_node,
 )
 from resilient.protocol.ranks import Spans, check_spans
 
@@ -333,6 +337,8 @@ class WorkersStill(Event, frozen=True):
         stopped: the workers that a signal has stopped in their preamble for the learned time.
     """
 
+    is_advice = True
+
     generation: int
     waiting: tuple[Worker, ...]
     step: int = 0
@@ -345,6 +351,8 @@ class ServiceAwaited(Event, frozen=True):
     """A rank has waited for a service, and its step takes long. The node repeats this until
     ExcuseRanks answers it."""
 
+    is_advice = True
+
     generation: int
 
 
@@ -353,6 +361,8 @@ class ServicesUsed(Event, frozen=True):
 
     source: identifies the agent. The event takes the place of the earlier ones from this source.
     """
+
+    is_advice = True
 
     source: str
     uses: tuple[tuple[str, ServiceUse], ...]
@@ -402,6 +412,8 @@ class WorkMeasured(Event, frozen=True):
     Attributes:
         step: the number of steps that the node has committed.
     """
+
+    is_advice = True
 
     node: str
     generation: int
@@ -468,6 +480,8 @@ class LinksDoubted(Event, frozen=True):
 
 class PaceMeasured(Event, frozen=True):
     """The usual time of a step is now about this long."""
+
+    is_advice = True
 
     usual_step_s: float
 
@@ -576,6 +590,8 @@ class ReleaseRequested(Event, frozen=True):
         command: a random number, which tells the repeats of one command from a new command.
     """
 
+    is_advice = True
+
     name: str
     asker: str
     command: int
@@ -584,6 +600,8 @@ class ReleaseRequested(Event, frozen=True):
 class UpdateRequested(Event, frozen=True):
     """`resilient update` asks for this update, whose revision is the newest one that its node
     knows. The event comes again until a later revision is announced."""
+
+    is_advice = True
 
     update: Update
 
@@ -604,6 +622,8 @@ class OrdersDelayed(Event, frozen=True):
 
 class TimePassed(Event, frozen=True):
     """A time at which the decision asked to be woken has come."""
+
+    is_advice = True
 
 
 MemberEvent = WorkerJoined | WorkerRestored | WorkerStepped | WorkerInterrupted | WorkerFinished
@@ -662,8 +682,21 @@ ENDS_WAIT: dict[WaitKind, type[Event]] = {
 # ---------------------------------------------------------------- effects
 
 
+class WorkerOrder(Effect, frozen=True):
+    """Base class of the effects that concern one worker."""
+
+    needs_lease = True
+
+    worker: Worker
+
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return [(self.worker.node, self)]
+
+
 class OpenStore(Effect, frozen=True):
     """Open a new TCPStore for that generation, and answer with StoreOpened."""
+
+    delivery = Delivery.LEADER
 
     generation: int
 
@@ -677,8 +710,11 @@ class AnnouncePlan(Effect, frozen=True):
 
     plan: Plan
 
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return [(node, self) for node in self.plan.nodes]
 
-class StartWorker(Effect, frozen=True):
+
+class StartWorker(WorkerOrder, frozen=True):
     """Start a process.
 
     Attributes:
@@ -687,7 +723,6 @@ class StartWorker(Effect, frozen=True):
         code: the digest of its code version. "": it runs the files of its node.
     """
 
-    worker: Worker
     slot: Slot | None
     restart_count: int = 0
     code: str = ""
@@ -706,6 +741,9 @@ class AbortGeneration(Effect, frozen=True):
     workers: tuple[Worker, ...]
     reason: str
 
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return _shares_by_workers(self)
+
 
 class PauseGeneration(Effect, frozen=True):
     """Let these workers leave the generation at the next point at which an abort loses no step."""
@@ -713,9 +751,14 @@ class PauseGeneration(Effect, frozen=True):
     generation: int
     workers: tuple[Worker, ...]
 
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return _shares_by_workers(self)
+
 
 class ExcuseRanks(Effect, frozen=True):
     """Let all nodes count the time without progress from now, because a service has taken it."""
+
+    delivery = Delivery.SIGNAL
 
     generation: int
 
@@ -726,23 +769,24 @@ class DumpStacks(Effect, frozen=True):
 
     workers: tuple[Worker, ...]
 
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return _shares_by_workers(self)
 
-class TerminateWorker(Effect, frozen=True):
+
+class TerminateWorker(WorkerOrder, frozen=True):
     """Send SIGTERM or another signal to the worker. KillWorker follows when the grace period is
     over."""
 
-    worker: Worker
     signum: int = 15
 
 
-class KillWorker(Effect, frozen=True):
+class KillWorker(WorkerOrder, frozen=True):
     """Send SIGKILL to the worker and to everything that it has started.
 
     Attributes:
         after_s: wait this long, because the worker is about to end by itself.
     """
 
-    worker: Worker
     reason: str
     after_s: float = 0.0
 
@@ -752,6 +796,8 @@ class ExcludeSlot(Effect, frozen=True):
 
     is_proven: a comparison with other devices has shown that this one is broken.
     """
+
+    delivery = Delivery.LEADER
 
     slot: Slot
     reason: str
@@ -794,9 +840,25 @@ class RunNodeTest(Effect, frozen=True):
             for pairs in self.rounds
         ]
 
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        """A node gets its own pairs. It also gets the very first pair, which says who cleans up, and
+        at least one busy node if there is any, which says that the job trains."""
+        pair_of = [{node: pair for pair in pairs for node in pair} for pairs in self.rounds]
+        busy = set(self.busy)
+        for node in sorted(self.nodes):
+            rounds = [[pairs[node]] if node in pairs else [] for pairs in pair_of]
+            rounds[0] = list(dict.fromkeys([*self.rounds[0][:1], *rounds[0]]))
+            share = replace(self, rounds=tuple(map(tuple, rounds)))
+            yield node, replace(share, busy=tuple(sorted(share.nodes & busy)) or self.busy[:1])
+
+    def contacts(self) -> Sequence[str]:
+        return sorted(self.nodes)
+
 
 class MoveRanks(Effect, frozen=True):
     """Report that ranks get new processes, or exchange their places. text: a line for people."""
+
+    delivery = Delivery.LEADER
 
     text: str
 
@@ -804,11 +866,15 @@ class MoveRanks(Effect, frozen=True):
 class NameLinks(Effect, frozen=True):
     """Report the result of a search for a slow link that replaces no node. text: for people."""
 
+    delivery = Delivery.LEADER
+
     text: str
 
 
 class SkipSteps(Effect, frozen=True):
     """Report that the job leaves out the batches of these steps from its next plan on."""
+
+    delivery = Delivery.LEADER
 
     steps: StepSpans
     reason: str
@@ -824,6 +890,8 @@ class JudgeNode(Effect, frozen=True):
 
     is_needed: it may have ranks only because the job cannot do without it.
     """
+
+    delivery = Delivery.LEADER
 
     node: str
     standing: NodeStanding
@@ -844,6 +912,8 @@ class JudgeNode(Effect, frozen=True):
 class ListMachine(Effect, frozen=True):
     """List a machine as excluded in the machine file. For the attributes, see `Machine`."""
 
+    delivery = Delivery.LEADER
+
     name: str
     evidence: str
     needs_repair: bool = False
@@ -851,6 +921,8 @@ class ListMachine(Effect, frozen=True):
 
 class ClearMachine(Effect, frozen=True):
     """Take a machine off the list of the machine file. with_faults: also forget its faults."""
+
+    delivery = Delivery.LEADER
 
     name: str
     with_faults: bool = False
@@ -862,6 +934,8 @@ class CountFault(Effect, frozen=True):
     number: -1 takes the fault back, because it has turned out to be one of the script.
     """
 
+    delivery = Delivery.LEADER
+
     name: str
     others: tuple[str, ...]
     number: int = 1
@@ -870,7 +944,7 @@ class CountFault(Effect, frozen=True):
 MachineChange = ListMachine | ClearMachine | CountFault
 
 
-class Persist(Effect, FromAgent, frozen=True):
+class Persist(WorkerOrder, FromAgent, frozen=True):
     """Let this worker write its copy of a step to the checkpoint directory, and answer with
     Persisted.
 
@@ -880,7 +954,6 @@ class Persist(Effect, FromAgent, frozen=True):
         attempt: only shards of the same attempt are combined into a checkpoint.
     """
 
-    worker: Worker
     step: int
     copies: tuple[StateCopy, ...]
     attempt: int = 0
@@ -890,11 +963,10 @@ class Persist(Effect, FromAgent, frozen=True):
         return tuple(its.shard for its in self.copies)
 
 
-class ScanCheckpoints(Effect, FromAgent, frozen=True):
+class ScanCheckpoints(WorkerOrder, FromAgent, frozen=True):
     """Let this waiting worker find the newest step that is complete on disk, and answer with
     Persisted. The checkpoints of the damaged steps do not count, nor those after `last_step`."""
 
-    worker: Worker
     damaged_steps: tuple[int, ...] = ()
     last_step: int | None = None
 
@@ -909,6 +981,9 @@ class Close(Effect, frozen=True):
     outcome: Outcome = Outcome.DONE
     reason: str = "every rank has finished"
 
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return _shares_by_workers(self)
+
 
 class Stop(Effect, frozen=True):
     """Tell these workers that the job has failed or was asked to stop. The worker whose train
@@ -922,6 +997,9 @@ class Stop(Effect, frozen=True):
     reason: str
     signum: int | None = None
 
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return _shares_by_workers(self)
+
 
 class Release(Effect, frozen=True):
     """Let this node kill its workers and leave the job. The job continues without it.
@@ -932,6 +1010,9 @@ class Release(Effect, frozen=True):
     node: str
     reason: str
     by_command: bool = False
+
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return [(self.node, self)]
 
 
 class AnswerRelease(Effect, frozen=True):
@@ -945,11 +1026,19 @@ class AnswerRelease(Effect, frozen=True):
     command: int
     refusal: str = ""
 
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return [(self.asker, self)]
+
 
 class AnnounceUpdate(Effect, frozen=True):
     """Tell all nodes and all later leaders this revision of an update."""
 
+    delivery = Delivery.ANNOUNCEMENT
+
     update: Update
+
+    def contacts(self) -> Sequence[str]:
+        return [self.update.holder]
 
 
 class Finish(Effect, frozen=True):
@@ -963,3 +1052,10 @@ class Finish(Effect, frozen=True):
     root_cause: Fault | None
     reason: str
     next_training: Training | None = None
+
+
+def _shares_by_workers(
+    effect: AbortGeneration | PauseGeneration | DumpStacks | Close | Stop,
+) -> Iterable[tuple[str, Effect]]:
+    by_node = workers_by_node(effect.workers)
+    return [(node, replace(effect, workers=workers)) for node, workers in by_node.items()]

@@ -23,17 +23,22 @@ _Base = TypeVar("_Base")
 
 
 def subclasses(base: type[_Base], modules: Iterable[ModuleType] | None = None) -> list[type[_Base]]:
-    """Return the subclasses that these modules define; by default, all modules with messages."""
+    """Return the subclasses that these modules define, without those that are only base classes.
+
+    Args:
+        modules: by default, all modules of the library that have messages.
+    """
     if modules is None:
         kernel = [importlib.import_module(f"{__package__}.{name}") for name in ("events", "wire")]
         modules = [*kernel, *extensions.modules(extensions.LIBRARY, "messages")]
-    return [
+    found = [
         value
         for module in modules
         for value in vars(module).values()
         if isinstance(value, type) and value.__module__ == module.__name__
         if issubclass(value, base)
     ]
+    return [kind for kind in found if not kind.__subclasses__()]
 
 
 def extras_type(kinds: Iterable[type]) -> Any:

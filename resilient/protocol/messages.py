@@ -8,8 +8,10 @@ only this package.
 
 from __future__ import annotations
 
+import enum
 import functools
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, get_args
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar, get_args
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -25,9 +27,42 @@ class Message(Struct, frozen=True, tag=True):
 class Event(Message, frozen=True):
     """Something that an agent has observed, and that the coordinator receives."""
 
+    is_advice: ClassVar[bool] = False
+    """Whether it is sent only once. Losing it must change no decision, or its source repeats it."""
+
+
+class Delivery(enum.Enum):
+    """The way in which an effect reaches the agents.
+
+    Attributes:
+        LEADER: it stays with the leader, for the journal, the console or a service of its agent.
+        SHARES: each node that `Effect.shares` names carries out its share.
+        ANNOUNCEMENT: the policies of all nodes read it, and so do all later leaders.
+        SIGNAL: all nodes carry it out. It takes the place of the last one of its class in the
+            rendezvous, so a healthy job may send any number.
+    """
+
+    LEADER = enum.auto()
+    SHARES = enum.auto()
+    ANNOUNCEMENT = enum.auto()
+    SIGNAL = enum.auto()
+
 
 class Effect(Message, frozen=True):
     """Something that the coordinator asks the agents to do."""
+
+    delivery: ClassVar[Delivery] = Delivery.SHARES
+    needs_lease: ClassVar[bool] = False
+    """Whether a node without a lease must hold it back. The leader believes that such a node is
+    gone, or soon will, and then it decides again."""
+
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        """Return each node that the effect concerns, with its share of the effect."""
+        return ()
+
+    def contacts(self) -> Sequence[str]:
+        """Return the nodes whose agents a receiver of this effect must be able to reach."""
+        return ()
 
 
 class FromWorker(Message, frozen=True):

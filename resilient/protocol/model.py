@@ -8,7 +8,7 @@ caller's monotonic clock.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, KeysView, Sequence
 from enum import Enum
 from functools import cached_property
@@ -66,6 +66,13 @@ class Worker(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.node}/{self.number}"
+
+
+def workers_by_node(workers: Iterable[Worker]) -> dict[str, tuple[Worker, ...]]:
+    found: defaultdict[str, list[Worker]] = defaultdict(list)
+    for worker in workers:
+        found[worker.node].append(worker)
+    return {node: tuple(of_node) for node, of_node in found.items()}
 
 
 class Phase(Enum):

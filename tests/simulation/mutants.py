@@ -42,7 +42,15 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient.protocol.ranks import Ranks, from_spans, spans
-from resilient_run.decisions.cluster import leader, node
+from resilient_run.decisions.cluster import (
+    leader,
+    node,
+    node_fence,
+    node_orders,
+    node_reports,
+    node_rules,
+    node_stop,
+)
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_state import NodeConfig, NodeState, StopRequest
 from resilient_run.decisions.cluster.parts import OrderPart
@@ -244,7 +252,7 @@ def _without(result: _NodeResult, kind: type[Any]) -> _NodeResult:
     return state, [effect for effect in effects if not isinstance(effect, kind)], reason
 
 
-@mistake((node, "_fence"), seed=24)
+@mistake((node_fence, "begin_fence"), seed=24)
 def never_fences_itself(
     right: _OfNode, state: NodeState, generation: int, reason: str, *_: Any
 ) -> _NodeResult:
@@ -252,20 +260,20 @@ def never_fences_itself(
     return state, [], reason
 
 
-@mistake((node, "_is_ending"), seed=106)
+@mistake((node_rules, "is_lease_ending"), seed=106)
 def fences_too_late(right: _OfNode, state: NodeState, now_s: float) -> bool:
     """The node stops after the end of its lease, and not before it."""
     ends_s = state.lease.ends_s
     return ends_s is not None and now_s >= ends_s + state.config.fence_margin_s
 
 
-@mistake((node, "_is_alone"), seed=106)
+@mistake((node_rules, "is_alone"), seed=106)
 def waits_for_peers_it_has_not(right: _OfNode, state: NodeState) -> bool:
     """A node that trains alone waits for a failed collective before it stops."""
     return False
 
 
-@mistake((node, "_enter_if_due"), seed=8)
+@mistake((node_orders, "enter_if_due"), seed=8)
 def enters_without_a_lease(right: _OfNode, state: NodeState, now_s: float) -> _NodeResult:
     """A node takes part in a recovery without checking that it still has a lease."""
     free = state.with_lease(is_lost=False, ends_s=None, fenced=False)
@@ -323,7 +331,7 @@ def obeys_orders_to_its_former_life(
     return right(state, replace(change, incarnation=mine), now_s)
 
 
-@mistake((node, "_report_inventory"), seed=8)
+@mistake((node_reports, "report_inventory"), seed=8)
 def tells_only_one_leader(
     right: Callable[..., _NodeResult | None], state: NodeState, event: Any, now_s: float
 ) -> _NodeResult | None:
@@ -334,7 +342,7 @@ def tells_only_one_leader(
     return right(state, event, now_s)
 
 
-@mistake((node, "_send_due"), seed=63)
+@mistake((node_reports, "send_due"), seed=63)
 def never_repeats_a_report(
     right: Callable[..., Any], state: NodeState, now_s: float
 ) -> tuple[NodeState, Sequence[nm.NodeEffect]]:
@@ -883,19 +891,19 @@ def hides_the_lost_steps(right: Callable[..., int], state: JobState) -> int:
     return 0
 
 
-@mistake((node, "_has_unsaved_step"), seed=6, **_DISK)
+@mistake((node_stop, "_has_unsaved_step"), seed=6, **_DISK)
 def a_node_claims_an_unsaved_step(right: Callable[..., bool], state: NodeState) -> bool:
     """A node that stops without a leader claims that its newest step is on disk."""
     return False
 
 
-@mistake((node, "_has_reacted"), seed=86, **_DISK)
+@mistake((node_stop, "has_reacted"), seed=86, **_DISK)
 def takes_a_notice_for_the_end(right: Callable[..., bool], *_: Any) -> bool:
     """A script returns early at the notice of a stop, and the job ends as done."""
     return False
 
 
-@mistake((node, "_after_notice"), seed=789, **_DISK)
+@mistake((node_stop, "after_notice"), seed=789, **_DISK)
 def a_notice_prolongs_the_grace_period(
     right: Callable[..., Any], config: NodeConfig, notice: StopRequest, now_s: float
 ) -> StopRequest:

@@ -15,7 +15,10 @@ from msgspec import structs
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Outcome, Plan, ResumeKind, ResumePoint
-from resilient_run.decisions.cluster import leader, node
+from resilient_run.decisions.cluster import (
+    leader,
+    node_rules,
+)
 from resilient_run.decisions.job import ending, transitions
 from resilient_run.decisions.members import next_members, waits
 from tests.simulation.faults import kinds as fl
@@ -196,7 +199,7 @@ def test_a_resume_point_that_forgets_a_step_is_noticed(monkeypatch: pytest.Monke
 
 
 def test_a_node_that_enters_without_a_lease_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node, "may_enter", lambda state, now_s: True)
+    monkeypatch.setattr(node_rules, "may_enter", lambda state, now_s: True)
     assert "lease" in (broken(run(seed, num_nodes=4)) for seed in range(20))
 
 

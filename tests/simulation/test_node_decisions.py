@@ -17,12 +17,20 @@ from msgspec.structs import replace
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import Config, Outcome
 from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import node
+from resilient_run.decisions.cluster import (
+    node,
+    node_lease,
+    node_reports,
+    node_stop,
+)
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.liveness import Liveness
 from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.cluster.parts import PlanPart
 from resilient_run.ext.machines import slow_ranks
+from resilient_run.ext.storage.node_policy import (
+    DiskPolicy,
+)
 from tests.simulation.faults.kinds import InjectedFault, Settings
 from tests.simulation.run import Result, run
 from tests.simulation.test_cluster import broken, describe
@@ -80,7 +88,7 @@ def test_a_leader_that_is_cut_off_from_its_peers_makes_way(monkeypatch: pytest.M
     ) -> Liveness:
         return Liveness(tuple(name for name, its_s in silent_s.items() if its_s >= limit_s))
 
-    monkeypatch.setattr(node, "judge_silence", judge_each)
+    monkeypatch.setattr(node_lease, "judge_silence", judge_each)
     assert broken(case.run()) == "expulsion"
 
 
@@ -130,7 +138,7 @@ def test_a_node_waits_for_its_name_through_an_outage(monkeypatch: pytest.MonkeyP
     cut = InjectedFault("datacut", 20.0, node=1, duration_s=30.0)  # or its peer would expel it
     case = Case((1, 1), [power, cut, InjectedFault("outage", 25.0, duration_s=20.0)])
     assert "waiting until its lease ends" in case.trace()
-    right = node._rendezvous_failed
+    right = node_lease.on_rendezvous_failed
 
     def counts_on(state: NodeState, event: nm.RendezvousFailed, now_s: float) -> Any:
         after, *rest = right(state, event, now_s)
@@ -149,7 +157,7 @@ def test_the_echo_of_a_signal_forces_nothing(monkeypatch: pytest.MonkeyPatch) ->
     assert "n1 ends: drained: asked to leave" in once.trace()
     assert "n1 ends: drained: asked to leave" in echo.trace()
     assert "21.000 n1 ends: drained: asked to stop by signal 15" in twice.trace()
-    monkeypatch.setattr(node, "SAME_SIGNAL_S", 0.0)
+    monkeypatch.setattr(node_stop, "SAME_SIGNAL_S", 0.0)
     assert broken(echo.run()) == "end of a node"
 
 
@@ -164,7 +172,7 @@ def test_a_node_stops_although_no_leader_answers(monkeypatch: pytest.MonkeyPatch
         (2, 1), faults, replace(CONFIG, grace_s=1.0, interrupt_timeout_s=1.0, kill_timeout_s=2.0)
     )
     assert "n1 ends: drained: asked to stop by signal 15, and no leader has" in case.trace()
-    monkeypatch.setattr(node, "_stop_if_asked", lambda state, event, now_s: None)
+    monkeypatch.setattr(node_stop, "stop_if_asked", lambda state, event, now_s: None)
     assert broken(case.run()) == "end of a node"
 
 
@@ -216,7 +224,7 @@ def test_another_worker_writes_for_a_frozen_one(monkeypatch: pytest.MonkeyPatch)
     case = Case((2,), [InjectedFault("writer", 20.0)], replace(CONFIG, persists=True))
     trace = case.trace()
     assert "is stopped while it writes" in trace and "step 50 is on disk" in trace
-    monkeypatch.setitem(node._HANDLERS, nm.WritersProbed, ignore)
+    monkeypatch.setitem(DiskPolicy.events, nm.WritersProbed, ignore)
     assert broken(case.run()) == "frozen writer"
 
 
@@ -227,7 +235,7 @@ def test_ranks_that_cannot_train_twice_get_new_processes(monkeypatch: pytest.Mon
     case = Case((2,), ONCE)
     trace = case.trace()
     assert trace.count("cannot be called twice") == 1 and "continues in a new process" in trace
-    monkeypatch.setattr(node, "_note_reentry_error", lambda state, error: (state, []))
+    monkeypatch.setattr(node_reports, "_note_reentry_error", lambda state, error: (state, []))
     assert broken(case.run()) == "new processes"
 
 

@@ -17,7 +17,13 @@ from msgspec.structs import replace
 from resilient.protocol import events as ev
 from resilient.protocol.anomalies import Precautions
 from resilient.protocol.model import Outcome, Phase, WaitKind
-from resilient_run.decisions.cluster import leader, node
+from resilient_run.decisions.cluster import (
+    leader,
+    node_orders,
+    node_reports,
+    node_rules,
+    node_stop,
+)
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.draft import DecisionDraft
@@ -34,6 +40,9 @@ from resilient_run.decisions.job import (
 from resilient_run.decisions.members import donors, waits
 from resilient_run.decisions.state import GenerationState, JobState
 from resilient_run.ext.machines import blame as machines
+from resilient_run.ext.storage.node_policy import (
+    WatchedWriters,
+)
 from tests.simulation import story as stories
 from tests.simulation.checks.checkers import Checks
 from tests.simulation.checks.node_checks import NodeChecks
@@ -175,9 +184,9 @@ def stop_without_the_rendezvous(patch: pytest.MonkeyPatch) -> None:
     """A node without a lease waits for a leader that tells it to stop."""
 
     def stop_if_asked(right: Any, state: NodeState, event: Any, now_s: float) -> Any:
-        return None if node._has_lost_lease(state, now_s) else right(state, event, now_s)
+        return None if node_rules.has_lost_lease(state, now_s) else right(state, event, now_s)
 
-    wrap(patch, node, "_stop_if_asked", stop_if_asked)
+    wrap(patch, node_stop, "stop_if_asked", stop_if_asked)
 
 
 @story(Outcome.DONE)
@@ -377,10 +386,10 @@ def the_plan_was_meant_for_the_last_incarnation(patch: pytest.MonkeyPatch) -> No
     def report_inventory(right: Any, state: NodeState, *rest: Any) -> Any:
         with pytest.MonkeyPatch.context() as inner:
             if (state.leadership.inventory_reported or (None,))[0] != state.lease.incarnation:
-                inner.setattr(node, "_plan_to_enter", lambda state: None)
+                inner.setattr(node_orders, "plan_to_enter", lambda state: None)
             return right(state, *rest)
 
-    wrap(patch, node, "_report_inventory", report_inventory)
+    wrap(patch, node_reports, "report_inventory", report_inventory)
 
 
 @story(Outcome.DONE)
@@ -441,11 +450,12 @@ def a_new_leader_asks_a_frozen_writer_again(patch: pytest.MonkeyPatch) -> None:
 
     def carry_out(right: Any, state: NodeState, effect: ev.Effect, now_s: float) -> Any:
         if isinstance(effect, ev.Persist):
-            others = {w: its for w, its in state.writers.items() if w != effect.worker}
-            state = replace(state, writers=others)
+            others = dict(WatchedWriters.of(state).writers)
+            others.pop(effect.worker, None)
+            state = WatchedWriters.update(state, writers=others)
         return right(state, effect, now_s)
 
-    wrap(patch, node, "_carry_out", carry_out)
+    wrap(patch, node_orders, "carry_out", carry_out)
 
 
 # ---------------------------------------------------------------- the reason for the end
@@ -505,7 +515,7 @@ def a_node_is_frozen_while_its_script_has_notice(patch: pytest.MonkeyPatch) -> N
             state = state.with_stop(notice=state.stop.notice._replace(at_s=at_s))
         return right(state, event, now_s)
 
-    wrap(patch, node, "_end_notice_if_due", end_notice)
+    wrap(patch, node_stop, "end_notice_if_due", end_notice)
 
 
 @story(Outcome.OUTAGE)
@@ -529,7 +539,7 @@ def a_node_is_lost_after_its_scripts_have_ended(patch: pytest.MonkeyPatch) -> No
 @story(Outcome.TRAIN_FUNCTION_FAILED)
 def a_new_process_hangs_in_its_preamble(patch: pytest.MonkeyPatch) -> None:
     """The node keeps reporting in its name, so the job never gets to the bug in its script."""
-    patch.setattr(node, "_is_restart_late", lambda *_: False)
+    patch.setattr(node_reports, "_is_restart_late", lambda *_: False)
 
 
 # ---------------------------------------------------------------- the tests

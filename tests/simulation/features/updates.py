@@ -14,6 +14,7 @@ from resilient.protocol.model import ErrorInfo, Plan, Remedy, Update, UpdateStag
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.faults.verdict import CONFIG_ERROR
+from resilient_run.ext.updates.node_policy import KnownCode
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent
@@ -47,7 +48,7 @@ class Updates:
 
     def ask(self, agent: SimulatedAgent, kind: str, *, at_next_fault: bool) -> None:
         """Run the command on this node."""
-        known = agent.state.update
+        known = KnownCode.of(agent.state).newest
         if agent.state.plans.published is None or (known and known.stage is UpdateStage.SWITCHING):
             return
         token = self._num_commands = self._num_commands + 1
@@ -55,7 +56,7 @@ class Updates:
         request = ev.UpdateRequested(Update(token, f"{kind}-{token}", agent.name, *options))
 
         def repeat() -> None:
-            if agent.runs and agent.state.update is known:
+            if agent.runs and KnownCode.of(agent.state).newest is known:
                 agent.see(request)
                 agent.host.later(REPEAT_S, repeat)
 

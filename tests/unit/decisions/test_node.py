@@ -27,10 +27,18 @@ from resilient.protocol.model import (
 )
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node as n
+from resilient_run.decisions.cluster import (
+    node_lease,
+)
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_state import NodeConfig
 from resilient_run.decisions.cluster.parts import NodePlans, OrderPart, divide
 from resilient_run.decisions.state import Durable
+from resilient_run.ext.storage.node_policy import (
+    NUM_FROZEN_PROBES,
+    PROBE_S,
+    WatchedWriters,
+)
 
 CONFIG = NodeConfig("n0", 2, repeat_s=1.0, fence_margin_s=2.0)
 ERROR = ErrorInfo("RuntimeError", "train.py:3 in main")
@@ -739,7 +747,7 @@ def refuse(agent: Agent, answer: nm.NodeEvent, until_s: float) -> list[nm.NodeEf
     """Give this answer to each request to register, and return the other effects."""
     effects = agent.tell(answer)
     while not agent.state.closed and agent.now_s < until_s:
-        assert nm.ProbeLeader() in agent.at(agent.now_s + n.RETRY_S)
+        assert nm.ProbeLeader() in agent.at(agent.now_s + node_lease.RETRY_S)
         assert agent.tell(nm.LeaderProbed()) == [nm.Register()]
         effects += agent.tell(answer)
     return effects
@@ -750,7 +758,7 @@ def test_a_name_that_stays_taken_for_longer_than_a_lease_ends_only_this_node() -
     said, end = refuse(agent, nm.NameRefused("taken", 7), 100.0)
     assert said == nm.Say("taken; waiting until its lease ends, because it may be dead")
     assert isinstance(end, nm.End) and end.outcome is Outcome.NODE_LOST
-    assert agent.now_s == CONFIG.ttl_s + n.NAME_MARGIN_S + n.RETRY_S
+    assert agent.now_s == CONFIG.ttl_s + node_lease.NAME_MARGIN_S + node_lease.RETRY_S
 
 
 def test_a_refusal_that_is_read_late_proves_nothing() -> None:
@@ -806,13 +814,14 @@ def test_an_unfit_node_waits_before_the_start_only_if_it_has_peers() -> None:
 
 def test_a_writer_that_continues_now_and_then_is_not_killed() -> None:
     agent = Agent()
+    agent.state = replace(agent.state, config=replace(CONFIG, persists=True))
     agent.enter(plan(0, "n0", "n1"))
     agent.tell(ordered(PERSIST, number=5))
-    assert agent.at(n.PROBE_S) == [nm.ProbeWriters((W0,))]
-    stopped = [nm.WritersProbed((W0,))] * n.NUM_FROZEN_PROBES
+    assert agent.at(PROBE_S) == [nm.ProbeWriters((W0,))]
+    stopped = [nm.WritersProbed((W0,))] * NUM_FROZEN_PROBES
     assert not any(map(agent.tell, [*stopped, nm.WritersProbed(()), *stopped]))
     agent.tell(nm.Seen(ev.Persisted(W0, 5)))
-    assert agent.tell(stopped[0]) == [] and not agent.state.writers
+    assert agent.tell(stopped[0]) == [] and not WatchedWriters.of(agent.state).writers
 
 
 def test_the_late_report_of_a_restarted_worker_does_not_hide_its_new_generation() -> None:

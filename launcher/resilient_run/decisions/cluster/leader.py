@@ -31,11 +31,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
+from resilient.protocol.messages import Delivery
 from resilient.protocol.model import Config, Outcome, Plan, Update, WaitKind, Worker
 from resilient.protocol.ranks import from_ranks, spans
 from resilient.protocol.resume_point import groups_of
 from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster.parts import shares_of
 from resilient_run.decisions.job import coordinator, failover
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks, compare
@@ -96,7 +96,7 @@ class LeaderState(Struct, frozen=True):
             written.
         retry_s: when to write the first record again.
         queued_s: since when the queue has not been empty.
-        last_excuse: the number of the newest order with `ExcuseRanks`, or 0.
+        last_signals: the number of the newest order for each class of `Delivery.SIGNAL`.
         listen_until_s: how long to wait for the reports of the nodes.
         echo: the number of the empty order that the leader waits to read; 0 if there is none.
         has_echo: it has read this order, so the time limit of the ranks may pass.
@@ -127,7 +127,7 @@ class LeaderState(Struct, frozen=True):
     queued_s: float | None = None
     listen_until_s: float | None = None
     num_orders: int = 0
-    last_excuse: int = 0
+    last_signals: Mapping[type, int] = {}
     wake_s: float | None = None
     echo: int = 0
     has_echo: bool = False
@@ -369,19 +369,9 @@ class _Turn:
                     drain = self.state.job.drain
                     signum = self.state.signum if drain is None else drain.signum
                     self.write(ch.Closed(reason, outcome, cause, signum, next_training))
-                case (
-                    ev.ExcludeSlot()
-                    | ev.JudgeNode()
-                    | ev.MoveRanks()
-                    | ev.NameLinks()
-                    | ev.SkipSteps()
-                ):
-                    pass  # it is only for the journal and the console
-                case ev.ListMachine() | ev.ClearMachine() | ev.CountFault():
-                    pass  # the agent of the leader writes it to the machine file
-                case ev.ExcuseRanks():
-                    self.excuse(effect)
-                case _:
+                case _ if effect.delivery is Delivery.SIGNAL:
+                    self.signal(effect)
+                case _ if effect.delivery is not Delivery.LEADER:
                     orders.append(effect)
         self.order(orders)
 
@@ -415,15 +405,16 @@ class _Turn:
             number = self.state.num_orders + 1
             some = tuple(effects[first : first + MAX_EFFECTS_PER_ORDER])
             known = self.state.nodes
-            concerned = sorted({node for effect in some for node, _ in shares_of(effect)})
+            concerned = sorted({node for effect in some for node, _ in effect.shares()})
             incarnations = {node: known[node].incarnation for node in concerned if node in known}
             self.set(num_orders=number)
             self.write(ch.Ordered(self.state.term, number, some, incarnations))
 
-    def excuse(self, effect: ev.ExcuseRanks) -> None:
-        """Write an excuse in place of the last one, because a healthy job may need any number."""
-        number, last = self.state.num_orders + 1, self.state.last_excuse
-        self.set(num_orders=number, last_excuse=number)
+    def signal(self, effect: ev.Effect) -> None:
+        """Write an effect in place of the last one of its class."""
+        number, signals = self.state.num_orders + 1, self.state.last_signals
+        last = signals.get(type(effect), 0)
+        self.set(num_orders=number, last_signals={**signals, type(effect): number})
         self.write(ch.Ordered(self.state.term, number, (effect,), replaces=last))
 
     def write(self, record: Record) -> None:

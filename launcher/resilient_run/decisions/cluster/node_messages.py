@@ -25,6 +25,10 @@ from resilient_run.decisions.cluster.parts import NodeChange, NodePlan
 # ---------------------------------------------------------------- events
 
 
+class PolicyEvent(Struct, frozen=True):
+    """Base class of the events that a `NodePolicy` handles."""
+
+
 class Opened(Struct, frozen=True):
     """The agent is ready to train, and can send requests to the rendezvous from now on.
 
@@ -146,7 +150,7 @@ class PeersSilent(Struct, frozen=True):
     doubted: frozenset[str] = frozenset()
 
 
-class WritersProbed(Struct, frozen=True):
+class WritersProbed(PolicyEvent, frozen=True):
     """The answer to ProbeWriters: the workers that a signal has stopped."""
 
     stopped: tuple[Worker, ...]
@@ -172,7 +176,7 @@ class ScriptHandles(Struct, frozen=True):
     signums: tuple[int, ...]
 
 
-class Unfit(Struct, frozen=True):
+class Unfit(PolicyEvent, frozen=True):
     """A health check says that this node should not train. Before Opened, the event comes again
     while this is so."""
 
@@ -207,16 +211,19 @@ NodeEvent = (
     | ReportsStored
     | PeerDied
     | PeersSilent
-    | WritersProbed
     | Restarting
     | Signalled
     | ScriptHandles
-    | Unfit
     | Broke
+    | PolicyEvent
     | ev.TimePassed
 )
 
 # ---------------------------------------------------------------- effects
+
+
+class PolicyEffect(Struct, frozen=True):
+    """Base class of the effects of a `NodePolicy`, which a service of the agent carries out."""
 
 
 class ProbeLeader(Struct, frozen=True):
@@ -317,7 +324,7 @@ class CarryOut(Struct, frozen=True):
     effect: ev.Effect
 
 
-class ProbeWriters(Struct, frozen=True):
+class ProbeWriters(PolicyEffect, frozen=True):
     """Find out which of these workers a signal has stopped, and answer with WritersProbed."""
 
     workers: tuple[Worker, ...]
@@ -329,7 +336,7 @@ class LimitCheckpoints(Struct, frozen=True):
     within_s: float
 
 
-class FollowUpdate(Struct, frozen=True):
+class FollowUpdate(PolicyEffect, frozen=True):
     """Tell a waiting command this revision of an update.
 
     obtains: also get its code, and answer with the event CodeObtained.
@@ -378,10 +385,9 @@ NodeEffect = (
     | EnterGeneration
     | Fence
     | CarryOut
-    | ProbeWriters
     | LimitCheckpoints
-    | FollowUpdate
     | NotifyScript
     | Say
     | End
+    | PolicyEffect
 )

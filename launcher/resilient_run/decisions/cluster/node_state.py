@@ -22,12 +22,11 @@ from resilient.errors import ConfigError
 from resilient.protocol import events as ev
 from resilient.protocol.footprint import Footprint
 from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.messages import Extra
 from resilient.protocol.model import (
     TORCH_TIMEOUT_S,
     Machine,
-    Slot,
     StateCopy,
-    Update,
     Worker,
     WorkerReport,
 )
@@ -95,12 +94,10 @@ class NodeArrival(Struct, frozen=True):
     """The facts that an agent finds out before it first tries to register.
 
     Attributes:
-        unfit_s: when a health check first kept this node from joining the job.
         opened_s: since when the agent can send requests to the rendezvous.
         serves, machine: see `node_messages.Opened`.
     """
 
-    unfit_s: float | None = None
     opened_s: float | None = None
     serves: bool = False
     machine: Machine = Machine()
@@ -233,7 +230,6 @@ class Inventory(Struct, frozen=True):
 
     Attributes:
         workers: the living workers of this node.
-        unfit: slots of this node that a health check has excluded, and why.
         persisted_step: the newest step on disk that a worker has reported.
         doubted_step: see `Durable`.
         committed_step: the newest step that a worker has reported, even if it has ended since.
@@ -241,11 +237,9 @@ class Inventory(Struct, frozen=True):
         has_room: see `RoomForSpares`.
         managed: a worker has reached the train function.
         parallel: the meshes that the train function allows.
-        code: the first code version that a worker has reported.
     """
 
     workers: Mapping[Worker, WorkerReport] = {}
-    unfit: Mapping[Slot, str] = {}
     persisted_step: int | None = None
     doubted_step: int = 0
     committed_step: int = 0
@@ -253,7 +247,6 @@ class Inventory(Struct, frozen=True):
     has_room: bool = True
     managed: bool = False
     parallel: Parallel | None = None
-    code: str = ""
 
 
 class Reentry(Struct, frozen=True):
@@ -313,33 +306,20 @@ class NodeStop(Struct, frozen=True):
     has_forwarded: bool = False
 
 
-class Writing(NamedTuple):
-    """An order to write a checkpoint that a worker has not answered.
-
-    Attributes:
-        num_stopped: how many probes in a row have found the worker stopped.
-    """
-
-    attempt: int
-    num_stopped: int = 0
-
-
 class NodeState(Struct, frozen=True):
     """Everything that an agent remembers between two events.
 
     Each `with_` method returns the state with other values in the fields of the part that it names.
 
     Attributes:
-        writers: the workers that write the last checkpoint, if others could do so instead.
-        probe_s: when to probe these workers next.
         waits_s: since when the node has no lease and no worker in a generation.
         usual_step_s: the usual step time. A rank that computes leaves the generation only after its
             step.
         footprint: the device and the state size of a rank, from which its time to leave follows.
-        update: the newest revision of an update that this node has read.
         said: the lines that the user has got since the last registration. None is printed twice.
         told_silent: when this node has named each silent node to the leader.
         closed: the job is over for this node.
+        extras: the states of the policies.
     """
 
     config: NodeConfig
@@ -353,15 +333,13 @@ class NodeState(Struct, frozen=True):
     inventory: Inventory = Inventory()
     reentry: Reentry = Reentry()
     stop: NodeStop = NodeStop()
-    writers: Mapping[Worker, Writing] = {}
-    probe_s: float = 0.0
     waits_s: float | None = None
     usual_step_s: float = 0.0
     footprint: Footprint = Footprint()
-    update: Update | None = None
     said: frozenset[str] = frozenset()
     told_silent: Mapping[str, float] = {}
     closed: bool = False
+    extras: tuple[Extra[Any], ...] = ()
 
     def with_arrival(self, **changes: Any) -> NodeState:
         return replace(self, arrival=replace(self.arrival, **changes))

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -22,8 +22,8 @@ from msgspec.structs import replace
 
 from resilient.protocol import events as ev
 from resilient.protocol import installed
-from resilient.protocol.messages import Message
-from resilient.protocol.model import Member, Plan, ResumePoint, Update, Worker
+from resilient.protocol.messages import Delivery, Message
+from resilient.protocol.model import Member, Plan, ResumePoint, Worker, workers_by_node
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.liveness import MAX_SMALL_JOB, neighbours
 from resilient_run.decisions.members.placement import is_chosen, show
@@ -115,14 +115,15 @@ class PlanPart(Message, frozen=True, omit_defaults=True):
     Attributes:
         incarnation: the one for which the plan was made; None if the node has no place in it.
         answered: see `Published`.
-        doubted_step, update: those of the archive.
+        doubted_step: that of the archive.
+        announcements: those that are still in force, for a node that has missed them.
     """
 
     plan: NodePlan
     incarnation: int | None = None
     answered: tuple[int, int] = (0, 0)
     doubted_step: int = 0
-    update: Update | None = None
+    announcements: tuple[installed.Effect, ...] = ()
     contacts: tuple[ch.NodeArrived, ...] = ()
 
 
@@ -163,8 +164,7 @@ class Parts(NamedTuple):
 
 
 _Nodes = Mapping[str, ch.NodeArrived]
-_FOR_ALL = (ev.AnnounceUpdate, ev.ExcuseRanks)
-_NEED_CONTACTS = (ev.AnnouncePlan, ev.AnnounceUpdate, ev.RunNodeTest)
+_FOR_ALL = (Delivery.ANNOUNCEMENT, Delivery.SIGNAL)
 
 
 def divide(record: ch.Published | ch.Ordered, nodes: _Nodes) -> Parts:
@@ -182,7 +182,9 @@ def needs_nodes(record: ch.Published | ch.Ordered) -> bool:
     """Return whether the parts of this record have contacts."""
     if isinstance(record, ch.Published):
         return True
-    return any(isinstance(effect, _NEED_CONTACTS) for effect in record.effects)
+    return any(
+        isinstance(effect, ev.AnnouncePlan) or effect.contacts() for effect in record.effects
+    )
 
 
 def _contacts(names: Iterable[str], nodes: _Nodes) -> tuple[ch.NodeArrived, ...]:
@@ -194,16 +196,17 @@ def _contacts(names: Iterable[str], nodes: _Nodes) -> tuple[ch.NodeArrived, ...]
 
 def _divide_plan(record: ch.Published, nodes: _Nodes) -> Parts:
     views, archive = NodePlans(record.plan, nodes), record.archive
-    doubted_step, update = (archive.doubted_step, archive.update) if archive else (0, None)
-    holder = (update.holder,) if update is not None else ()
+    doubted_step = archive.doubted_step if archive else 0
+    announcements = (ev.AnnounceUpdate(archive.update),) if archive and archive.update else ()
+    needed = [name for effect in announcements for name in effect.contacts()]
 
     def part(node: str | None) -> PlanPart:
         plan = views.of(node)
-        contacts = _contacts((*plan.ranked, *plan.watched, *holder), nodes)
+        contacts = _contacts((*plan.ranked, *plan.watched, *needed), nodes)
         if node is None:
-            return PlanPart(plan, None, (0, 0), doubted_step, update, contacts)
+            return PlanPart(plan, None, (0, 0), doubted_step, announcements, contacts)
         incarnation, answered = record.incarnations.get(node), record.answered.get(node, (0, 0))
-        return PlanPart(plan, incarnation, answered, doubted_step, update, contacts)
+        return PlanPart(plan, incarnation, answered, doubted_step, announcements, contacts)
 
     donors = (donor.node for donor, _ in record.plan.donors)
     named = {*record.plan.nodes, *donors, *record.answered, *record.incarnations, *nodes}
@@ -229,7 +232,7 @@ class NodePlans:
         for number, (donor, rank) in enumerate(plan.donors):
             for node in {donor.node, plan.members[rank].slot.node}:
                 self._hand_overs[node].append(DonorEntry(number, donor, rank))
-        self._renewed = _by_node(plan.renewed)
+        self._renewed = workers_by_node(plan.renewed)
         self._common = NodePlan(
             plan.generation,
             plan.world_size,
@@ -296,13 +299,13 @@ def _divide_order(record: ch.Ordered, nodes: _Nodes) -> Parts:
     effects = _effects_by_node(record)
     plans = [effect.plan for effect in record.effects if isinstance(effect, ev.AnnouncePlan)]
     views = NodePlans(plans[-1], nodes) if plans else None
-    for_all = [effect for effect in record.effects if isinstance(effect, _FOR_ALL)]
+    for_all = [effect for effect in record.effects if effect.delivery in _FOR_ALL]
 
     def part(node: str | None) -> OrderPart:
         mine = tuple(effects.get(node or "", for_all))
         plan = views.of(node) if views is not None else None
         names = [*plan.ranked, *plan.watched] if plan is not None else []
-        names += (name for effect in mine for name in _nodes_to_reach(effect))
+        names += (name for effect in mine for name in effect.contacts())
         incarnation = record.incarnations.get(node or "")
         return OrderPart(
             record.term, record.number, mine, incarnation, plan, _contacts(names, nodes)
@@ -319,59 +322,12 @@ def _effects_by_node(record: ch.Ordered) -> dict[str, list[ev.Effect]]:
     for effect in record.effects:
         if isinstance(effect, ev.AnnouncePlan):
             continue
-        shares = dict(shares_of(effect))
+        shares = dict(effect.shares())
         if isinstance(effect, ev.AbortGeneration):  # a node must not enter it any more
             shares = dict.fromkeys(effects, replace(effect, workers=())) | shares
-        elif isinstance(effect, _FOR_ALL):
+        elif effect.delivery in _FOR_ALL:
             shares = dict.fromkeys(effects, effect)
         for node, share in shares.items():
             if node in effects:
                 effects[node].append(share)
     return effects
-
-
-def shares_of(effect: ev.Effect) -> Iterator[tuple[str, ev.Effect]]:
-    """Yield each node that the effect concerns, with its share of the effect."""
-    match effect:
-        case (
-            ev.StartWorker()
-            | ev.KillWorker()
-            | ev.TerminateWorker()
-            | ev.Persist()
-            | ev.ScanCheckpoints()
-        ):
-            yield effect.worker.node, effect
-        case ev.AbortGeneration() | ev.PauseGeneration() | ev.DumpStacks() | ev.Close() | ev.Stop():
-            for node, workers in _by_node(effect.workers).items():
-                yield node, replace(effect, workers=workers)
-        case ev.AnnouncePlan(plan):
-            yield from ((node, effect) for node in plan.nodes)
-        case ev.RunNodeTest():
-            yield from _shares_of_test(effect)
-        case ev.Release(node) | ev.AnswerRelease(asker=node):
-            yield node, effect
-
-
-def _shares_of_test(test: ev.RunNodeTest) -> Iterator[tuple[str, ev.Effect]]:
-    """A node gets its own pairs. It also gets the very first pair, which says who cleans up, and
-    at least one busy node if there is any, which says that the job trains."""
-    pair_of = [{node: pair for pair in pairs for node in pair} for pairs in test.rounds]
-    busy = set(test.busy)
-    for node in sorted(test.nodes):
-        rounds = [[pairs[node]] if node in pairs else [] for pairs in pair_of]
-        rounds[0] = list(dict.fromkeys([*test.rounds[0][:1], *rounds[0]]))
-        share = replace(test, rounds=tuple(map(tuple, rounds)))
-        yield node, replace(share, busy=tuple(sorted(share.nodes & busy)) or test.busy[:1])
-
-
-def _nodes_to_reach(effect: ev.Effect) -> list[str]:
-    if isinstance(effect, ev.RunNodeTest):
-        return sorted(effect.nodes)
-    return [effect.update.holder] if isinstance(effect, ev.AnnounceUpdate) else []
-
-
-def _by_node(workers: Iterable[Worker]) -> dict[str, tuple[Worker, ...]]:
-    found: defaultdict[str, list[Worker]] = defaultdict(list)
-    for worker in workers:
-        found[worker.node].append(worker)
-    return {node: tuple(of_node) for node, of_node in found.items()}

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
+    from resilient_run.decisions.cluster.node_policy import NodePolicy
+    from resilient_run.decisions.cluster.node_state import NodeConfig
     from resilient_run.options import Options
 
 
@@ -16,3 +18,9 @@ def agent_service(options: Options, agent: AgentContext) -> AgentService:
     from resilient_run.ext.machines.agent import MachineService
 
     return MachineService(options, agent)
+
+
+def create_node_policy(config: NodeConfig) -> NodePolicy:
+    from resilient_run.ext.machines.node_policy import HealthPolicy
+
+    return HealthPolicy()

@@ -27,6 +27,7 @@ from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import CannotBegin
 from resilient_run.ext.machines.health.monitor import Health
+from resilient_run.ext.machines.node_policy import NodeHealth
 from resilient_run.ext.machines.node_testing.runner import NodeTests
 from resilient_run.ext.machines.record_access import MachineRecords
 from resilient_run.ext.machines.slow_ranks import SlownessReport
@@ -81,7 +82,7 @@ class MachineService(AgentService):
             has_peers = self._options.rendezvous.has_peers
             agent.fail(CannotBegin(str(error), Outcome.UNFIT) if has_peers else error)
             return
-        if agent.state.arrival.unfit_s is not None:
+        if NodeHealth.of(agent.state).unfit_s is not None:
             agent.say("this node is clean again")
 
     async def _read_record(self) -> None:
@@ -153,7 +154,7 @@ class MachineService(AgentService):
         if not order.busy:
             self.health.free_devices()
         slots = {Slot(options.node, local_rank) for local_rank in range(options.num_slots)}
-        unused = slots if self.health.uses_devices else agent.state.inventory.unfit
+        unused = slots if self.health.uses_devices else NodeHealth.of(agent.state).unfit
         self.node_tests.begin(order, unused, agent.pool.network_variables)
         self.on_nodes_changed()
 

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
+    from resilient_run.decisions.cluster.node_policy import NodePolicy
+    from resilient_run.decisions.cluster.node_state import NodeConfig
     from resilient_run.options import Options
 
 
@@ -18,3 +20,11 @@ def agent_service(options: Options, agent: AgentContext) -> AgentService | None:
     from resilient_run.ext.storage.agent import StorageService
 
     return StorageService(options, agent)
+
+
+def create_node_policy(config: NodeConfig) -> NodePolicy | None:
+    if not config.persists:
+        return None
+    from resilient_run.ext.storage.node_policy import DiskPolicy
+
+    return DiskPolicy()

@@ -141,5 +141,5 @@ class UpdateService(AgentService):
             self._requests.end_with_job()
 
     def add_to_status(self, status: dict[str, Any]) -> None:
-        update = self._agent.state.update
+        update = self._KnownCode.of(agent.state).newest
         status["update"] = update_text(update) if update else ""

@@ -22,6 +22,7 @@ from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.draft import describe_status
 from resilient_run.ext.updates.code_versions import CodeVersions
 from resilient_run.ext.updates.command import UpdateCommand
+from resilient_run.ext.updates.node_policy import KnownCode
 from resilient_run.options import Options
 from resilient_run.rendezvous.tcp.protocol import within
 from resilient_run.report.text import error_message, update_text
@@ -67,16 +68,16 @@ class UpdateRequests:
 
     @property
     def _revision(self) -> int:
-        known = self._state().update
+        known = KnownCode.of(self._state()).newest
         return known.revision if known else 0
 
     def is_switching(self) -> bool:
-        known = self._state().update
+        known = KnownCode.of(self._state()).newest
         return known is not None and known.stage is UpdateStage.SWITCHING
 
     def _check_job(self) -> str:
         """Return the code version of the job. Raise ConfigError if it cannot be updated now."""
-        plan, known = self._state().plans.published, self._state().update
+        plan, known = self._state().plans.published, KnownCode.of(self._state()).newest
         if plan is None or not plan.code:
             raise ConfigError("no train function runs, and a restart would lose the script's steps")
         if self._options.verify_every:
@@ -91,7 +92,7 @@ class UpdateRequests:
         """Return the version on disk. Raise ConfigError unless a spare can run it."""
         old = self._check_job()
         if (new := await self._code.take(old, command.ignored)) == old:
-            if (waiting := self._state().update) is not None and not waiting.is_over:
+            if (waiting := KnownCode.of(self._state()).newest) is not None and not waiting.is_over:
                 return new  # this takes the waiting update back
             raise ConfigError(
                 "no source file of the script has changed on this node. An update does not look at "
@@ -116,7 +117,7 @@ class UpdateRequests:
     async def _request(self, update: Update) -> None:
         """Repeat the request until the leader announces something, and wait for the last reply."""
         while update.token in self._clients:
-            known = self._state().update
+            known = KnownCode.of(self._state()).newest
             if self._revision == update.revision:
                 self._ask(ev.UpdateRequested(update))
             elif known is not None and known.token != update.token:
