@@ -414,6 +414,7 @@ class WorkMeasured(Event, frozen=True):
     """
 
     is_advice = True
+    is_measurement = True
 
     node: str
     generation: int

@@ -29,6 +29,8 @@ class Event(Message, frozen=True):
 
     is_advice: ClassVar[bool] = False
     """Whether it is sent only once. Losing it must change no decision, or its source repeats it."""
+    is_measurement: ClassVar[bool] = False
+    """Whether only an `Analysis` of the leader takes it, so that it is not in the journal."""
 
 
 class Delivery(enum.Enum):

@@ -13,7 +13,6 @@ from resilient_run.agent.service import AgentService
 from resilient_run.agent.stores import Stores
 from resilient_run.decisions.job import failover
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.ext.machines.slow_ranks import SlowRanks
 from resilient_run.options import Options
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.warnings import JobWarnings
@@ -69,13 +68,12 @@ class Leadership:
         assert session is not None and session.lease is not None
         if self._options.rendezvous.has_peers:
             self._say(f"this node leads (term {number})")
-        mode = self._options.slow_ranks
         self.leading = Leading(
             session.rendezvous,
             session.lease,
             number,
             self._options.config,
-            None if mode == "off" else SlowRanks(replaces=mode == "replace"),
+            [analysis for service in self._services for analysis in service.analyses()],
             self._stores,
             on_decision=self._on_decision,
             took_over=self._took_over,

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any
 
 from resilient.errors import (
@@ -31,10 +31,10 @@ from resilient.protocol.model import Config
 from resilient_run.agent.stores import Stores
 from resilient_run.decisions.cluster import leader
 from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster.analysis import Analysis
 from resilient_run.decisions.cluster.contacts import Contacts
 from resilient_run.decisions.job import failover
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.ext.machines.slow_ranks import SlowRanks
 from resilient_run.rendezvous import Lease, LeaseLost, NotLeader, Rendezvous, StoreLost
 
 OnDecision = Callable[[JobState, ev.Event, Decision, float], None]
@@ -50,7 +50,7 @@ class Leading:
     """Leadership of this node, for one term.
 
     Args:
-        slow_ranks: see `leader.initial`.
+        analyses: see `leader.initial`.
         on_decision: takes each decision of the coordinator: the state before, the event, the
             decision and the time.
         took_over: takes the first state of the coordinator, the information from which it was made,
@@ -71,7 +71,7 @@ class Leading:
         lease: Lease,
         term: int,
         config: Config,
-        slow_ranks: SlowRanks | None,
+        analyses: Sequence[Analysis],
         stores: Stores,
         *,
         on_decision: OnDecision,
@@ -85,7 +85,7 @@ class Leading:
         self.rendezvous = rendezvous
         self.lease = lease
         self.term = term
-        self.state = leader.initial(config, lease.node, term, slow_ranks)
+        self.state = leader.initial(config, lease.node, term, analyses)
         self._stores = stores
         self._on_decision, self._took_over = on_decision, took_over
         self._pass_on, self._stopped, self._fail = carry_out, stopped, fail

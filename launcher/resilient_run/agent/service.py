@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from resilient.protocol import events as ev
 from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.decisions.cluster.analysis import Analysis
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.report.copies import NodeCopies
 from resilient_run.workers.hooks import PoolHooks
@@ -83,6 +84,10 @@ class AgentService(PoolHooks):
         function takes the place of the one that the kernel has for the same class.
         """
         return {}
+
+    def analyses(self) -> Iterable[Analysis]:
+        """Return the first state of what this node evaluates in each term in which it leads."""
+        return ()
 
     def questions(self) -> Mapping[str, Callable[..., Awaitable[object]]]:
         """Return the functions that answer other agents, by question. Each takes the topic, if the

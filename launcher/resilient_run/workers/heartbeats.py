@@ -40,7 +40,7 @@ class HeartbeatMonitor:
         see: Callable[[ev.Event], None],
         say: Callable[[str], None],
     ) -> None:
-        self._detector = Detector(limits)
+        self.detector = Detector(limits)
         self._processes, self._see, self._say = processes, see, say
         self._plan: NodePlan | None = None
         self._hung_ranks: set[int] = set()  # the ranks that began a hang in this generation
@@ -49,33 +49,28 @@ class HeartbeatMonitor:
         """Watch the members of a plan, which have been told to enter its generation."""
         self._plan, members = plan, plan.members
         suspects = [member.worker for member in members if member.rank in self._hung_ranks]
-        turn = members[0].rank / plan.world_size if members and plan.num_nodes > 1 else None
         workers = [member.worker for member in members]
         now_s = time.monotonic()
-        self._detector.watch(plan.generation, workers, now_s, suspects=suspects, turn=turn)
+        self.detector.watch(plan.generation, workers, now_s, suspects=suspects)
         self._hung_ranks = set()
 
     def watch_unmanaged(self, plan: NodePlan) -> None:
         """Watch the members of a plan that have not reached a train function."""
         self._plan, workers = plan, [member.worker for member in plan.members]
-        self._detector.watch(plan.generation, workers, time.monotonic(), managed=False)
-
-    def excuse(self, effect: ev.ExcuseRanks) -> None:
-        """Extend the deadline of the ranks, because they wait for a rank that works."""
-        self._detector.excuse(effect.generation)
+        self.detector.watch(plan.generation, workers, time.monotonic(), managed=False)
 
     def stop(self) -> None:
         """Stop watching, because the generation is aborted."""
-        self._detector.stop()
+        self.detector.stop()
 
     def watch_rest_of_script(self) -> None:
         """Note that the workers return from the train function."""
-        self._detector.close(time.monotonic())
+        self.detector.close(time.monotonic())
 
     def poll(self) -> None:
         """Read all pages, and report what is new."""
         pulses = (probe.pulse(process) for process in self._processes.values())
-        findings = self._detector.observe(pulses, time.monotonic())
+        findings = self.detector.observe(pulses, time.monotonic())
         if findings.pace is not None:
             self._see(findings.pace)
         if findings.still is not None:
@@ -84,8 +79,6 @@ class HeartbeatMonitor:
             self._say(_long_work_text(findings.long_work, self._plan))
         if findings.hung is not None:
             self._see(probe.with_stopped(findings.hung, self._processes))
-        if findings.awaited is not None:
-            self._see(findings.awaited)
 
     async def read_stacks(
         self, workers: list[WorkerProcess], plan: NodePlan, timeout_s: float
@@ -116,7 +109,7 @@ class HeartbeatMonitor:
             "generation": plan.generation if plan is not None else -1,
             "world_size": plan.world_size if plan is not None else 0,
             "mesh": plan.mesh_text if plan is not None else "",
-            "usual_step_s": self._detector.usual_step_s,
+            "usual_step_s": self.detector.usual_step_s,
             "states": {member.rank: _state(readings.get(member.rank)) for member in members},
             "spares": sum(process.slot is None for process in self._processes.values()),
             "pids": {rank: process.pid for rank, process in living.items()},

@@ -191,7 +191,6 @@ class WorkerPool:
         """Return the functions for the effects that need only the pool, by their class."""
         return {
             ev.PauseGeneration: self._pause,
-            ev.ExcuseRanks: self.heartbeats.excuse,
             ev.DumpStacks: self._dump_stacks,
             ev.TerminateWorker: lambda order: self.processes.terminate(order.worker, order.signum),
             ev.KillWorker: self._kill,

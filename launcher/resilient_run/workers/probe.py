@@ -40,7 +40,6 @@ def pulse(process: WorkerProcess) -> Pulse:
         ticks=reading.ticks,
         is_stopped=state == diagnostics.STOPPED or lacks_data,
         sight=sight._replace(is_debugged=True) if state == diagnostics.TRACED else sight,
-        service_s=sum(use.waited_s for use in process.page.services().values()),
         has_provisional_step=process.page.has_provisional_step,
     )
 

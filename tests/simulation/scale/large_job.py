@@ -32,6 +32,7 @@ from resilient_run.decisions.cluster import leader
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.state import JobState
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
+from resilient_run.ext.machines.slowness import SlownessAnalysis, slow_ranks_of
 
 NUM_SLOTS, NUM_STANDBY, RACK_NODES = 8, 20, 18
 COPY_EVERY = 10
@@ -79,7 +80,7 @@ class LargeJob:
         config = Config(
             min_nodes=num_nodes // 2, max_nodes=num_nodes, makes_copies=True, persists=True
         )
-        self.state = leader.initial(config, self.names[0], 1, SlowRanks())
+        self.state = leader.initial(config, self.names[0], 1, [SlownessAnalysis(SlowRanks())])
         self.spent, self.now_s, self.step, self.num_states = 0.0, 0.0, 0, 0
         self.records: list[leader.Record] = []
         self.findings: list[SlownessReport] = []
@@ -124,7 +125,7 @@ class LargeJob:
                 for node in plan.nodes
             }
         )
-        while self.state.slow_ranks is not None and self.state.slow_ranks.unread:
+        while (ranks := slow_ranks_of(self.state)) is not None and ranks.unread:
             assert self._wake_s is not None
             self.now_s = self._wake_s
             self._feed(ev.TimePassed())
@@ -172,7 +173,9 @@ class LargeJob:
             step = self.step if known.status is Status.RESTORED else 0
             report = WorkerReport(worker, known.status, known.slot, known.generation, step)
             workers[worker.node].append(report)
-        self.state = leader.initial(job.config, self.names[1], term, SlowRanks())
+        self.state = leader.initial(
+            job.config, self.names[1], term, [SlownessAnalysis(SlowRanks())]
+        )
         self._arrive(workers)
         plans = (index for index, one in enumerate(self.records) if isinstance(one, ch.Published))
         self._feed(leader.ChangeBatch(tuple(self.records[max(plans) :])))

@@ -23,6 +23,7 @@ from resilient_run.decisions.cluster.job_store import Lease, LeaseLost, NameTake
 from resilient_run.decisions.cluster.node_state import NodeConfig
 from resilient_run.decisions.cluster.parts import NodePlan, Parts
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
+from resilient_run.ext.machines.slowness import SlownessAnalysis
 from tests.simulation.world.link import SimulatedWatch, call
 from tests.simulation.world.peers import SimulatedPeers
 from tests.simulation.world.processes import Process, SimulatedCopy
@@ -562,7 +563,9 @@ class SimulatedAgent:
         self.note(f"leads, term {term}")
         self._led_term = term
         config = self.cluster.settings.config
-        self.leader = leader.initial(config, self.name, term, SlowRanks(replaces=config.replace))
+        self.leader = leader.initial(
+            config, self.name, term, [SlownessAnalysis(SlowRanks(replaces=config.replace))]
+        )
         self.leader_watch = SimulatedWatch(self, self._on_leader_changes, self._on_compacted, True)
         self.peers.led = Contacts()
         self.cluster.on_failover(self)

@@ -9,6 +9,7 @@ import pytest
 from resilient.protocol.model import Worker
 from resilient_run.decisions.cluster import hang_detector as d
 from resilient_run.decisions.faults import stalls
+from resilient_run.ext.services.excuses import Excuses
 
 A, B = Worker("n0", 0), Worker("n0", 1)
 POLL_S = 0.1
@@ -29,6 +30,8 @@ class Bench:
         self.waiting: tuple[Worker, ...] = ()  # they are in one wait since their last progress
         self.debugged: tuple[Worker, ...] = ()
         self.num_requests = 0  # for an excuse
+        self.excuses = Excuses(self.detector, 0, None)
+        self.waited_s = dict.fromkeys(workers, 0.0)  # for services
         self.detector.watch(0, workers, self.now_s, managed=managed)
 
     def set(self, worker: Worker, **changes: object) -> None:
@@ -48,7 +51,7 @@ class Bench:
         found = self.detector.observe(map(self._watched, self.pulses.values()), self.now_s)
         self.stills += [(self.now_s, found.still)] if found.still else []
         self.long_works += [found.long_work] if found.long_work else []
-        self.num_requests += found.awaited is not None
+        self.num_requests += self.excuses.observe(self.waited_s) is not None
         if found.pace:
             self.paces.append(found.pace.usual_step_s)
         return found.hung
@@ -542,7 +545,7 @@ class TestUnmodified:
 
 def training_node(turn: float | None) -> Bench:
     bench = Bench(A, B, hang_timeout_s=10.0)
-    bench.detector.watch(0, (A, B), bench.now_s, turn=turn)
+    bench.excuses = Excuses(bench.detector, 0, turn)
     bench.enter(A, B)
     bench.train(A, B, num_steps=3, step_s=0.2)
     return bench
@@ -550,7 +553,7 @@ def training_node(turn: float | None) -> Bench:
 
 def wait_for_service(bench: Bench) -> d.WorkersHung | None:
     """Let worker A wait for one poll."""
-    bench.pulses[A] = replace(bench.pulses[A], service_s=bench.pulses[A].service_s + POLL_S)
+    bench.waited_s[A] += POLL_S
     return bench.wait(POLL_S)
 
 
@@ -560,7 +563,7 @@ def test_a_wait_for_a_service_excuses_all_nodes_and_only_the_first_one_asks() ->
         num_before = first.num_requests
         assert not (wait_for_service(first) or wait_for_service(second) or third.wait(POLL_S))
         for node in nodes if first.num_requests > num_before else ():
-            node.detector.excuse(0)
+            node.excuses.excuse(0)
     assert [node.num_requests for node in nodes] == [14, 0, 0]
     assert all(node.wait(10.5) for node in nodes), "a hang after the wait is found"
     assert first.num_requests > 16, "a request without an answer is repeated"

@@ -502,6 +502,7 @@ def test_the_end_of_its_own_lease_in_the_stream_is_its_end() -> None:
 
 def test_an_inventory_has_what_is_on_disk_and_whether_the_script_is_managed() -> None:
     agent = Agent(ends_s=1e6)
+    agent.state = replace(agent.state, config=replace(CONFIG, persists=True))
     agent.tell(ordered(ev.StartWorker(W0, Slot("n0", 0))))
     first = inventory(agent.tell(nm.Changed(ch.LeaderChanged("n1", 1)))[-1])
     assert (first.persisted_step, first.managed) == (None, False)

@@ -13,11 +13,6 @@ Nothing hangs while a rank is in a debugger. Where only the runtime makes a rank
 at least for the default of torch. The leader decides about the preamble (job/late_workers.py), so a
 node only reports which of its workers are stopped or debugged there.
 
-A wait for a service (`job.wait`) counts as progress of all ranks that no signal has stopped,
-because any of them may wait for this one. A node sees the waits of its own ranks. If such a step
-takes long, the node asks the leader to *excuse* the ranks of all nodes. The nodes ask one after the
-other, so the answer to the first one usually makes the other requests unnecessary.
-
 Only time that the agent has *observed* counts against a worker. Between two observations, at most
 `QUANTUM_S` is added to the time without progress of each worker, however long the pause was. So if
 the agent itself was suspended or got no CPU time, all deadlines move by this time, and a pause of
@@ -57,7 +52,7 @@ from statistics import median
 from typing import NamedTuple
 
 from resilient.protocol.activity import QUANTUM_S, Activity, Sight
-from resilient.protocol.events import PaceMeasured, ServiceAwaited, WorkersHung, WorkersStill
+from resilient.protocol.events import PaceMeasured, WorkersHung, WorkersStill
 from resilient.protocol.model import START_S, TORCH_TIMEOUT_S, Worker
 
 USUAL_STEPS = 20.0  # the learned timeout is this many times the usual step time
@@ -70,7 +65,6 @@ PACE_FACTOR = 2.0  # report the step time if it has changed by more than this fa
 FIRST_STEP_S = 300.0
 REPEAT_S = FLOOR_S / 3  # the time between two reports of the same WorkersStill
 STALE_S = 5.0  # a sight of this age says nothing about a wait, because the GIL was held since
-EXCUSE_AFTER = 0.2  # the part of the shortest limit after which the first node asks for an excuse
 EPSILON_S = 1e-9
 
 
@@ -114,7 +108,6 @@ class Pulse:
         section, section_timeout_s: the current section, and its own limit; 0 if there is none.
         ticks: number of optimizer steps of an unmodified script.
         is_stopped: a signal has stopped the process, or a data worker for which it waits.
-        service_s: all time that it has waited for services.
         has_provisional_step: its script is one step further than `step` says.
     """
 
@@ -129,7 +122,6 @@ class Pulse:
     ticks: int = 0
     is_stopped: bool = False
     sight: Sight = _UNSEEN
-    service_s: float = 0.0
     has_provisional_step: bool = False
 
 
@@ -150,7 +142,6 @@ class Findings(NamedTuple):
     pace: PaceMeasured | None = None
     still: WorkersStill | None = None
     long_work: LongWork | None = None
-    awaited: ServiceAwaited | None = None
 
 
 @dataclass
@@ -199,6 +190,11 @@ class Detector:
     generation.
 
     The findings depend only on the arguments of the calls, and not on a clock.
+
+    Attributes:
+        generation: the one that is watched, or -1.
+        observed_s: the observed time so far.
+        shortest_limit_s: the shortest limit that a rank may have, outside of sections.
     """
 
     def __init__(self, limits: Limits) -> None:
@@ -211,12 +207,12 @@ class Detector:
         self._members: frozenset[Worker] = frozenset()
         self._suspects: frozenset[Worker] = frozenset()
         self._longest_start_s = 0.0  # from the start of a generation to its first commit
-        self._generation = -1
+        self.generation = -1
         self._managed = True
         self._closing = False
         self._started_s = 0.0
         self._watched: dict[Worker, _Watched] = {}
-        self._observed_s = 0.0  # observed time so far
+        self.observed_s = 0.0
         self._last_s: float | None = None
         self._recent: deque[float] = deque(maxlen=NUM_RECENT)
         self._longest = [0.0, 0.0]  # the longest step of the current period, and of the last one
@@ -226,10 +222,7 @@ class Detector:
         self._stopped_at_s: dict[Worker, float] = {}  # in the preamble, in observed time
         self._reported_still: tuple[object, float] = None, 0.0  # which workers, and when
         self._longest_work_s = 0.0  # the longest work that was reported to the user
-        self._shortest_s = min(shortest, FLOOR_S)  # of the limits that a rank may have
-        self._turn: float | None = None
-        self._awaited_step: int | None = None  # of the newest wait that has no excuse yet
-        self._quiet_since_s = 0.0  # the last commit or excuse, in observed time
+        self.shortest_limit_s = min(shortest, FLOOR_S)
 
     # ------------------------------------------------------------ what is watched
 
@@ -241,7 +234,6 @@ class Detector:
         *,
         managed: bool = True,
         suspects: Iterable[Worker] = (),
-        turn: float | None = None,
     ) -> None:
         """Watch these workers from now on. They were told to enter this generation, or to start an
         unmodified script.
@@ -249,10 +241,8 @@ class Detector:
         Args:
             managed: the script is a managed script.
             suspects: the workers whose ranks began a hang in the last generation.
-            turn: the place of this node among all, from 0 to 1. None: there is no other node.
         """
-        self._turn, self._awaited_step, self._quiet_since_s = turn, None, self._observed_s
-        self._generation = generation
+        self.generation = generation
         self._members, self._suspects = frozenset(workers), frozenset(suspects)
         self._managed = managed
         self._closing = False
@@ -276,18 +266,19 @@ class Detector:
         self._members = frozenset()
         self._watched = {}
 
-    def excuse(self, generation: int) -> None:
-        """Carry out `ExcuseRanks`."""
-        if generation == self._generation:
-            self._count_as_progress()
-            self._awaited_step, self._quiet_since_s = None, self._observed_s
-
-    def _count_as_progress(self) -> None:
+    def count_as_progress(self) -> None:
+        """Begin the time without progress anew for all workers that no signal has stopped, because
+        they may wait for something that works."""
         for known in self._watched.values():
             if not known.pulse.is_stopped:
-                known.moved_at_s = self._observed_s
+                known.moved_at_s = self.observed_s
 
     # ------------------------------------------------------------ what is known
+
+    @property
+    def pulses(self) -> list[Pulse]:
+        """The newest reading of each watched worker."""
+        return [known.pulse for known in self._watched.values()]
 
     @property
     def usual_step_s(self) -> float | None:
@@ -316,11 +307,10 @@ class Detector:
                 of two.
             still: the workers that stand still. They are reported again every `REPEAT_S`.
             long_work: work that takes twice as long as any that was reported before.
-            awaited: the request for an excuse.
         """
         gap_s = 0.0 if self._last_s is None else max(0.0, now_s - self._last_s)
         counted_s = min(gap_s, self._quantum_s)
-        self._observed_s += counted_s
+        self.observed_s += counted_s
         self._last_s = now_s
         self._turn_period(now_s)
         if gap_s > counted_s:
@@ -334,36 +324,22 @@ class Detector:
             self._take(pulse, now_s, counted_s)
         if not self._members.isdisjoint(debugged):
             for known in self._watched.values():
-                known.moved_at_s, known.is_unusual = self._observed_s, True
+                known.moved_at_s, known.is_unusual = self.observed_s, True
         cases = [case for pulse in members if (case := self._case(pulse, now_s))]
         still = self._still(cases, debugged, self._stopped_in_preamble(pulses), now_s)
-        hung, awaited = self._verdict(cases, now_s), self._ask_for_excuse(members)
-        return Findings(hung, self._pace(), still, self._long_work(cases), awaited)
-
-    def _ask_for_excuse(self, members: list[Pulse]) -> ServiceAwaited | None:
-        if self._awaited_step is None or self._turn is None or not members:
-            return None
-        if min(pulse.step for pulse in members) > self._awaited_step + 1:
-            return None  # every rank of the job has made progress since that wait
-        limit_s = min(self._shortest_s, *(pulse.section_timeout_s or inf for pulse in members))
-        first_s = EXCUSE_AFTER * limit_s
-        # The first node gets a lead, in which the answer can arrive.
-        after_s = first_s * (1.5 + self._turn / 2) if self._turn else first_s
-        if self._observed_s < self._quiet_since_s + after_s:
-            return None
-        self._quiet_since_s = self._observed_s - after_s + first_s  # the request may be lost
-        return ServiceAwaited(self._generation)
+        hung = self._verdict(cases, now_s)
+        return Findings(hung, self._pace(), still, self._long_work(cases))
 
     def _stopped_in_preamble(self, pulses: list[Pulse]) -> tuple[Worker, ...]:
         """Return the workers that have been stopped in their preamble for the learned time."""
         self._stopped_at_s = {
-            pulse.worker: self._stopped_at_s.get(pulse.worker, self._observed_s)
+            pulse.worker: self._stopped_at_s.get(pulse.worker, self.observed_s)
             for pulse in pulses
             if pulse.is_stopped and pulse.activity is Activity.STARTING and not pulse.ticks
         }
         if not self._stopped_at_s or self.limits.is_off:
             return ()
-        latest_s = self._observed_s - self.step_timeout_s
+        latest_s = self.observed_s - self.step_timeout_s
         return tuple(worker for worker, at_s in self._stopped_at_s.items() if at_s <= latest_s)
 
     def _take(self, pulse: Pulse, now_s: float, counted_s: float) -> None:
@@ -371,19 +347,15 @@ class Detector:
         took."""
         known = self._watched.get(pulse.worker)
         if known is None:
-            self._watched[pulse.worker] = _Watched(pulse, self._observed_s)
+            self._watched[pulse.worker] = _Watched(pulse, self.observed_s)
             return
         before = known.pulse
         if _moved(before, pulse):
             # Convert the time of this progress to observed time. It was after the last observation.
-            known.moved_at_s = self._observed_s - min(counted_s, max(0.0, now_s - pulse.progress_s))
+            known.moved_at_s = self.observed_s - min(counted_s, max(0.0, now_s - pulse.progress_s))
         if pulse.commit_s != before.commit_s or pulse.ticks != before.ticks:
             self._measure(known, pulse)
             known.is_unusual = False
-            self._quiet_since_s = self._observed_s
-        if pulse.service_s != before.service_s:
-            self._count_as_progress()
-            self._awaited_step = pulse.step
         known.is_unusual |= pulse.activity is Activity.SECTION
         known.pulse = pulse
 
@@ -395,9 +367,9 @@ class Detector:
                 took_s = pulse.progress_s - before.progress_s
                 self._learn(took_s / (pulse.ticks - before.ticks), took_s)
             return
-        if pulse.generation != self._generation or pulse.commit_s <= before.commit_s:
+        if pulse.generation != self.generation or pulse.commit_s <= before.commit_s:
             return
-        if before.generation == self._generation and self._has_stepped(before):
+        if before.generation == self.generation and self._has_stepped(before):
             if not known.is_unusual:
                 took_s = pulse.commit_s - before.commit_s
                 self._learn(took_s / max(1, pulse.step - before.step), took_s)
@@ -428,12 +400,12 @@ class Detector:
 
     def _has_stepped(self, pulse: Pulse) -> bool:
         """Return whether the worker has committed a step in this generation."""
-        return pulse.generation == self._generation and pulse.commit_s >= self._started_s
+        return pulse.generation == self.generation and pulse.commit_s >= self._started_s
 
     def _case(self, pulse: Pulse, now_s: float) -> _Case | None:
         """Return the time that this worker has made no progress, and its limit. Return None if the
         worker is not watched."""
-        stall_s = self._observed_s - self._watched[pulse.worker].moved_at_s
+        stall_s = self.observed_s - self._watched[pulse.worker].moved_at_s
         if (case := self._with_set_limit(pulse, stall_s)) is None:
             return None
         if self.limits.is_off:
@@ -473,7 +445,7 @@ class Detector:
         is_done = pulse.activity in (Activity.FINISHED, Activity.PERSISTING)
         if self._closing:
             return _Case(pulse, stall_s, self._first_step_s, False) if is_done else None
-        entered = pulse.generation == self._generation
+        entered = pulse.generation == self.generation
         if entered and is_done:
             return None
         if entered and pulse.activity is Activity.SECTION and pulse.section_timeout_s:
@@ -484,7 +456,7 @@ class Detector:
 
     def _with_first_limit(self, pulse: Pulse, stall_s: float) -> _Case:
         """Return the case of a worker that has not committed a step in this generation."""
-        hang_s, entered = self.limits.hang_timeout_s, pulse.generation == self._generation
+        hang_s, entered = self.limits.hang_timeout_s, pulse.generation == self.generation
         limit_s = max(self._first_step_s, self.step_timeout_s)
         if not entered and pulse.activity is not Activity.STARTING:
             return _Case(pulse, stall_s, limit_s, True)  # it only has to read its order
@@ -509,16 +481,16 @@ class Detector:
         # Report all of them together, so that the coordinator sees the whole hang at once.
         hung = [c for c in cases if c.stall_s >= min(c.limit_s, min(x.limit_s for x in late)) / 2]
         for case in hung:
-            self._watched[case.pulse.worker].moved_at_s = self._observed_s
+            self._watched[case.pulse.worker].moved_at_s = self.observed_s
         self._suspected = True
         # The last progress of a spare may be hours before the generation that needs it.
         began_s = max(self._started_s, min(c.pulse.progress_s for c in hung))
         return WorkersHung(
-            generation=self._generation,
+            generation=self.generation,
             workers=tuple(c.pulse.worker for c in hung),
             step=min(c.pulse.step for c in hung),
             age_s=now_s - began_s,
-            note="; ".join(_describe(c, self._generation) for c in hung),
+            note="; ".join(_describe(c, self.generation) for c in hung),
         )
 
     def _still(
@@ -542,7 +514,7 @@ class Detector:
         self._suspected |= bool(workers)
         step = min((case.pulse.step for case in waiting), default=0)
         age_s = min((case.waited_s for case in waiting), default=0.0)
-        return WorkersStill(self._generation, workers, step, age_s, debugged, stopped)
+        return WorkersStill(self.generation, workers, step, age_s, debugged, stopped)
 
     def _long_work(self, cases: list[_Case]) -> LongWork | None:
         working = [case for case in cases if case.waited_s < case.learned_s / 2 <= case.stall_s]
@@ -550,7 +522,9 @@ class Detector:
             if case.stall_s >= max(case.learned_s, 2 * self._longest_work_s):
                 self._longest_work_s, sight = case.stall_s, case.pulse.sight
                 there = (
-                    its.pulse.worker for its in working if its.pulse.sight.place == sight.place
+                    other.pulse.worker
+                    for other in working
+                    if other.pulse.sight.place == sight.place
                 )
                 return LongWork(tuple(there), case.pulse.step, case.stall_s, sight)
         return None

@@ -24,7 +24,7 @@ for each rank is done once for each plan, or on a timer.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from msgspec import Struct
@@ -36,10 +36,9 @@ from resilient.protocol.model import Config, Outcome, Plan, Update, WaitKind, Wo
 from resilient.protocol.ranks import from_ranks, spans
 from resilient.protocol.resume_point import groups_of
 from resilient_run.decisions.cluster import log as ch
+from resilient_run.decisions.cluster.analysis import Analysis, AnalysisNews
 from resilient_run.decisions.job import coordinator, failover
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks, compare
-from resilient_run.ext.machines.slowdowns import PaceWatch, watch
 
 Record = ch.Published | ch.Ordered | ch.Closed
 
@@ -75,8 +74,7 @@ class LeaderState(Struct, frozen=True):
     """Everything that a leader remembers between two events.
 
     Attributes:
-        slow_ranks: what the comparison of the ranks remembers. None: ranks are not compared.
-        pace: what the comparison of the job with its own past remembers.
+        analyses: those of the extensions, which take the measurements of the nodes.
         nodes: the nodes that have a lease.
         dead: nodes of the last plan whose processes are known to be gone, with their incarnation.
         leads: the changes have confirmed the election.
@@ -106,8 +104,7 @@ class LeaderState(Struct, frozen=True):
     config: Config
     node: str
     term: int
-    slow_ranks: SlowRanks | None = None
-    pace: PaceWatch = PaceWatch()
+    analyses: tuple[Analysis, ...] = ()
     nodes: Mapping[str, Known] = {}
     dead: Mapping[str, int] = {}
     leads: bool = False
@@ -184,7 +181,7 @@ class Stopped(Struct, frozen=True):
     """This agent does not lead any more. Its later decisions have no effect."""
 
 
-LeaderEffect = Write | ev.OpenStore | SlownessReport | ev.NodesSilent | Stopped
+LeaderEffect = Write | ev.OpenStore | AnalysisNews | ev.NodesSilent | Stopped
 
 
 class LeaderDecision(NamedTuple):
@@ -204,16 +201,14 @@ class LeaderDecision(NamedTuple):
     took_over: tuple[JobState, failover.FailoverInputs] | None = None
 
 
-def initial(
-    config: Config, node: str, term: int, slow_ranks: SlowRanks | None = None
-) -> LeaderState:
+def initial(config: Config, node: str, term: int, analyses: Sequence[Analysis] = ()) -> LeaderState:
     """Return the state of a new leader, which must then read all changes from the first one on.
 
     Args:
-        slow_ranks: the first state of the comparison of the ranks. None: they are not compared.
+        analyses: the first state of each.
     """
     config.check()
-    return LeaderState(config, node, term, slow_ranks)
+    return LeaderState(config, node, term, tuple(analyses))
 
 
 def step(state: LeaderState, event: LeaderEvent, now_s: float) -> LeaderDecision:
@@ -230,7 +225,7 @@ def step(state: LeaderState, event: LeaderEvent, now_s: float) -> LeaderDecision
         if not turn.state.stopped:
             _HANDLERS[type(change)](turn, change)
     turn.flush()
-    _compare_ranks_if_due(turn)
+    _evaluate_if_due(turn)
     if turn.state.has_echo:
         _time_passed(turn, ev.TimePassed())
     _take_over_if_due(turn)
@@ -432,8 +427,8 @@ class _Turn:
         if state.stopped:
             return LeaderDecision(state, (Stopped(),), None, (), "does not lead any more")
         wake_s = None if state.queue or state.echo else state.wake_s
-        compare_s = state.slow_ranks.due_s if state.slow_ranks is not None else None
-        every = (wake_s, state.retry_s, state.listen_until_s, compare_s, state.pace.due_s)
+        due_s = (analysis.due_s for analysis in state.analyses)
+        every = (wake_s, state.retry_s, state.listen_until_s, *due_s)
         times = [max(time, self.now_s + 0.001) for time in every if time is not None]
         reason = "; ".join(decision.reason for _, decision in self.decisions) or "noted"
         return LeaderDecision(
@@ -548,38 +543,34 @@ def _reported(turn: _Turn, change: ch.Reported) -> None:
                 turn.forget_backlog(change.node)
     elif isinstance(change.event, ev.NodesSilent):
         turn.effects.append(change.event)  # the agent finds out by its own pings
-    elif isinstance(change.event, ev.WorkMeasured):
-        if turn.state.slow_ranks is not None and turn.state.job is not None:
-            turn.set(slow_ranks=turn.state.slow_ranks.with_summary(change.event))
+    elif change.event.is_measurement:
+        if turn.state.job is not None:
+            turn.set(analyses=tuple(_with_measurement(turn.state.analyses, change.event)))
     elif turn.state.job is None or known.joined is None:
         turn.keep(change)
     else:
         turn.tell(change.event, change)
 
 
-def _compare_ranks_if_due(turn: _Turn) -> None:
-    """Tell the coordinator that ranks or the whole job have become slow. It never gets the
-    measurements, which would fill the journal."""
-    job, known, now_s = turn.state.job, turn.state.slow_ranks, turn.now_s
-    if known is None or job is None:
-        return
-    has_summaries, due_s = known.due_s is not None and now_s >= known.due_s, turn.state.pace.due_s
-    if not has_summaries and (due_s is None or now_s < due_s):
-        return
-    known, findings = compare(known, job, now_s) if has_summaries else (known, [])
-    pace, news = watch(turn.state.pace, known, job, now_s)
-    turn.set(slow_ranks=known, pace=pace)
-    if news.line:
-        turn.effects.append(SlownessReport((), news.line))
-    for event in news.events:  # first, because a remedy ends the generation
-        turn.tell(event)
-    for finding in findings:
-        turn.effects.append(finding)
-        if (worker := finding.slowest) is not None:
-            verdict = finding.text, finding.remedy, finding.has_followed
-            turn.tell(ev.WorkerSlow(worker, known.generation, *verdict))
-        if finding.exclude is not None:
-            turn.tell(ev.HealthCheckFailed(finding.exclude, "it is slow with a new process, too"))
+def _with_measurement(analyses: Iterable[Analysis], event: ev.Event) -> Iterator[Analysis]:
+    for analysis in analyses:
+        yield analysis.with_measurement(event) if isinstance(event, analysis.takes) else analysis
+
+
+def _evaluate_if_due(turn: _Turn) -> None:
+    """Tell the coordinator and the agent what the analyses conclude."""
+    for index, analysis in enumerate(turn.state.analyses):
+        job, due_s = turn.state.job, analysis.due_s
+        if job is None or due_s is None or turn.now_s < due_s:
+            continue
+        analyses = list(turn.state.analyses)
+        analyses[index], results = analysis.evaluate(job, turn.now_s)
+        turn.set(analyses=tuple(analyses))
+        for result in results:
+            if isinstance(result, AnalysisNews):
+                turn.effects.append(result)
+            else:
+                turn.tell(result)
 
 
 def _job_closed(turn: _Turn, change: ch.Closed) -> None:

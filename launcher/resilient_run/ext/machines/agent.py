@@ -24,13 +24,15 @@ from resilient.protocol.model import (
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentService, Handlers, Preparation
 from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.decisions.cluster.analysis import Analysis
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import CannotBegin
 from resilient_run.ext.machines.health.monitor import Health
 from resilient_run.ext.machines.node_policy import NodeHealth
 from resilient_run.ext.machines.node_testing.runner import NodeTests
 from resilient_run.ext.machines.record_access import MachineRecords
-from resilient_run.ext.machines.slow_ranks import SlownessReport
+from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
+from resilient_run.ext.machines.slowness import SlownessAnalysis, slow_ranks_of
 from resilient_run.ext.machines.work import WorkMeter
 from resilient_run.options import Options
 from resilient_run.report.journal import StepSeen
@@ -179,7 +181,7 @@ class MachineService(AgentService):
         leadership = self._agent.leadership
         if leadership.leading is None or (job := leadership.job) is None:
             return
-        known = leadership.leading.state.slow_ranks
+        known = slow_ranks_of(leadership.leading.state)
         is_running = job.phase is Phase.RUNNING and not self._agent.pump.is_done
         if (
             is_running
@@ -192,9 +194,13 @@ class MachineService(AgentService):
                 seen = StepSeen(known.generation, known.step, None)
                 self._agent.journal.add_step_if_due(time.monotonic(), seen)
 
+    def analyses(self) -> list[Analysis]:
+        mode = self._options.slow_ranks
+        return [] if mode == "off" else [SlownessAnalysis(SlowRanks(replaces=mode == "replace"))]
+
     def _tell_slow(self, finding: SlownessReport) -> None:
         agent, leading = self._agent, self._agent.leadership.leading
-        known = leading.state.slow_ranks if leading else None
+        known = slow_ranks_of(leading.state) if leading else None
         step = max(agent.heartbeats.newest_step, known.step if known else 0)  # it may have no rank
         agent.say(f"step {step}: {finding.text}")
 

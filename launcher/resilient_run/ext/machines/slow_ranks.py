@@ -32,6 +32,7 @@ from msgspec.structs import astuple, replace
 from resilient.protocol.events import RankWork, WorkMeasured
 from resilient.protocol.model import Phase, Plan, Remedy, Slot, Worker
 from resilient.protocol.ranks import describe, from_ranks
+from resilient_run.decisions.cluster.analysis import AnalysisNews
 from resilient_run.decisions.members.standby import standby_nodes
 from resilient_run.decisions.state import JobState
 
@@ -198,7 +199,7 @@ def _watched_s(work: RankWork) -> tuple[float, ...]:
 # ---------------------------------------------------------------- the comparison
 
 
-class SlownessReport(NamedTuple):
+class SlownessReport(AnalysisNews, frozen=True):
     """Ranks of a node that have become slow or normal again, or the ranks of an uneven stage.
 
     Attributes:
@@ -471,7 +472,7 @@ def _relieve(
     report = SlownessReport(tuple(sorted(ranks)), text, member.worker, remedy)
     known = replace(known, slow={**known.slow, **dict.fromkeys(ranks, plan.generation)})
     if _has_followed(known, member.rank, plan):
-        return known, report._replace(has_followed=True)
+        return known, replace(report, has_followed=True)
     if remedy is not None:
         moved = ranks if remedy is Remedy.OTHER_NODE else ranks[:1]
         new = {rank: Attempt(remedy, plan.members[rank].worker, now_s) for rank in moved}
@@ -486,7 +487,7 @@ def _relieve(
         slow=_without(known.slow, [member.rank]),
         attempts=_without(known.attempts, [member.rank]),
     )
-    return known, report._replace(exclude=member.slot)
+    return known, replace(report, exclude=member.slot)
 
 
 def _notes(known: SlowRanks, ranks: Sequence[int], remedy: Remedy | None, plan: Plan) -> list[str]:

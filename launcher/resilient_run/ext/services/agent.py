@@ -16,8 +16,9 @@ from resilient.protocol.model import (
 from resilient.protocol.startup import WorkerSettings
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.host import AgentHost
-from resilient_run.agent.service import AgentResult, AgentService
+from resilient_run.agent.service import AgentResult, AgentService, Handlers
 from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.ext.services.excuses import Excuses
 from resilient_run.ext.services.usage import NodeServices
 from resilient_run.options import Options
 from resilient_run.workers.process import WorkerProcess
@@ -36,6 +37,7 @@ class ExternalServices(AgentService):
         earlier = self._restarts()
         self._usage = NodeServices(options.node, lambda: self._restarts() - earlier)
         self._has_outcome = False
+        self._excuses: Excuses | None = None
 
     def _restarts(self) -> Counter[str]:
         return self._supervisor.restarts if self._supervisor else Counter()
@@ -50,10 +52,20 @@ class ExternalServices(AgentService):
         if self._supervisor is not None:
             self._supervisor.start(self._agent.run_directory)
 
+    def effects(self) -> Handlers:
+        return {ev.ExcuseRanks: self._excuse}
+
+    def _excuse(self, effect: ev.ExcuseRanks) -> None:
+        if self._excuses is not None:
+            self._excuses.excuse(effect.generation)
+
     def on_effect(self, effect: object) -> None:
-        if isinstance(effect, nm.EnterGeneration) and self._supervisor is not None:
-            own = effect.plan.own
-            self._supervisor.enter(own.node_rank if own else None, effect.plan.num_nodes)
+        if isinstance(effect, nm.EnterGeneration):
+            plan, own = effect.plan, effect.plan.own
+            turn = own.members[0].rank / plan.world_size if own and plan.num_nodes > 1 else None
+            self._excuses = Excuses(self._agent.heartbeats.detector, plan.generation, turn)
+            if self._supervisor is not None:
+                self._supervisor.enter(own.node_rank if own else None, plan.num_nodes)
         elif isinstance(effect, ev.Close | ev.Stop):
             # Report the final sums, while the leader still waits for the workers to end.
             self._has_outcome = True
@@ -82,11 +94,20 @@ class ExternalServices(AgentService):
             return
         living = agent.heartbeats.living_ranks()
         self._count(living.values())
+        self._ask_for_excuse(living.values())
         waits = {rank: process.page.service_wait() for rank, process in living.items()}
         for line in self._usage.note_waits({rank: wait for rank, wait in waits.items() if wait}):
             agent.say(f"step {agent.heartbeats.newest_step}: {line}")
         if used := self._usage.take_if_due(plan, plan.members[0].rank, time.monotonic()):
             agent.pump.see(used)
+
+    def _ask_for_excuse(self, ranks: Iterable[WorkerProcess]) -> None:
+        waited_s = {
+            process.worker: sum(use.waited_s for use in process.page.services().values())
+            for process in ranks
+        }
+        if self._excuses is not None and (request := self._excuses.observe(waited_s)):
+            self._agent.pump.see(request)
 
     def add_to_status(self, status: dict[str, Any]) -> None:
         status["services"] = {name: use._asdict() for name, use in self._usage.uses.items()}

@@ -23,6 +23,7 @@ from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.parts import PlanPart
 from resilient_run.ext.updates import code_versions
 from resilient_run.ext.updates.command import UpdateCommand
+from resilient_run.ext.updates.node_policy import KnownCode
 from resilient_run.options import Options
 from resilient_run.report.text import update_text
 from resilient_run.workers.starter import failed_start
@@ -141,5 +142,5 @@ class UpdateService(AgentService):
             self._requests.end_with_job()
 
     def add_to_status(self, status: dict[str, Any]) -> None:
-        update = self._KnownCode.of(agent.state).newest
+        update = KnownCode.of(self._agent.state).newest
         status["update"] = update_text(update) if update else ""
