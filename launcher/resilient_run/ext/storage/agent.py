@@ -17,8 +17,8 @@ from resilient.protocol.model import (
 from resilient.protocol.startup import WorkerSettings
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentResult, AgentService, Handlers, Preparation
-from resilient_run.decisions.cluster import node
 from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.decisions.cluster import node_rules
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import SUCCESSFUL, exit_code
 from resilient_run.ext.storage import access
@@ -99,7 +99,10 @@ class StorageService(AgentService):
     def on_decision(self, event: nm.NodeEvent, now_s: float) -> None:
         """Keep the workers from writing while this node may have lost its lease."""
         state = self._agent.state
-        if not state.closed and (allowed := node.may_enter(state, now_s)) != self._may_persist:
+        if (
+            not state.closed
+            and (allowed := node_rules.may_enter(state, now_s)) != self._may_persist
+        ):
             self._may_persist = allowed
             for process in self._agent.processes.values():
                 process.send(wire.MayPersist(allowed))
