@@ -333,7 +333,7 @@ class TrainCall:
         if is_stopped or self.context.client.deferred_exit is not None:
             self.stopping.stop_if_due()
         steps.check()
-        protected.context.probation_end = 0  # the leader decides about this result
+        protected.context.first_public_step = 0  # the leader decides about this result
 
     def close(self, *, is_interrupted: bool = False) -> None:
         """Release everything that belongs to the generation, because the script may still have its

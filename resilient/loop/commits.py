@@ -107,7 +107,7 @@ class Commits:
         """Tell the agent that this rank has the step."""
         context, point = self._context, self._generation_context.resume_point
         context.page.commit(step)
-        awaited = point.report_step, self._protected.context.probation_end
+        awaited = point.report_step, self._protected.context.first_public_step
         if not self.has_committed or step in awaited:
             generation, num_bytes = self._generation_context.generation, self._protected.num_bytes
             context.client.send(ev.WorkerStepped(wire.SELF, generation, step, num_bytes))

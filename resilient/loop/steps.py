@@ -57,6 +57,7 @@ from resilient.devices.generation import GenerationContext
 from resilient.devices.step_clock import StepClock
 from resilient.devices.streams import side_streams
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
+from resilient.ext.nan.skips import SkippedSteps
 from resilient.gradients.averaging import Gradients
 from resilient.loop.between_steps.body import LoopBody
 from resilient.loop.between_steps.call_sites import CallSite
@@ -396,7 +397,7 @@ class Steps:
         self._context.page.act(Activity.TRAINING)
         generation, timeout_s = self._generation_context.generation, timeouts.longest_s()
         tells = self._generation_context.resume_point.is_start and not self._generation_context.rank
-        inherited = self._protected.skipped.loaded if tells else ()
+        inherited = self._protected.extensions[SkippedSteps].loaded if tells else ()
         facts = self.set_up_s, timeout_s, inherited, self.has_own_checkpoints
         if self.is_protected or self.reports_early:
             self._context.client.send(ev.WorkerRestored(wire.SELF, generation, *facts))

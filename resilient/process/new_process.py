@@ -94,7 +94,7 @@ def start_again(
             if inherited_fds:  # the host may have no room for a second copy
                 image_fd, image = inherited_fds[1], _inherited_image(inherited_fds, last_step)
             else:
-                parts = context.protected.sources.parts(trusts_arena=with_all)
+                parts = context.protected.sources.parts(trusts_orphans=with_all)
                 parts = [part for part in parts if part.manifest.step <= last_step]
                 holder = context.protected.context.holder
                 image_fd, image = holder.write(ImageKind.CONTINUATION, parts, progress)

@@ -87,5 +87,5 @@ class RankDevice:
                 heap.keep_freed_memory()
         elif device.type == "cuda":
             num_bytes = needed_bytes(device, nccl.num_in_use() * nccl.COMMUNICATOR_BYTES)
-            arena = state.context.arena
-            page.set_needed_bytes(max(num_bytes - (arena.gpu_bytes if arena else 0), 0))
+            orphans = state.extensions.orphans()
+            page.set_needed_bytes(max(num_bytes - (orphans.gpu_bytes if orphans else 0), 0))

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from resilient.ext.arena.arena import Arena
-from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.extensions import ByType
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
@@ -23,7 +20,6 @@ from resilient.protocol.page import Page
 from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
 from resilient.state.protect import Protected
 from resilient.stderr import say
-from resilient.torch_private.names import ARENA
 
 
 @dataclass(frozen=True)
@@ -83,18 +79,11 @@ def new_state(
                     "no node memory",
                     f"shards are not copied, because the node's memory cannot be opened: {error}",
                 )
-    arena = None
-    if client is not None and settings.arenas_path and ARENA.is_usable():
-        with suppress(OSError):  # as above
-            fd = os.open(settings.arenas_path, os.O_RDWR | os.O_CLOEXEC)
-            arena = Arena(NodeArenas(fd, settings.keeper_path))
     return Protected(
         page,
         note=say,
         derived_random=exact,
         memory_checkpoints=checkpoints,
-        verify_every=settings.verify_every,
-        arena=arena,
-        checks_finite=client is not None and settings.checks_finite,
+        settings=None if client is None else settings,
         temporary_directory="" if client is None else client.handover.directory,
     )

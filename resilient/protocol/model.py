@@ -605,7 +605,7 @@ class ResumePoint(Struct, frozen=True):
 
     @property
     def probation_end(self) -> int:
-        """The first step that may leave a process, or 0; see `RankContext.withholds`."""
+        """The first step that may leave a process, or 0; see `RankContext.may_publish`."""
         if (running := self.precautions.running_recomputation) is not None:
             return running.step + 1
         return self.probation.end_step if self.probation else 0
@@ -862,6 +862,11 @@ class StateCopy(Struct, frozen=True, omit_defaults=True):
         """Return the label of one of the `shards`."""
         is_same = self.length == 1 and not self.is_spread and shard == self.shard
         return self if is_same else replace(self, shard=shard, length=1, is_spread=False)
+
+    @property
+    def is_orphan(self) -> bool:
+        """Whether these are the tensors with which a dead process has trained."""
+        return self.source == "arena"
 
     @property
     def is_live(self) -> bool:

@@ -32,8 +32,8 @@ class CommittedState:
         snapshot: the tensor state by reference, and copies of the metadata.
         watch: has the checksums of the tensor state at the commit.
         is_dirty: the step is known to be lost: an optimizer has begun, or `look` has found a write.
-        is_sealed: the arena has a checksum of these values, or needs none because they have
-            replicas. So they fit the seals of other ranks; see committed_step/sealing.py.
+        fits_orphans: these values may be combined with the orphans of other ranks, because they
+            have replicas or a checksum that outlives this process. An `OrphanSource` needs this.
 
     Args:
         watch: of tensors with the same values. Otherwise the tensor state is read now.
@@ -42,7 +42,7 @@ class CommittedState:
     def __init__(self, snapshot: StateSnapshot, watch: WriteWatch | None = None) -> None:
         self.snapshot = snapshot
         self.watch = watch or WriteWatch(self.tensors())
-        self.is_dirty = self.is_sealed = False
+        self.is_dirty = self.fits_orphans = False
         self._marks: dict[str, int] | None = None
 
     @property

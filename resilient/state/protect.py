@@ -16,16 +16,13 @@ from typing import Any
 from torch import Tensor, nn
 
 from resilient.errors import ConfigError
-from resilient.ext.arena.arena import Arena
-from resilient.ext.arena.state import Sealing
-from resilient.ext.nan.poison import PoisonCheck
-from resilient.ext.nan.skips import SkippedSteps
-from resilient.ext.storage import checkpoint_writer
-from resilient.ext.storage.state import DiskSaver
+from resilient.extensions import LIBRARY, create
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.page import Page
+from resilient.protocol.startup import WorkerSettings
+from resilient.state.committed import KnownWrites
 from resilient.state.committed_step.changes import ScriptChanges
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import LiveState
@@ -51,7 +48,10 @@ from resilient.torch_private.waits import never_compile
 class Protected:
     """The state of one process. Its methods are called from the training thread.
 
-    Each attribute has one job, which its class describes.
+    Each of its parts has one job, which its class describes.
+
+    Attributes:
+        after_checkpoint: functions that are called when a checkpoint on disk has begun.
 
     Args:
         page: the progress page, which keeps the small state of the rank if this process dies.
@@ -60,11 +60,7 @@ class Protected:
         derived_random: the random numbers are a function of the seed, the step and the microbatch,
             so the generators need not be kept.
         memory_checkpoints: the memory checkpoints of this process, or None if there are none.
-        verify_every: the option with which this process was started. Nodes may differ.
-        arena: see `RankContext`.
-        checks_finite: see `PoisonCheck.is_on`.
-        checkpoint_directory: the directory of the checkpoints on disk. Each rank also leaves its
-            small state there, for the rank that writes a checkpoint. It may be set later.
+        settings: say which extensions are on. None: the defaults of a job without an agent.
         temporary_directory: see `ImageHolder`.
     """
 
@@ -74,45 +70,41 @@ class Protected:
         *,
         note: Callable[[str], None] | None = None,
         derived_random: bool = False,
-        checkpoint_directory: str | None = None,
         memory_checkpoints: MemoryCheckpoints | None = None,
-        verify_every: int = 0,
-        arena: Arena | None = None,
-        checks_finite: bool = False,
+        settings: WorkerSettings | None = None,
         temporary_directory: str = "",
     ) -> None:
         note = note or (lambda line: None)
         memory = None if memory_checkpoints is None else memory_checkpoints.memory
         holder = ImageHolder(memory, temporary_directory, note)
-        self.context = context = RankContext(
-            page, note, memory_checkpoints, checkpoint_directory, verify_every, holder, arena=arena
-        )
+        self.context = context = RankContext(page, note, memory_checkpoints, holder)
+        self.extensions = context.extensions
         store = None if memory is None else LooseImages(memory)
         self.rank_state = RankState(page, note, has_derived_random=derived_random, store=store)
-        self.rank_state.withholds = context.withholds
+        self.rank_state.may_publish = context.may_publish
         self.rank_state.verdict = lambda: context.verdict
         self.live = live = LiveState(context, self.rank_state)
-        self.poison = PoisonCheck(context, live, is_on=checks_finite)
-        self.skipped = SkippedSteps(live)
         self.changes = ScriptChanges(live)
         self.replay = Replay(context, live, self.changes)
         self.result = KeptResult(context, live, self.replay)
-        self.memory = MemorySaver(context, live, self.poison)
-        self._sealing = Sealing(context, live, self.result)
-        self.sections = SectionCommit(
-            context, live, self.replay, self.result, self.memory, self._sealing
-        )
+        self.memory = MemorySaver(context, live)
+        self.sections = SectionCommit(context, live, self.replay, self.result, self.memory)
         self.sources = Sources(context, live, self.sections)
-        self.disk = DiskSaver(context, live, self.memory, self.sources, self.poison)
-        self.replicas = Replicas(context, live, self.memory, self.disk)
+        self.replicas = Replicas(context, live, self.memory)
         self._resumption = Resumption(context, live, self.changes, self.memory, self.sources)
+        self.after_checkpoint: list[Callable[[], None]] = []
         self._hooks: list[Any] = []
         self._with_gradient: set[str] | None = None  # the parameters after the first set-up
+        for of_package in create(LIBRARY, "state_extension", self, settings or WorkerSettings()):
+            self.extensions.add(of_package)
 
     @property
     def own_objects(self) -> dict[str, Any]:
         """The objects that each state has besides those of the script, by name."""
-        return {its.NAME: its for its in (self.live.known_writes, self.poison, self.skipped)}
+        objects: dict[str, Any] = {KnownWrites.NAME: self.live.known_writes}
+        for extension in self.extensions.each:
+            objects |= extension.own_objects()
+        return objects
 
     def protect(
         self,
@@ -160,7 +152,9 @@ class Protected:
             CheckpointMissing, CheckpointCorrupt: the state of the resume point is missing or
                 damaged.
         """
-        self.skipped.enter(resume_point.precautions.skipped_from(resume_point.step))
+        extensions = self.extensions.each
+        for extension in extensions:
+            extension.enter(resume_point)
         registry = ProtectedObjects({**objects, **self.own_objects}, sharded=mesh is not None)
         self.memory.stop()
         self.release()
@@ -199,18 +193,20 @@ class Protected:
             self._hooks.append(hook := optimizer.register_step_post_hook(self.live.count_step))
             hooks: Any = hook.hooks_dict_ref()
             hooks.move_to_end(hook.id, last=False)  # a hook of the script may make late writes
-        self.disk.enter(resume_point)
+        for extension in extensions:
+            extension.divided(resume_point)
         if resume_point.is_start:
             self.changes.read_restored()
         self.replicas.plan_comparison(registry, restoration)
-        if resume_point.step:  # the ranks learn of each other's suspicions when they settle
-            self.rank_state.unrestored.restored(is_start=resume_point.is_start)
+        for extension in extensions:
+            extension.after_load(resume_point)
         resumption.settle(resume_point, handled)
         self.replicas.check_restored(restoration)
-        self.poison.begin()
-        self._sealing.seal()
+        for extension in extensions:
+            extension.restored(resume_point)
+        self.extensions.recorded()
         if not keeps_older():
-            self.memory.begin(resumption.needed, may_be_older=restoration.reads_arena)
+            self.memory.begin(resumption.needed, may_be_older=restoration.reads_orphan)
         self.replicas.compare_owners()
         return resume_point.step
 
@@ -257,7 +253,7 @@ class Protected:
         snapshot = self.live.commit(step, is_last=self.result.is_returning)
         self.result.commit(snapshot)
         self.replicas.check_mesh(snapshot)
-        self._sealing.seal()
+        self.extensions.recorded()
 
     def settle(self) -> bool:
         """Wait for the newest verdict, and confirm the step that depends on it, or take it back.
@@ -272,6 +268,10 @@ class Protected:
         self.context.verdict = None
         return True
 
+    def may_publish(self, step: int) -> bool:
+        """Return whether anything of this step may leave the process, as a record or as a copy."""
+        return self.context.may_publish(step)
+
     @property
     def num_bytes(self) -> int:
         """Roughly the size of the committed state. This walks through all tensors."""
@@ -285,17 +285,16 @@ class Protected:
         """
         self.memory.end_training()
         self.settle()
-        if self.live.committed is not None and self.context.withholds(self.live.committed.step):
+        if self.live.committed is not None and not self.may_publish(self.live.committed.step):
             self.sources.give_up()
         if (committed := self.live.committed) is not None:
             self.replay.undo_writes(committed)
         copies, in_memory = self.sources.describe()
         if committed is not None and committed.is_dirty:
-            self.context.unseal()
+            self.extensions.invalidate()
             self.live.known_writes.learn(late=self.live.withheld_step == committed.step + 1)
-        directory = self.context.checkpoint_directory
-        if directory is not None and (copies or in_memory):
-            self.rank_state.leave(checkpoint_writer, directory, in_memory, self._resumption.loaded)
+        if (copies or in_memory) and (stored := self.extensions.stored_checkpoints()) is not None:
+            stored.leave_records(in_memory, self._resumption.loaded)
         self.release()
         return copies
 

@@ -57,7 +57,7 @@ def suspected(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
 def suspects(monkeypatch) -> list[str]:
     """The names of the values that the objects and the set-up suspect, in this order."""
     names: list[str] = []
-    modules = "state.unsaved.unrestored", "state.objects.optimizer_attributes"
+    modules = "ext.script_checks.unsaved.unrestored", "state.objects.optimizer_attributes"
     for module in (*modules, "setup.initial_globals", "setup.first_call"):
         monkeypatch.setattr(f"resilient.{module}.suspect", lambda name, *_: names.append(name))
     return names

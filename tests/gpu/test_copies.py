@@ -15,6 +15,7 @@ from resilient.protocol.node_memory.images import NodeMemory
 from resilient.state.copies import pinning
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.copies.part_files import PartImage, view_of
+from resilient.state.encoding import encode
 from resilient.state.protect import Protected
 from resilient.state.snapshot import ToHost
 from tests.components.state.objects.test_attributes import Rank
@@ -141,7 +142,7 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind, figure: Figure, monke
     checkpoints.enter(0, 0, 0, [(0, [0])])
     for state in ({"t0": tensors["t0"]}, tensors, tensors):  # the slot grows, and is pinned again
         began_s = time.perf_counter()
-        assert checkpoints.begin(StateCopy(3), part_of(3, state), DiskRequest(""))
+        assert checkpoints.begin(StateCopy(3), part_of(3, state), encode(DiskRequest("")))
         assert checkpoints.is_writing_to_disk()
         took_s = time.perf_counter() - began_s
         memory.release(0)

@@ -30,6 +30,7 @@ from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.process_title import set_process_title
 from resilient.protocol.node_memory.images import Image, NodeMemory
 from resilient.state.copies.memory_checkpoint import SlotContent, read_slot
+from resilient.state.encoding import decode
 from resilient_run.helpers import peer_checkpoint
 
 POLL_S = 0.01
@@ -131,8 +132,8 @@ class SlotWriter:
         return [thread for thread in list(self._threads.values()) if thread.is_alive()]
 
     def _write(self, content: SlotContent) -> None:
-        request = content.request
-        assert request is not None
+        assert content.request is not None
+        request = decode(content.request, DiskRequest)
 
         def published(step: int) -> None:
             self._published = request

@@ -11,6 +11,9 @@ if TYPE_CHECKING:
     from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
+    from resilient.protocol.startup import WorkerSettings
+    from resilient.state.extension import StateExtension
+    from resilient.state.protect import Protected
 
 
 def call_extension(call: TrainCall) -> CallExtension:
@@ -27,3 +30,12 @@ def worker_extension(context: ProcessContext) -> WorkerExtension | None:
     from resilient.ext.arena.worker import ArenaWorker
 
     return ArenaWorker(context)
+
+
+def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
+    """Return the sealing of the committed steps, if the agent has arenas."""
+    if not settings.arenas_path:
+        return ()
+    from resilient.ext.arena.state import open_sealing
+
+    return tuple(open_sealing(protected, settings))

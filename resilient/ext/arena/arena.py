@@ -1,7 +1,7 @@
 """Keeps the part of a rank in memory that outlives its process; see ext/arena/node_arenas.py.
 
 Only a rank without a replica does this. The agent holds the pages of each large storage, at whose
-address the script trains on; see shared_memory/storages.py. Each commit copies the other tensors
+address the script trains on; see storages.py. Each commit copies the other tensors
 into the arena. A description at the start of the arena says where each tensor is.
 
 **The values in an arena are used only after checksums have shown that they are those of the
@@ -441,7 +441,7 @@ class Arena:
             self._sealed, self._adopted, self.adopted = {}, None, []
         host.drop_copy_for_children()
 
-    def is_sealed(self) -> bool:
+    def keeps_own_part(self) -> bool:
         """Return whether another process could take the part over if this one ended now."""
         records = self._node.records()
         return self._index in records and bool(records[self._index].is_sealed)

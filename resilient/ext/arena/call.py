@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
-from resilient.ext.arena.fills import Fills, Record, allocate
+from resilient.ext.arena.fills import Fills, Record
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
 from resilient.state.manifest import Mesh
 from resilient.state.objects.shard import derived_ids, shards_in
+from resilient.state.tensor_memory import allocate
 from resilient.torch_private.tensors import sharded_parameters
 
 

@@ -35,6 +35,7 @@ from torch.distributed import Store
 from torch.overrides import TorchFunctionMode
 
 from resilient.ext.arena.storages import block_of, exchange
+from resilient.state.tensor_memory import MemoryManager, managers
 from resilient.torch_private import interception
 from resilient.torch_private.interception import plain_storage, swap_memory, unobserved
 from resilient.torch_private.names import FILLS
@@ -114,6 +115,7 @@ class Fills(TorchFunctionMode):
 
     def begin(self) -> None:
         """Begin to watch the calls of this thread. The first call of a model ends this."""
+        managers.add(_MANAGER)
         self._interception = interception.intercept(self, self.end)
         self._has_begun = True
 
@@ -371,38 +373,37 @@ def pending_writes(tensor: Tensor) -> object:
     return None if storage is None else _pending.get(storage)
 
 
-def take_over(new: Tensor, old: Tensor) -> None:
-    """Give `new` the values of `old`, without a copy if that is safe. Both may be DTensors.
+class _PendingMemory(MemoryManager):
+    """Gives the pending tensors their memory when a restore needs it."""
 
-    If `new` is a parameter whose fills were dropped, it takes the memory of `old`, and so do its
-    views. Nothing can have the address of such a parameter. `old` stays readable, but it then
-    shares this memory and changes with `new`. Memory that belongs to something else, such as a
-    mapped checkpoint, is always copied.
-    """
-    new, old = local_tensor(new), local_tensor(old)
-    mine, theirs = plain_storage(new), plain_storage(old)
-    if mine is not None and mine is not theirs and mine in _unread:
+    def allocate(self, tensor: Tensor) -> None:
+        if (storage := plain_storage(tensor)) is not None:
+            _make_up(storage)
+
+    def hand_over(self, new: Tensor, old: Tensor) -> None:
+        """Let a parameter whose fills were dropped take the memory of `old`, with all its views.
+
+        Nothing can have the address of such a parameter. Memory that belongs to something else,
+        such as a mapped checkpoint, is never taken.
+        """
+        mine, theirs = plain_storage(new), plain_storage(old)
+        if mine is None or mine is theirs or mine not in _unread:
+            return
         is_alike = (new.device, _View.of(new)) == (old.device, _View.of(old))
         if is_alike and theirs is not None and theirs.resizable() and _may_replace(old, mine):
             exchange(mine, theirs)
             swap_memory(theirs, mine[:])  # this slice is not resizable, so nobody takes it again
             _pending.pop(mine, None)
         _make_up(mine)
-    if new.data_ptr() != old.data_ptr() or new.device != old.device:
-        new.detach().copy_(old.detach())
+
+
+_MANAGER = _PendingMemory()
 
 
 def _may_replace(old: Tensor, storage: UntypedStorage) -> bool:
     """Return whether the storage of a tensor has nothing else. In an arena, it may have padding."""
     theirs = old.untyped_storage()
     return theirs.nbytes() == storage.nbytes() and (_covers(old) or block_of(theirs) is not None)
-
-
-def allocate(tensor: Tensor) -> Tensor:
-    """Give a pending tensor its memory and its values, and return it."""
-    if (storage := plain_storage(tensor)) is not None:
-        _make_up(storage)
-    return tensor
 
 
 def offer_record(store: Store, record: Record) -> None:

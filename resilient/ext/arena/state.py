@@ -1,7 +1,7 @@
 """Decides when the committed step is sealed in the arena, so that it outlives this process.
 
 The arena is unsealed before the optimizer step, and sealed at the commit. If a rank dies in
-between, its state comes from a memory checkpoint. copies/arena.py has the memory and the checksums.
+between, its state comes from a memory checkpoint. arena.py has the memory and the checksums.
 A gated step leaves the old seal, because the GPU may be far from its update, or may withhold it.
 
 Only a shard without a replica is sealed. A shard may lose its replica later, when the job shrinks
@@ -10,31 +10,68 @@ or when the states turn out to differ. Its tensors then enter the arena.
 
 from __future__ import annotations
 
+import os
+
 import torch
 
 from resilient.errors import CheckpointError
 from resilient.ext.arena.arena import Arena
+from resilient.ext.arena.node_arenas import NodeArenas
+from resilient.protocol.startup import WorkerSettings
 from resilient.state.committed import CommittedState
-from resilient.state.committed_step.context import RankContext
-from resilient.state.committed_step.live import FIRST_STEPS, LiveState
-from resilient.state.committed_step.result import KeptResult
+from resilient.state.committed_step.live import FIRST_STEPS
+from resilient.state.extension import StateExtension
+from resilient.state.protect import Protected
 from resilient.state.small_state.open_record import without_waiting
 from resilient.torch_private.interception import unobserved
+from resilient.torch_private.names import ARENA
 
 
-class Sealing:
-    """Seals each committed step of a rank that trains in an arena."""
+class Sealing(StateExtension):
+    """Seals each committed step of a rank that trains in an arena.
 
-    def __init__(self, context: RankContext, live: LiveState, result: KeptResult) -> None:
-        self._context = context
-        self._live = live
-        self._result = result
+    Attributes:
+        arena: None: it cannot serve the device of this process.
+    """
+
+    def __init__(self, protected: Protected, arena: Arena) -> None:
+        self._context, self._live, self._result = (
+            protected.context,
+            protected.live,
+            protected.result,
+        )
+        self.arena: Arena | None = arena
         self._num_failures = 0  # since the last seal
 
-    def seal(self) -> None:
-        """Seal the state that was just restored or committed. No copy of it may be in progress."""
+    def serve(self, device: torch.device, local_rank: int) -> None:
+        """Prepare the arena for the device of this process, or do without it."""
+        if self.arena is not None and not self.arena.serve(device, local_rank):
+            self.arena = None
+
+    def orphans(self) -> Arena | None:
+        return self.arena
+
+    def invalidate(self) -> None:
+        if self.arena is not None:
+            self.arena.unseal()
+
+    @property
+    def _trains_in_arena(self) -> bool:
+        """Whether the agent holds the memory of the tensors.
+
+        A replica has each step that an arena could save. With DiLoCo, the tensors never have a
+        committed step. With `--verify-every`, memory is under suspicion, and must not pass to a
+        replacement. Frozen weights would be copied in each fork, although a memory checkpoint does
+        not need them.
+        """
+        context = self._context
+        is_unfit = self._live.keeps_copy or context.has_own_comparison or context.is_mostly_frozen
+        return context.lone_shard is not None and not is_unfit
+
+    def recorded(self) -> None:
+        """Seal the state that was just restored or committed."""
         context, live = self._context, self._live
-        arena, committed = context.arena, live.committed
+        arena, committed = self.arena, live.committed
         if arena is None or committed is None:
             return
         if live.num_commits == 1:  # all ranks have restored their shards
@@ -42,9 +79,9 @@ class Sealing:
         # After an early write, the checksum would be wrong for most of each step. The first steps
         # show whether there are such writes.
         is_useful = committed.step >= FIRST_STEPS and not live.known_writes.early
-        is_useful &= not context.withholds(committed.step) and not self._result.is_kept
-        if not context.trains_in_arena:
-            committed.is_sealed = is_useful and context.lone_shard is None
+        is_useful &= context.may_publish(committed.step) and not self._result.is_kept
+        if not self._trains_in_arena:
+            committed.fits_orphans = is_useful and context.lone_shard is None
             arena.leave()
             return
         if is_useful and self._num_failures <= FIRST_STEPS:
@@ -62,7 +99,7 @@ class Sealing:
         label, verdict = live.labels_of(snapshot, "arena")[shard], self._context.verdict
         with unobserved(), torch.inference_mode(False), torch.no_grad():
             arena.seal(label, snapshot, committed.watch, live.manifest_of(shard), verdict)
-        committed.is_sealed, self._num_failures = True, 0
+        committed.fits_orphans, self._num_failures = True, 0
 
     def _fail(self, error: Exception) -> None:
         """Give up if the failure lasts. A script may replace its tensors once or twice."""
@@ -72,3 +109,20 @@ class Sealing:
                 f"if rank {self._context.rank} dies, the job returns to a checkpoint, because its "
                 f"state cannot outlive it: {error}"
             )
+
+
+def open_sealing(protected: Protected, settings: WorkerSettings) -> list[Sealing]:
+    """Return the sealing of this process, or nothing if it cannot use an arena."""
+    if not ARENA.is_usable():
+        return []
+    try:
+        fd = os.open(settings.arenas_path, os.O_RDWR | os.O_CLOEXEC)
+        return [Sealing(protected, Arena(NodeArenas(fd, settings.keeper_path)))]
+    except OSError:  # a security policy may hide the files of the agent
+        return []
+
+
+def arena_of(protected: Protected) -> Arena | None:
+    """Return the arena of a process, or None if it has none that serves its device."""
+    sealing = protected.extensions.get(Sealing)
+    return None if sealing is None else sealing.arena

@@ -17,9 +17,10 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, finalize
 
 import torch
-from torch import Tensor, UntypedStorage
+from torch import UntypedStorage
 
 from resilient.ext.arena.node_arenas import NodeArenas
+from resilient.state.tensor_memory import MemoryManager, managers
 from resilient.torch_private.interception import (
     address_of,
     foreign_storage,
@@ -79,6 +80,7 @@ class Block:
 
     def bind(self, storage: UntypedStorage) -> UntypedStorage:
         """Keep this block for as long as the storage uses it, and return the storage."""
+        managers.add(_MANAGER)
         _blocks[storage] = self
         return storage
 
@@ -103,11 +105,14 @@ def exchange(one: UntypedStorage, other: UntypedStorage) -> None:
             block.bind(storage)
 
 
-def is_own_memory(tensor: Tensor) -> bool:
-    """Return whether this process may train in the memory of a tensor. Other memory belongs to
-    something else, such as a checkpoint."""
-    storage = tensor.untyped_storage()
-    return storage.resizable() or block_of(storage) is not None
+class _BlockMemory(MemoryManager):
+    """Lets a restore keep the tensors that lie in a block of this process."""
+
+    def owns(self, storage: UntypedStorage) -> bool:
+        return block_of(storage) is not None
+
+
+_MANAGER = _BlockMemory()
 
 
 def rounded_up(number: int, unit: int) -> int:

@@ -7,6 +7,7 @@ import torch.distributed as dist
 
 from resilient.ext.arena import fills
 from resilient.ext.arena.call import DeferredInitialization
+from resilient.ext.arena.state import Sealing, arena_of
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
 from resilient.process.extension import WorkerExtension
@@ -29,7 +30,7 @@ class ArenaWorker(WorkerExtension):
         self._is_new = False  # this process has never been in a generation
 
     def open(self) -> None:
-        process, arena = connect(), self.context.protected.context.arena
+        process, arena = connect(), arena_of(self.context.protected)
         assert process is not None
         if process.watcher is not None and process.device is None:
             fills.try_out()
@@ -40,9 +41,8 @@ class ArenaWorker(WorkerExtension):
         self._is_new = self.context.device is None and not dist.is_initialized()
 
     def take_device(self, device: torch.device, local_rank: int) -> None:
-        state = self.context.protected.context
-        if state.arena is not None and not state.arena.serve(device, local_rank):
-            state.arena = None
+        if (sealing := self.context.protected.extensions.get(Sealing)) is not None:
+            sealing.serve(device, local_rank)
 
     def before_groups(self, store: dist.Store) -> None:
         fills.offer_record(store, self.fill_record)
@@ -56,5 +56,5 @@ class ArenaWorker(WorkerExtension):
             call.extensions[DeferredInitialization].fills.begin()
 
     def distrust_device(self) -> None:
-        if (arena := self.context.protected.context.arena) is not None:
+        if (arena := arena_of(self.context.protected)) is not None:
             arena.distrust()

@@ -11,6 +11,9 @@ if TYPE_CHECKING:
     from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
+    from resilient.protocol.startup import WorkerSettings
+    from resilient.state.extension import StateExtension
+    from resilient.state.protect import Protected
 
 REQUIRES = ("storage",)
 """A rollback looks for checkpoints, and keeps its request beside them."""
@@ -30,3 +33,12 @@ def worker_extension(context: ProcessContext) -> WorkerExtension | None:
     from resilient.ext.nan.worker import NanWorker
 
     return NanWorker(context)
+
+
+def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
+    """Return the checks for poison and the skipped steps. Each checkpoint has their objects."""
+    from resilient.ext.nan.poison import PoisonCheck
+    from resilient.ext.nan.skips import SkippedSteps
+
+    poison = PoisonCheck(protected.context, protected.live, is_on=settings.checks_finite)
+    return (poison, SkippedSteps(protected.live))

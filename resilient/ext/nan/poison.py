@@ -16,17 +16,18 @@ from typing import Any
 
 from resilient.ext.nan.finite import NAN, Scan
 from resilient.protocol.anomalies import Poison
-from resilient.protocol.model import ResumeKind
+from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import LiveState
 from resilient.state.encoding import decode, encode
+from resilient.state.extension import StateExtension
 from resilient.state.gather import gather_merged
 from resilient.state.objects.protectable import Replicated
 from resilient.state.parts import Part
 from resilient.state.snapshot import StateSnapshot, Tensors
 
 
-class PoisonCheck(Replicated):
+class PoisonCheck(Replicated, StateExtension):
     """Tells poison from the values that were there from the start. This is a protected object.
 
     Attributes:
@@ -45,9 +46,12 @@ class PoisonCheck(Replicated):
         self.refused: Poison | None = None
         self.at_start: Poison | None = None
 
-    def begin(self) -> None:
+    def own_objects(self) -> dict[str, Replicated]:
+        return {self.NAME: self}
+
+    def restored(self, resume_point: ResumePoint) -> None:
         """Accept the restored infinities, if this start has made no step yet. Collective."""
-        point, committed = self._context.resume_point, self._live.committed
+        point, committed = resume_point, self._live.committed
         self.refused = self.at_start = None
         is_initial = not point.step or point.kind is ResumeKind.INITIAL
         if self.is_on and committed is not None and (point.is_start or is_initial):
@@ -82,9 +86,8 @@ class PoisonCheck(Replicated):
         poison = _first(committed.step, grades, self.accepted)
         return poison if poison and committed.look() else None
 
-    def of_copy(self, part: Part) -> CopyCheck:
-        """Begin to scan a part that is to become a checkpoint. This does not wait for a device."""
-        return CopyCheck(self, part if self.is_on else part._replace(tensors={}))
+    def check_copy(self, part: Part) -> CopyScan | None:
+        return CopyScan(self, part) if self.is_on else None
 
     def state_dict(self) -> dict[str, Any]:
         return dict.fromkeys(sorted(self.accepted), True)
@@ -93,7 +96,7 @@ class PoisonCheck(Replicated):
         self.accepted.update(state)
 
 
-class CopyCheck(Scan):
+class CopyScan(Scan):
     """The scan of a part. It needs nothing else, because a process without a rank may write it."""
 
     def __init__(self, check: PoisonCheck, part: Part) -> None:
@@ -102,7 +105,7 @@ class CopyCheck(Scan):
         self._check, self._step = check, snapshot.step
         self._accepted: Any = part.metadata.objects.get(check.NAME, {})
 
-    def poison(self) -> Poison | None:
+    def objection(self) -> Poison | None:
         """Wait for the scan, and return why the part must not become a checkpoint, or None."""
         poison = _first(self._step, self.grades(), self._accepted)
         self._check.refused = self._check.refused or poison

@@ -20,6 +20,7 @@ from pathlib import Path
 import msgspec
 
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
+from resilient.ext.nan.skips import SkippedSteps
 from resilient.ext.storage import REQUEST_PREFIX
 from resilient.protocol.anomalies import EmptyPass, Spike, StepSpans, describe_steps, has_steps
 from resilient.protocol.model import ResumeKind, ResumePoint
@@ -86,7 +87,7 @@ def describe_empty_pass(
 
     with suppress(CheckpointError):
         on_disk = steps_in(options.directory) if options else []
-        return EmptyPass(min(on_disk, default=None), protected.skipped.steps)
+        return EmptyPass(min(on_disk, default=None), protected.extensions[SkippedSteps].steps)
     return None
 
 
@@ -116,7 +117,7 @@ class RollBacks:
 
     def ask(self, spike: Spike) -> Spike | None:
         """Return a request of the script if the rank has to report it."""
-        if has_steps(self._protected.skipped.steps, spike.steps):
+        if has_steps(self._protected.extensions[SkippedSteps].steps, spike.steps):
             return None
         if problem := self._why_unreachable(spike):
             self.refuse(spike.step, problem)
@@ -149,7 +150,7 @@ class RollBacks:
         from resilient.ext.storage.checkpoint_files import storage_errors
         from resilient.ext.storage.places import place_of
 
-        skipped = self._protected.skipped
+        skipped = self._protected.extensions[SkippedSteps]
         with storage_errors(place := place_of(self._directory)):
             names = [name for name in place.names() if fnmatchcase(name, f"{REQUEST_PREFIX}*.json")]
         for name in names:
@@ -175,7 +176,9 @@ class RollBacks:
         return found
 
     def _missed(self) -> Spike | None:
-        spike = self._point.precautions.missed_by(self._point.step, self._protected.skipped.steps)
+        spike = self._point.precautions.missed_by(
+            self._point.step, self._protected.extensions[SkippedSteps].steps
+        )
         if spike and (problem := self._why_unreachable(spike)):
             self.refuse(spike.step, problem)
             return None
@@ -191,7 +194,13 @@ class RollBacks:
 
         first = max(step - options.roll_back, 0)
         steps = options.skip_steps or ((first, step - 1),)
-        spike = Spike(step, min(first, steps[0][0]), steps, self._protected.skipped.steps, False)
+        spike = Spike(
+            step,
+            min(first, steps[0][0]),
+            steps,
+            self._protected.extensions[SkippedSteps].steps,
+            False,
+        )
         on_disk = self._usable(steps_in(options.directory))
         if not on_disk or min(on_disk) > spike.target:
             found = f"Its steps go from {min(on_disk)} to {step}" if on_disk else "It has none"

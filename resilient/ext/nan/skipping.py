@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
 from resilient.ext.nan.roll_backs import check_skips
+from resilient.ext.nan.skips import SkippedSteps
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
 from resilient.patches import around, patch
@@ -24,7 +25,7 @@ class Skipping(CallExtension):
 
     def __init__(self, call: TrainCall) -> None:
         self._context, self._steps, self._place = call.context, call.steps, call.generation_context
-        self._skipped = call.context.protected.skipped
+        self._skipped = call.context.protected.extensions[SkippedSteps]
         self._has_asked = False  # the script has read `job.is_skipped` since its newest batch
         self._patches = ExitStack()
 

@@ -16,13 +16,15 @@ from __future__ import annotations
 from typing import Any
 
 from resilient.protocol.anomalies import StepSpans, has_step, joined_steps
+from resilient.protocol.model import ResumePoint
 from resilient.state.committed_step.live import LiveState
 from resilient.state.encoding import decode, encode
+from resilient.state.extension import StateExtension
 from resilient.state.objects.protectable import Replicated
 from resilient.state.snapshot import local_of, same_bits
 
 
-class SkippedSteps(Replicated):
+class SkippedSteps(Replicated, StateExtension):
     """The steps that the training leaves out. This is a protected object, so each checkpoint has
     them. After a return to an older step, the leader names those that have been added since.
 
@@ -37,9 +39,12 @@ class SkippedSteps(Replicated):
         self.steps: StepSpans = ()
         self.loaded: StepSpans = ()
 
-    def enter(self, steps: StepSpans) -> None:
+    def own_objects(self) -> dict[str, Replicated]:
+        return {self.NAME: self}
+
+    def enter(self, resume_point: ResumePoint) -> None:
         """Begin a generation with the steps of its plan. A roll-back may have been given up."""
-        self.steps, self.loaded = steps, ()
+        self.steps, self.loaded = resume_point.precautions.skipped_from(resume_point.step), ()
 
     def __contains__(self, step: int) -> bool:
         return has_step(self.steps, step)

@@ -11,6 +11,9 @@ if TYPE_CHECKING:
     from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
+    from resilient.protocol.startup import WorkerSettings
+    from resilient.state.extension import StateExtension
+    from resilient.state.protect import Protected
 
 REQUIRES = ("storage", "updates")
 """The suspicions belong to a code version, and repeated steps begin at a stored checkpoint."""
@@ -29,3 +32,10 @@ def worker_extension(context: ProcessContext) -> WorkerExtension | None:
     from resilient.ext.script_checks.worker import ScriptChecksWorker
 
     return ScriptChecksWorker(context)
+
+
+def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
+    """Return the checks of each restore."""
+    from resilient.ext.script_checks.state import RestoreChecks
+
+    return (RestoreChecks(protected),)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from resilient.ext.script_checks.reads import OtherReads
 from resilient.ext.script_checks.script import ScriptChecks
+from resilient.ext.script_checks.state import RestoreChecks
 from resilient.ext.script_checks.worker import ScriptChecksWorker
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
@@ -30,7 +31,9 @@ class CheckedCall(CallExtension):
 
     def before_restore(self, objects: Objects, mesh: Mesh | None) -> None:
         """Let a recovery compare the global variables, except for what the loaders look after."""
-        self._call.context.protected.rank_state.unrestored.variables = self.global_variables
+        self._call.context.protected.extensions[
+            RestoreChecks
+        ].unrestored.variables = self.global_variables
         for hooks in self._call.loaders.protected:
             self.leave_out(*hooks.writes.watch.parts.values())
 

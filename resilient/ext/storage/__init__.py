@@ -11,6 +11,9 @@ if TYPE_CHECKING:
     from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
+    from resilient.protocol.startup import WorkerSettings
+    from resilient.state.extension import StateExtension
+    from resilient.state.protect import Protected
 
 REQUEST_PREFIX = ".roll-back-"
 """Begins the names of the files beside the checkpoints that ask a job to go back."""
@@ -31,3 +34,12 @@ def worker_extension(context: ProcessContext) -> WorkerExtension | None:
     from resilient.ext.storage.worker import StorageWorker
 
     return StorageWorker(context)
+
+
+def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
+    """Return the share of this rank in the checkpoints, if the job has a directory for them."""
+    if settings.checkpoints is None:
+        return ()
+    from resilient.ext.storage.state import DiskSaver
+
+    return (DiskSaver(protected, settings.checkpoints.directory),)

@@ -31,10 +31,9 @@ from resilient.errors import (
 )
 from resilient.ext.storage.places import Place
 from resilient.ext.storage.places.place import MAX_WHOLE_BYTES, blocks_of
+from resilient.state.copies.file_names import METADATA, manifest_name, metadata_name, tensors_name
 
 INDEX = "index.json"
-METADATA = "metadata"
-"""The directory with the values that are not tensors. Other tools need not open its files."""
 
 LAST = "end"
 """The detail in the `attempt_name` of the last checkpoint of a job."""
@@ -108,18 +107,6 @@ class DiskRequest(NamedTuple):
     keep: int = 2
     keep_every: int = 0
     num_sections: int = 0
-
-
-def manifest_name(shard: int) -> str:
-    return f"shard-{shard:05d}.json"
-
-
-def tensors_name(shard: int, suffix: str = "") -> str:
-    return f"shard-{shard:05d}{suffix}.safetensors"
-
-
-def metadata_name(shard: int) -> str:
-    return f"{METADATA}/{tensors_name(shard)}"
 
 
 def record_name(rank: int) -> str:

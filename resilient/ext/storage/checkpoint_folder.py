@@ -23,7 +23,6 @@ from resilient.ext.storage.checkpoint_catalog import (
 from resilient.ext.storage.checkpoint_files import (
     HIDDEN,
     INDEX,
-    METADATA,
     FileIndex,
     Measures,
     check_files,
@@ -32,6 +31,7 @@ from resilient.ext.storage.checkpoint_files import (
 )
 from resilient.ext.storage.places import Place
 from resilient.protocol.wire import checkpoint_name
+from resilient.state.copies.file_names import METADATA
 
 SIGN_EVERY_S = 10.0
 """The time between two signs of life of a writer."""

@@ -30,8 +30,6 @@ from resilient.ext.storage.checkpoint_files import (
     FileIndex,
     check_files,
     compare,
-    manifest_name,
-    metadata_name,
     read_checked,
     read_index,
     reading,
@@ -41,6 +39,7 @@ from resilient.ext.storage.checkpoint_files import (
 from resilient.ext.storage.places import Location, Place, place_of
 from resilient.protocol.startup import CheckpointOptions
 from resilient.protocol.wire import checkpoint_name
+from resilient.state.copies.file_names import manifest_name, metadata_name
 from resilient.state.copies.part_files import (
     LENGTH_BYTES,
     boxes_by_file,

@@ -17,7 +17,7 @@ from __future__ import annotations
 import time
 
 from resilient.devices.generation import GenerationContext
-from resilient.ext.storage.state import WRITE_TIMEOUT_S, DiskSurvey
+from resilient.ext.storage.state import WRITE_TIMEOUT_S, DiskSaver, DiskSurvey
 from resilient.loop.between_steps.monitors import DurableCopies
 from resilient.loop.context import ProcessContext
 from resilient.loop.steps import Steps
@@ -91,7 +91,7 @@ class DiskTrigger(DurableCopies):
             self.write_deferred()
         if self._options is None or step == self._considered_step:
             return
-        if self._protected.context.withholds(step):
+        if not self._protected.may_publish(step):
             return  # `_may_lack_checkpoint` makes up for it
         self._considered_step, newest_due = step, self._options.newest_regular(step)
         is_regular = 0 < step == newest_due and self._steps.has_committed
@@ -131,7 +131,7 @@ class DiskTrigger(DurableCopies):
 
     def _survey(self, step: int, *, is_due: bool, is_regular: bool) -> DiskSurvey:
         """Find out whether a checkpoint can begin. Collective."""
-        survey = self._protected.disk.survey(step, lists=not is_due)
+        survey = self._protected.extensions[DiskSaver].survey(step, lists=not is_due)
         # The user cannot foresee a timed checkpoint, so it must not displace a step that is kept.
         waits = is_regular and self._timer is not None
         for _ in range(int(WRITE_TIMEOUT_S / _POLL_S) if waits else 0):
@@ -140,7 +140,7 @@ class DiskTrigger(DurableCopies):
             self._protected.context.progress()
             time.sleep(_POLL_S)
             self._steps.check()
-            survey = self._protected.disk.survey(step, lists=False)
+            survey = self._protected.extensions[DiskSaver].survey(step, lists=False)
         if is_regular and survey.is_busy and self._generation_context.rank == 0:
             warn(
                 "slow checkpoint",
@@ -153,7 +153,7 @@ class DiskTrigger(DurableCopies):
         step = self._context.step
         if self._options is None or step in (0, self._written_step):
             return
-        survey = self._protected.disk.survey(step, lists=True)
+        survey = self._protected.extensions[DiskSaver].survey(step, lists=True)
         if not (survey.is_busy or survey.is_lost) and survey.newest_step < step:
             self._persist(step, waits=True)  # or a checkpoint of the next step would be skipped
 
@@ -161,20 +161,19 @@ class DiskTrigger(DurableCopies):
         """Replace the checkpoint of this step, because a later section has changed the state. If
         it is still being written, the training does not wait, and a later step is written."""
         if (step := self._context.step) == self._written_step:
-            survey = self._protected.disk.survey(step, lists=False)
+            survey = self._protected.extensions[DiskSaver].survey(step, lists=False)
             if survey.is_busy or survey.is_lost:
                 self._is_overdue = bool(self._options and self._options.is_regular)
             else:
                 self._persist(step)
 
     def _persist(self, step: int, *, waits: bool = False) -> None:
-        if self._protected.context.withholds(step):
+        if not self._protected.may_publish(step):
             return
         options, self._written_step, began_ns = self._options, step, time.monotonic_ns()
         if options is not None and self._context.client.may_persist:
-            self._protected.disk.persist(
+            self._protected.extensions[DiskSaver].persist(
                 step,
-                options.directory,
                 keep=options.keep,
                 keep_every=options.keep_every,
                 waits=waits,

@@ -13,10 +13,11 @@ from contextlib import suppress
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.ext.storage import REQUEST_PREFIX, checkpoint_catalog, checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import FolderStatus, steps_in
-from resilient.ext.storage.checkpoint_files import INDEX, manifest_name, storage_errors
+from resilient.ext.storage.checkpoint_files import INDEX, storage_errors
 from resilient.protocol.model import ResumePoint
 from resilient.protocol.startup import GIVEN_UP, RESUMED_FROM, CheckpointOptions
 from resilient.protocol.wire import checkpoint_name
+from resilient.state.copies.file_names import manifest_name
 from resilient.stderr import say
 
 MAX_LISTED = 10

@@ -1,29 +1,28 @@
 """Has committed steps written to disk: by the writer process if possible, and else by a rank.
 
-copies/checkpoint_writer.py writes the files.
+checkpoint_writer.py writes the files, and checkpoint_reader.py reads them for a restore.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from resilient.errors import CheckpointError, CheckpointMissing
-from resilient.ext.nan.poison import PoisonCheck
-from resilient.ext.storage import checkpoint_retention, checkpoint_writer
-from resilient.ext.storage.checkpoint_catalog import checkpoints_in, is_superseded
+from resilient.ext.storage import checkpoint_reader, checkpoint_retention, checkpoint_writer
+from resilient.ext.storage.checkpoint_catalog import checkpoints_in, is_superseded, steps_in
 from resilient.ext.storage.checkpoint_files import DiskRequest, attempt_name
 from resilient.protocol.activity import Activity
-from resilient.protocol.anomalies import Poison
 from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.state.committed_step.context import RankContext
-from resilient.state.committed_step.live import LiveState
-from resilient.state.committed_step.memory import MemorySaver
-from resilient.state.committed_step.sources import Sources
+from resilient.state.encoding import encode
+from resilient.state.extension import StateExtension, StoredCheckpoints, objection_of
+from resilient.state.manifest import Placement
 from resilient.state.parts import Part
+from resilient.state.protect import Protected
 from resilient.state.small_state.record import record_of
 
 WRITE_TIMEOUT_S = 1200.0
@@ -44,48 +43,98 @@ class DiskSurvey(NamedTuple):
     newest_step: int
 
 
-class DiskSaver:
-    """The share of this rank in the checkpoints on disk.
+class DiskSaver(StateExtension):
+    """The share of this rank in the checkpoints on disk. This is also `StoredCheckpoints`.
 
     Attributes:
-        after_persist: functions that are called when `persist` has begun a checkpoint.
+        directory: has the checkpoints. Each rank also leaves its small state there, for the rank
+            that writes a checkpoint.
+        start_id: a number that all ranks of this start of the job have, and no other start.
     """
 
-    def __init__(
-        self,
-        context: RankContext,
-        live: LiveState,
-        memory: MemorySaver,
-        sources: Sources,
-        poison: PoisonCheck,
-    ) -> None:
-        self._context = context
-        self._live = live
-        self._memory = memory
-        self._sources = sources
-        self._poison = poison
-        self.after_persist: list[Callable[[], None]] = []
-        self._shards: list[int] = []  # those that this rank writes, in this order
-        self._publishes = False  # this rank publishes the complete checkpoints
+    def __init__(self, protected: Protected, directory: str) -> None:
+        self._context, self._live = protected.context, protected.live
+        self._memory, self._sources = protected.memory, protected.sources
+        self._rank_state, self._extensions = protected.rank_state, protected.extensions
+        self.directory = directory
+        self.start_id = 0
+        self._after_checkpoint = protected.after_checkpoint
 
-    def enter(self, resume_point: ResumePoint) -> None:
-        """Choose the ranks that write checkpoints, and remove files that are no longer valid.
+    # ------------------------------------------------------------ reading
 
-        The first rank of each shard writes it. Call `RankContext.divide` first.
+    def stored_checkpoints(self) -> StoredCheckpoints:
+        return self
+
+    def placement(self, step: int) -> Placement:
+        return checkpoint_reader.load_manifest(self.directory, step).placement
+
+    def read(self, step: int, shards: Set[int]) -> list[Part]:
+        progress = self._context.progress
+        return [
+            checkpoint_reader.load(self.directory, step, shard, progress)
+            for shard in sorted(shards)
+        ]
+
+    def read_record(self, step: int, rank: int) -> bytes | None:
+        return checkpoint_reader.load_record(self.directory, step, rank)
+
+    def has_older(self, step: int) -> bool:
+        return any(older < step for older in steps_in(self.directory))
+
+    # ------------------------------------------------------------ the records of this rank
+
+    def leave_records(self, in_memory: Sequence[int], loaded: tuple[int, int]) -> None:
+        for step, records in self._rank_state.newest_records(in_memory):
+            needed = {number: data for number, data in records.items() if (step, number) > loaded}
+            if not self._write_records(step, needed):
+                return
+
+    def _write_record_in_background(self, step: int) -> None:
+        """Write the record of one step. The training does not wait for the storage."""
+        records = {self._rank_state.num_sections: self._rank_state.own_record(step)}
+        threading.Thread(target=self._write_records, args=(step, records), daemon=True).start()
+
+    def _write_records(self, step: int, records: Mapping[int, bytes]) -> bool:
+        """Write the records of a step, and return False if the storage has failed."""
+        rank, layout = self._rank_state.place
+        for num_sections, data in records.items():
+            record = record_of(data)  # an older one may belong to a rank that this process has had
+            owner = record.rank if record.layout == layout else rank
+            try:
+                checkpoint_writer.write_record(self.directory, step, owner, data, num_sections)
+            except OSError as error:
+                if not is_superseded(self.directory, step, num_sections):
+                    text = f"rank {rank} cannot write to the checkpoint directory: {error}"
+                    self._context.note(text)
+                return False
+        return True
+
+    # ------------------------------------------------------------ writing
+
+    @property
+    def _shards(self) -> list[int]:
+        """The shards that this rank writes, because it is their first holder.
+
+        Shard 0 comes last, because its writer waits for all other shards.
         """
+        shard_map, rank = self._context.shard_map, self._context.rank
+        own = reversed(shard_map.shards_of(rank))
+        return [shard for shard in own if shard_map.holders[shard][0] == rank]
+
+    @property
+    def _publishes(self) -> bool:
+        """Whether this rank publishes the complete checkpoints."""
+        return 0 in self._shards
+
+    def divided(self, resume_point: ResumePoint) -> None:
+        """Remove the files that are no longer valid."""
         context = self._context
-        holders, own = context.shard_map.holders, context.shard_map.shards_of(context.rank)
-        # Shard 0 comes last, because the publisher waits for all other shards.
-        self._shards = [shard for shard in reversed(own) if holders[shard][0] == context.rank]
-        self._publishes = 0 in self._shards
-        if (directory := context.checkpoint_directory) is None:
-            return
         if resume_point.kind is ResumeKind.MEMORY:
-            checkpoint_writer.forget_records(directory, context.rank, resume_point.step)
+            checkpoint_writer.forget_records(self.directory, context.rank, resume_point.step)
         elif self._publishes:
             # The files of a checkpoint that is still being written must stay.
             context.wait_for_writer(checkpoint_writer.RANKS_TIMEOUT_S)
-            checkpoint_retention.clear(directory, (math.inf, 0))
+            checkpoint_retention.clear(self.directory, (math.inf, 0))
 
     def survey(self, step: int, *, lists: bool) -> DiskSurvey:
         """Find out whether all ranks could begin a checkpoint of this step now. Collective.
@@ -97,7 +146,7 @@ class DiskSaver:
         on_disk = 0
         if lists and self._publishes and not self._is_writing():
             with self._waiting_for_storage(), suppress(CheckpointError):
-                on_disk = next((its.step for its in checkpoints_in(self._context.directory())), 0)
+                on_disk = next((folder.step for folder in checkpoints_in(self.directory)), 0)
         checkpoints, is_writing = self._context.memory_checkpoints, self._is_writing()
         must_wait = checkpoints is not None and checkpoints.must_wait
         words = [is_writing, not self._live.has_step(step), on_disk, must_wait]
@@ -111,7 +160,7 @@ class DiskSaver:
         return bool(self._shards) and checkpoints is not None and checkpoints.is_writing_to_disk()
 
     def persist(
-        self, step: int, directory: str, *, keep: int = 2, keep_every: int = 0, waits: bool = False
+        self, step: int, *, keep: int = 2, keep_every: int = 0, waits: bool = False
     ) -> None:
         """Begin to write the committed step to disk. All ranks call this between the same steps.
 
@@ -125,20 +174,22 @@ class DiskSaver:
             waits: the rank writes the state itself, even if there is memory for a copy.
         """
         context, live = self._context, self._live
-        context.checkpoint_directory = directory
         request = DiskRequest(
-            directory,
+            self.directory,
             context.world_size,
             num_shards=live.placement.num_shards,
-            attempt=attempt_name(context.start_id, live.placement.generation),
+            attempt=attempt_name(self.start_id, live.placement.generation),
             keep=keep,
             keep_every=keep_every,
-            num_sections=live.rank_state.num_sections,
+            num_sections=self._rank_state.num_sections,
         )
-        live.rank_state.leave_in_background(checkpoint_writer, directory, step)
+        for extension in self._extensions.each:
+            extension.checkpoint_begins()
+        self._write_record_in_background(step)
         requests = [request._replace(shard=shard) for shard in self._shards]
         if waits or requests:
-            copied = () if waits else self._memory.copy(step, requests)
+            encoded = {request.shard: encode(request) for request in requests}
+            copied = () if waits else self._memory.copy(step, encoded)
             for request in requests:
                 if request.shard not in copied and (waits or live.has_step(step)):
                     self._write_without_copy(request, step)
@@ -146,12 +197,12 @@ class DiskSaver:
             self._memory.copy(step)
         else:
             self._memory.store_record(step)
-        for call in self.after_persist:
+        for call in self._after_checkpoint:
             call()
 
     def persist_last(
         self, order: Persist, request: DiskRequest, is_stale: Callable[[], bool] = lambda: False
-    ) -> Poison | None:
+    ) -> object:
         """Write the last checkpoint of the job, or some of its shards, and return when they are on
         disk.
 
@@ -163,23 +214,22 @@ class DiskSaver:
             is_stale: returns True if the missing shards will not come any more.
 
         Returns:
-            The poison because of which a shard was not written, or None.
+            The objection of a `CopyCheck` because of which a shard was not written, or None.
 
         Raises:
             CheckpointMissing: this process does not have the step, or another shard is missing.
             OSError: the storage has failed.
         """
         step = order.step
-        self._context.checkpoint_directory = request.directory
         self._context.wait_for_writer()
         if is_superseded(request.directory, *order.copies[0].version):
             return None
-        for number, (its, part) in enumerate(self._last_shards(order, request)):
+        for number, (of_shard, part) in enumerate(self._last_shards(order, request)):
             if number and is_stale():
                 raise CheckpointMissing("the leader has abandoned this checkpoint", step=step)
-            if poison := self._poison.of_copy(part).poison():
-                return poison
-            checkpoint_writer.write(its, part, self._published, is_stale, is_last=True)
+            if objection := objection_of(self._extensions.check_copy(part)):
+                return objection
+            checkpoint_writer.write(of_shard, part, self._published, is_stale, is_last=True)
         return None
 
     def _last_shards(
@@ -190,14 +240,18 @@ class DiskSaver:
         Shard 0 comes last, because the publisher waits for all other shards.
         """
         step = order.step
-        for label in sorted(order.copies, key=lambda its: -its.shard):
+        for label in sorted(order.copies, key=lambda label: -label.shard):
             part = self._sources.open(label)
             placement, record = part.manifest.placement, part.metadata.record
             rank, num_sections = record_of(record).rank, record_of(record).num_sections
             checkpoint_writer.write_record(request.directory, step, rank, record, num_sections)
-            its = request._replace(shard=label.shard, num_sections=num_sections)
-            its = its._replace(world_size=placement.world_size, num_shards=placement.num_shards)
-            yield its, self._live.frozen.identify(part)
+            of_shard = request._replace(
+                world_size=placement.world_size,
+                shard=label.shard,
+                num_shards=placement.num_shards,
+                num_sections=num_sections,
+            )
+            yield of_shard, self._live.frozen.identify(part)
 
     def _write_without_copy(self, request: DiskRequest, step: int) -> None:
         """Write a checkpoint from the live state, while the training waits."""
@@ -205,8 +259,8 @@ class DiskSaver:
             part = self._live.part_to_store(step, request.shard)
             if not self._live.look():
                 problem = f"checkpoint of step {step} was not written: the script has changed it"
-            elif poison := self._poison.of_copy(part).poison():
-                problem = f"checkpoint of step {step} was not written: {poison}"
+            elif objection := objection_of(self._extensions.check_copy(part)):
+                problem = f"checkpoint of step {step} was not written: {objection}"
             else:
                 problem = checkpoint_writer.try_write(
                     request, part, self._published, self._is_aborted

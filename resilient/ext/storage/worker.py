@@ -11,6 +11,7 @@ from resilient.errors import CheckpointCorrupt, CheckpointError
 from resilient.ext.storage import checkpoint_writer, starts
 from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name
 from resilient.ext.storage.checkpoint_reader import step_to_resume
+from resilient.ext.storage.state import DiskSaver
 from resilient.outages import outage_of
 from resilient.process import failure
 from resilient.process.agent_client import Order
@@ -18,6 +19,7 @@ from resilient.process.extension import Failure, WorkerExtension
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
+from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import BadCheckpoint, ErrorInfo, ResumeKind
 from resilient.protocol.page import Page
 from resilient.state.small_state.record import by_sections, record_of
@@ -28,8 +30,7 @@ WRITER_WAIT_S = 30.0
 
 class StorageWorker(WorkerExtension):
     def open(self) -> None:
-        if (checkpoints := self.context.settings.checkpoints) is not None:
-            self.context.protected.context.checkpoint_directory = checkpoints.directory
+        if self.context.settings.checkpoints is not None:
             with suppress(CheckpointError):  # rank 0 reports it if the job is to begin at step 0
                 self._find_checkpoint()
 
@@ -49,7 +50,7 @@ class StorageWorker(WorkerExtension):
         checkpoints, point = self.context.settings.checkpoints, start.resume_point
         if checkpoints is None:
             return
-        self.context.protected.context.start_id = start.seed
+        self.context.protected.extensions[DiskSaver].start_id = start.seed
         if point.precautions.spike:  # no checkpoint may appear after the newer ones are set aside
             self.context.protected.context.wait_for_writer()
         if (self._persisted_step() or 0) > point.step:  # the job has given that checkpoint up
@@ -156,7 +157,9 @@ class StorageWorker(WorkerExtension):
                 keep=checkpoints.keep,
                 keep_every=checkpoints.keep_every,
             )
-            poison = self.context.protected.disk.persist_last(order, request, client.has_order)
+            objection = self.context.protected.extensions[DiskSaver].persist_last(
+                order, request, client.has_order
+            )
         except Exception as error:
             if not client.has_order():  # else the leader has already decided what comes next
                 note = f"{type(error).__name__}: {error}"
@@ -165,6 +168,7 @@ class StorageWorker(WorkerExtension):
                 client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
         else:
             # The worker that writes the first shard also completes the checkpoint.
-            step = order.step if 0 in order.shards and not poison else None
-            client.send(ev.Persisted(wire.SELF, step, str(poison or ""), order.attempt, poison))
+            step = order.step if 0 in order.shards and not objection else None
+            poison = objection if isinstance(objection, Poison) else None
+            client.send(ev.Persisted(wire.SELF, step, str(objection or ""), order.attempt, poison))
         client.page.act(Activity.WAITING)

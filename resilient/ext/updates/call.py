@@ -9,7 +9,9 @@ from typing import Any
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
+from resilient.ext.nan.poison import PoisonCheck
 from resilient.ext.updates.loading import CODE
+from resilient.ext.updates.state import keep_for_update
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
 from resilient.protocol.activity import Activity
@@ -33,8 +35,8 @@ class KeepForUpdate(CallExtension):
     def restored(self, objects: Objects, step: int) -> None:
         """Keep the state, and raise Interrupted."""
         context, steps = self._call.context, self._call.steps
-        is_kept = context.protected.memory.keep_for_update()
-        steps.leave_with(context.protected.poison.refused)
+        is_kept = keep_for_update(context.protected)
+        steps.leave_with(context.protected.extensions[PoisonCheck].refused)
         steps.begin(step, hooks=[])
         if is_kept:  # or the next process would get a further copy
             context.protected.sources.give_up()
@@ -56,9 +58,7 @@ class Probation(CallExtension):
             self._hooks.enter_context(optimizer.register_step_post_hook(self._after_optimizer))
 
     def _after_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
-        if not self._has_optimized and self._context.protected.context.withholds(
-            self._context.step
-        ):
+        if not self._has_optimized and not self._context.protected.may_publish(self._context.step):
             # A gradient scaler always calls a fused optimizer, whose kernel leaves the step out.
             self._has_optimized = not getattr(optimizer, "found_inf", None)
 
@@ -66,7 +66,7 @@ class Probation(CallExtension):
         """Let no rank commit the last step of a probation before all states are known to be finite.
         Collective."""
         steps = self._steps
-        if self._context.step + 1 != self._context.protected.context.probation_end:
+        if self._context.step + 1 != self._context.protected.context.first_public_step:
             return
         if steps.optimizers and steps.strategy.ends_with_update and not self._has_optimized:
             # A gradient scaler or the script would keep a NaN out of the state for ever.

@@ -11,6 +11,9 @@ if TYPE_CHECKING:
     from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
+    from resilient.protocol.startup import WorkerSettings
+    from resilient.state.extension import StateExtension
+    from resilient.state.protect import Protected
 
 
 def call_extension(call: TrainCall) -> CallExtension | None:
@@ -25,3 +28,12 @@ def worker_extension(context: ProcessContext) -> WorkerExtension:
     from resilient.ext.verify.worker import VerifyWorker
 
     return VerifyWorker(context)
+
+
+def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
+    """Return the gate of `--verify-every`. Another node may have the option if this one has not."""
+    if not settings.verify_every and settings.max_nodes <= 1:
+        return ()
+    from resilient.ext.verify.state import Verification
+
+    return (Verification(settings.verify_every),)

@@ -5,6 +5,7 @@ The nodes may have been started with different values, so the value is known onl
 
 from __future__ import annotations
 
+from resilient.ext.verify.state import verify_every
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
 from resilient.loop.protect import refuse_shards
@@ -17,11 +18,11 @@ class VerifyIfAgreed(CallExtension):
         self._call = call
 
     def check_objects(self, objects: Objects) -> None:
-        if self._call.context.protected.context.verify_every:
+        if verify_every(self._call.context.protected):
             refuse_shards(objects, "--verify-every")
 
     def restored(self, objects: Objects, step: int) -> None:
-        if every := self._call.context.protected.context.verify_every:
+        if every := verify_every(self._call.context.protected):
             from resilient.ext.verify.checks import RepeatedSteps, ReplicaChecks
 
             self._call.extensions.add(ReplicaChecks(self._call, every))

@@ -8,13 +8,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from resilient.errors import CheckpointMissing
-from resilient.ext.arena.arena import Arena
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.state.copies.held_image import ImageHolder
 from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.extension import StateExtensions
 from resilient.state.gather import Combine, distinct_words, maxima, reduce_words
 from resilient.state.moving.holders import ShardMap, whole
 from resilient.state.moving.restore import RankOptions
@@ -30,16 +29,16 @@ class RankContext:
     """The rank, the peers and the options of this process, for all parts of `Protected`.
 
     Attributes:
-        page, note, memory_checkpoints, checkpoint_directory: see `Protected`.
-        verify_every: the value of `--verify-every`, or 0. It is the same on all ranks.
+        page, note, memory_checkpoints: see `Protected`.
         holder: writes the result of a training, and the state for a new process.
+        extensions: those of the state.
         needs_first_weights: whether a set-up of any rank has needed the weights that DDP
             broadcasts. It is None before the first call of `protect`.
-        local_group: with DiLoCo, a number that the ranks with the same optimizer state share.
-        arena: the memory that outlives this process, or None if there is none.
+        local_group: is set if groups of ranks train on their own between two commits. It is a
+            number that the ranks with the same optimizer state share.
+        has_own_comparison: an extension compares the replicas, and asks for each checkpoint.
         group: returns the process group of all ranks, or None. It is a weak reference, because the
             group must not outlive its generation.
-        start_id: a number that all ranks of this start of the job have, and no other start.
         node, rack: see `wire.Start`.
         options: of each rank.
         shard_map: the holders of each shard.
@@ -48,7 +47,7 @@ class RankContext:
         own_axes: the axes of `mesh=`, on which the script keeps its replicas equal by itself.
             None: the job keeps them equal, if it has a mesh.
         is_mostly_frozen: the job has no mesh, and trains less than a quarter of its parameters.
-        probation_end: see `ResumePoint`.
+        first_public_step: nothing of an earlier step may leave this process.
         verdict: the newest verdict on which the values of this rank depend, or None if all is
             confirmed. The loop sets it, and `Protected.settle` clears a good one.
         settle: is `Steps.settle` while the loop runs. The parts call it before a step leaves them.
@@ -57,13 +56,11 @@ class RankContext:
     page: Page | None
     note: Callable[[str], None]
     memory_checkpoints: MemoryCheckpoints | None
-    checkpoint_directory: str | None
-    verify_every: int
     holder: ImageHolder
+    extensions: StateExtensions = field(default_factory=StateExtensions)
     needs_first_weights: bool | None = None
     local_group: int | None = None
-    arena: Arena | None = None
-    start_id: int = 0
+    has_own_comparison: bool = False
     # The current generation.
     resume_point: ResumePoint = field(default=ResumePoint(ResumeKind.INITIAL, 0))
     rank: int = 0
@@ -77,7 +74,7 @@ class RankContext:
     lone_shard: int | None = 0
     own_axes: Axes | None = None
     is_mostly_frozen: bool = False
-    probation_end: int = 0
+    first_public_step: int = 0
     verdict: Verdict | None = None
     settle: Callable[[], None] = _nothing
 
@@ -85,14 +82,16 @@ class RankContext:
         """Take a place in a new generation."""
         self.resume_point, self.rank, self.world_size = resume_point, rank, world_size
         self.group = _nothing if group is None else weakref.ref(group)
-        self.probation_end = resume_point.probation_end
+        self.first_public_step = resume_point.probation_end
         self.verdict = None
 
-    def withholds(self, step: int) -> bool:
-        """Return whether nothing of this step may leave the process, because its code is on
-        probation, or because it is only repeated for a comparison. The job could otherwise not
-        return to its last good state."""
-        return step < self.probation_end
+    def may_publish(self, step: int) -> bool:
+        """Return whether anything of this step may leave the process, as a record or as a copy.
+
+        The leader may let the ranks make some steps on trial. If these could become a resume point,
+        the job could not return to its last good state.
+        """
+        return step >= self.first_public_step
 
     def release(self) -> None:
         self.group = self.settle = _nothing
@@ -104,13 +103,15 @@ class RankContext:
         if checkpoints is not None:
             intervals = checkpoints.every, AUTOMATIC if copy_every is None else copy_every
         needs_first_weights |= bool(self.needs_first_weights)
-        return RankOptions(*place, *intervals, self.verify_every, needs_first_weights)
+        return RankOptions(*place, *intervals, needs_first_weights, self.extensions.own_options())
 
     def agree(self, options: Sequence[RankOptions]) -> None:
         """Take the options of all ranks, whose nodes may have been started with different ones."""
         self.options = options
-        self.needs_first_weights = any(its.needs_first_weights for its in options)
-        self.verify_every = max(its.verify_every for its in options)
+        self.needs_first_weights = any(of_rank.needs_first_weights for of_rank in options)
+        self.extensions.agree(of_rank.of_extensions for of_rank in options)
+        extensions = self.extensions.each
+        self.has_own_comparison = any(extension.compares_replicas() for extension in extensions)
 
     def divide(self, shard_map: ShardMap) -> None:
         """Note the shards of each rank."""
@@ -133,33 +134,15 @@ class RankContext:
         group = self.peers()
         return words if group is None else reduce_words(words, combine, group)
 
-    def directory(self) -> str:
-        """Return the checkpoint directory, or raise `CheckpointMissing` if there is none."""
-        if self.checkpoint_directory is None:
-            raise CheckpointMissing("resuming from disk needs a checkpoint directory")
-        return self.checkpoint_directory
+    @property
+    def stores_checkpoints(self) -> bool:
+        """Whether the job has a place for checkpoints that outlive it."""
+        return self.extensions.stored_checkpoints() is not None
 
     def wait_for_copies(self) -> None:
         """Wait for copies that are still being made, because the state is about to change."""
         if self.memory_checkpoints is not None:
             self.memory_checkpoints.wait_for_copies()
-
-    @property
-    def trains_in_arena(self) -> bool:
-        """Whether the agent holds the memory of the tensors.
-
-        A replica has each step that an arena could save. With DiLoCo, the tensors never have a
-        committed step. With `--verify-every`, memory is under suspicion, and must not pass to a
-        replacement. Frozen weights would be copied in each fork, although a memory checkpoint does
-        not need them.
-        """
-        is_unfit = self.local_group is not None or self.verify_every or self.is_mostly_frozen
-        return self.arena is not None and self.lone_shard is not None and not is_unfit
-
-    def unseal(self) -> None:
-        """Note that the arena no longer has a committed step."""
-        if self.arena is not None:
-            self.arena.unseal()
 
     def wait_for_writer(self, timeout_s: float = math.inf) -> None:
         """Wait for the checkpoints that the writer process of this node is writing."""

@@ -126,7 +126,7 @@ class LiveState:
     @property
     def keeps_copy(self) -> bool:
         """Whether each commit copies the tensor state to host memory, because the script changes it
-        all through a step. See ext/diloco/rounds.py."""
+        all through a step."""
         return self._context.local_group is not None
 
     def has_step(self, step: int) -> bool:
@@ -158,7 +158,7 @@ class LiveState:
         part = as_part(self.share_of(snapshot, shard), manifest)
         if manifest.placement.is_main:
             return part.of_component()
-        # The values of the other objects stay, because the scan for poison needs one of them.
+        # The values of the other objects stay, because a `CopyCheck` may need them.
         own = part.of_component()
         return own._replace(metadata=structs.replace(own.metadata, objects=part.metadata.objects))
 
@@ -168,7 +168,7 @@ class LiveState:
             return snapshot
         placement, known = self.manifest_of(shard).placement, self._tests.get(shard)
         if known is None or known[0] is not placement or known[1] is not snapshot.entries:
-            # An arena asks in each step, so no Python code runs for a name that was seen before.
+            # This may run in each step, so no Python code runs for a name that was seen before.
             test = in_component(placement, snapshot.entries)
             cached = cache(lambda name: name == TAIL or test(name))
             known = self._tests[shard] = placement, snapshot.entries, cached
@@ -258,7 +258,7 @@ class LiveState:
         ):
             return False
         is_watched = committed.step < context.resume_point.precautions.watch_until
-        if is_watched or context.verify_every or context.withholds(committed.step):
+        if is_watched or context.has_own_comparison or not context.may_publish(committed.step):
             return False
         return context.memory_checkpoints is not None and context.memory_checkpoints.has_checkpoint
 
@@ -284,7 +284,7 @@ class LiveState:
             self.committed, self.withheld_step = step.before, step.before.step + 1
             self.committed.is_dirty = False
         else:
-            self._context.unseal()
+            self._context.extensions.invalidate()
 
     # ------------------------------------------------------------ the step in progress
 
@@ -307,8 +307,9 @@ class LiveState:
         if self._late_writes is not None:
             self._late_writes.end()
         context.wait_for_copies()
-        if context.verdict is None:  # see sealing.py
-            context.unseal()
+        # With a gate, the device may be far from its update, or may withhold it.
+        if context.verdict is None:
+            context.extensions.invalidate()
         committed = self.committed
         if committed is None or committed.is_dirty or self.keeps_copy:
             return
@@ -389,7 +390,7 @@ class LiveState:
     def takes_digests(self) -> bool:
         """Whether the job has replicas, and nothing else looks after their differences."""
         has_replicas = self.placement.main.num_shards < self._context.world_size
-        return has_replicas and not (self.keeps_copy or self._context.verify_every)
+        return has_replicas and not (self.keeps_copy or self._context.has_own_comparison)
 
     def add_digest(self, state: CommittedState, of_rank: RankSnapshot) -> OpenRecord:
         """Put a digest of the state that replicas share into its record, and return this record.
@@ -454,7 +455,7 @@ class LiveState:
     def _keep_names(self) -> None:
         """Keep the names that a manifest contains, because a part outlives the objects."""
         assert self.registry is not None
-        has_disk = self._context.checkpoint_directory is not None
+        has_disk = self._context.stores_checkpoints
         state_dicts = self.registry.state_dict_names() if has_disk else {}
         self._names = Manifest(aliases=self.registry.aliases, state_dicts=state_dicts)
 

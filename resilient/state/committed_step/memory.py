@@ -9,26 +9,24 @@ import time
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from resilient.ext.nan.poison import CopyCheck, PoisonCheck
-from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.protocol.model import ResumePoint
 from resilient.state.committed import CommittedState
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import FIRST_STEPS, LiveState
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints, Readiness
 from resilient.state.copies.part_files import estimate_bytes
+from resilient.state.extension import CopyCheck
 from resilient.state.gather import gather
 
-_POLL_S = 0.002  # while the ranks wait for a memory checkpoint
+POLL_S = 0.002  # while the ranks wait for a memory checkpoint
 
 
 class MemorySaver:
     """Writes committed steps to the memory of the node."""
 
-    def __init__(self, context: RankContext, live: LiveState, poison: PoisonCheck) -> None:
+    def __init__(self, context: RankContext, live: LiveState) -> None:
         self._context = context
         self._live = live
-        self._poison = poison
         self._newest_step = -1  # the newest step with a memory checkpoint in this generation
         self._agreed_step = -1  # the same without the copies for the disk
 
@@ -71,7 +69,7 @@ class MemorySaver:
         copy_every = _common_interval([its.copy_every for its in options])
         racks = [its.rack for its in options]
         checkpoints.setbacks = context.resume_point.setbacks
-        if context.verify_every and every:
+        if context.has_own_comparison and every:
             # With an interval of 1, each call of `checkpoint` makes a checkpoint.
             checkpoints.enter(step - 1, 1, rank, places, generation, int(copy_every != 0), racks)
         else:
@@ -93,7 +91,11 @@ class MemorySaver:
     def _to_copy(self) -> CommittedState | None:
         """Return the committed state, if it may become a checkpoint."""
         committed = self._live.committed
-        return None if committed is None or self._context.withholds(committed.step) else committed
+        return (
+            None
+            if committed is None or not self._context.may_publish(committed.step)
+            else committed
+        )
 
     def note_commit(self) -> None:
         """Measure the step that was just committed. This waits for no device and for no rank."""
@@ -133,7 +135,7 @@ class MemorySaver:
                 committed.step
             ):
                 self._context.progress()
-                time.sleep(_POLL_S)
+                time.sleep(POLL_S)
 
     def checkpoint_if_ready(self) -> None:
         """Write the committed step to the memory of the node, unless the previous copy is still on
@@ -146,31 +148,16 @@ class MemorySaver:
             if not checkpoints.is_preparing:
                 return
             self._context.progress()
-            time.sleep(_POLL_S)
+            time.sleep(POLL_S)
 
     def checkpoint_now(self) -> None:
         """Write the committed step to the memory of the node, even if the training must wait for
-        the memory or for the copy before. Collective. With `--verify-every`, it must be due."""
+        the memory or for the copy before. Collective. The extensions must allow a copy."""
         checkpoints, committed = self._context.memory_checkpoints, self._to_copy()
         while checkpoints and committed and self.is_on and self._agreed_step != committed.step:
             if not self._agree_on_checkpoint(checkpoints, committed, is_extra=True):
                 self._context.progress()
-                time.sleep(_POLL_S)
-
-    def keep_for_update(self) -> bool:
-        """Make the committed step a memory checkpoint, and wait until the next nodes have it.
-        Return whether each node has all of its shards. Collective."""
-        context, live, checkpoints = self._context, self._live, self._context.memory_checkpoints
-        self.end_training()
-        self.checkpoint_now()
-        if checkpoints is None or live.committed is None or not self.is_on:
-            return False
-        while any(context.reduce([checkpoints.is_sending()])):
-            context.progress()
-            time.sleep(_POLL_S)
-        labels = live.labels_of(live.committed.snapshot, "memory").values()
-        is_here = set(labels).issubset(checkpoints.labels())
-        return not any(context.reduce([not is_here]))
+                time.sleep(POLL_S)
 
     def _agree_on_checkpoint(
         self, checkpoints: MemoryCheckpoints, committed: CommittedState, *, is_extra: bool = False
@@ -182,35 +169,35 @@ class MemorySaver:
         words = checkpoints.report(committed.step, sizes)
         of_all = Readiness(*self._context.reduce(words, Readiness.combine))
         begins = checkpoints.agree(committed.step, of_all, is_extra=is_extra)
-        # After a mismatch, the job returns to a step that is divisible by `verify_every`. A copy of
-        # another step could displace the copy of that step.
-        if begins and committed.step % (self._context.verify_every or 1) == 0:
+        if begins and self._context.extensions.may_copy(committed.step):
             self._agreed_step = committed.step
-            gates = {}
+            checks = {}
             if live.is_provisional and checkpoints.can_write:
                 # The device still works, so queuing a kernel for each tensor costs nothing now.
                 for shard in checkpoints.shards:
-                    gates[shard] = self._poison.of_copy(live.part_of(snapshot, shard))
+                    checks[shard] = self._context.extensions.check_copy(
+                        live.part_of(snapshot, shard)
+                    )
             self._context.settle()  # a wait for the device takes processor time, but is no cost
             began_s = time.thread_time()
-            self.copy(committed.step, gates=gates)
+            self.copy(committed.step, checks=checks)
             checkpoints.training_thread_s = time.thread_time() - began_s
         return begins
 
     def copy(
         self,
         step: int,
-        requests: Sequence[DiskRequest] = (),
+        requests: Mapping[int, bytes] | None = None,
         *,
-        gates: Mapping[int, CopyCheck] | None = None,
+        checks: Mapping[int, Sequence[CopyCheck]] | None = None,
     ) -> list[int]:
         """Write a step to the memory of the node. All ranks call this at the same step.
 
         Only one rank of each node writes a shard. Every rank keeps its own small state.
 
         Args:
-            requests: copy only their shards, and have the writer process write them to disk.
-            gates: the scans of the shards that have begun already.
+            requests: copy only these shards, and pass each to the writer process with its request.
+            checks: those of the shards that have begun already.
 
         Returns:
             The shards of which this rank has begun a copy.
@@ -229,17 +216,14 @@ class MemorySaver:
         # A rank stores only one record for each step, and the first copy of the shards needs it. So
         # a copy after a section would lack the small state of the replicas.
         is_kept = is_new or not is_sharded
-        labels, watch, begun = (
-            live.labels_of(live.snapshot(step), "memory"),
-            live.committed.watch,
-            [],
-        )
-        by_shard = {request.shard: request for request in requests}
-        for shard in by_shard or checkpoints.shards:
-            part, request = live.part_to_store(step, shard), by_shard.get(shard)
-            gate = (gates or {}).get(shard) or self._poison.of_copy(part)
+        labels, watch = live.labels_of(live.snapshot(step), "memory"), live.committed.watch
+        begun = []
+        requests, extensions = requests or {}, self._context.extensions
+        for shard in requests or checkpoints.shards:
+            part, request = live.part_to_store(step, shard), requests.get(shard)
+            of_shard = (checks or {}).get(shard) or extensions.check_copy(part)
             if checkpoints.begin(
-                labels[shard], part, request, watch=watch, is_kept=is_kept, gate=gate
+                labels[shard], part, request, watch=watch, is_kept=is_kept, checks=of_shard
             ):
                 begun.append(shard)
         self._wait_if_written_early(step)

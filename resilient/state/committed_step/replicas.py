@@ -20,7 +20,6 @@ import msgspec
 
 from resilient.checks.suspicions import suspect
 from resilient.errors import CheckpointMissing, ConfigError
-from resilient.ext.storage.state import DiskSaver
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import FIRST_STEPS, LiveState
@@ -66,13 +65,10 @@ class Replicas:
         suspect_step: the ranks have begun to differ in some step up to this one.
     """
 
-    def __init__(
-        self, context: RankContext, live: LiveState, memory: MemorySaver, disk: DiskSaver
-    ) -> None:
+    def __init__(self, context: RankContext, live: LiveState, memory: MemorySaver) -> None:
         self._context = context
         self._live = live
         self._memory = memory
-        self._disk = disk
         self.must_compare = False
         self.suspect_step = 0
         self._unused: rank_shards.UnusedStates | None = None
@@ -227,7 +223,7 @@ class Replicas:
         may_divide = self._is_whole and not live.keeps_copy
         if may_divide and name in placement.owners:
             self._set_owned({*placement.owned_names, name})
-        elif may_divide and not context.verify_every:
+        elif may_divide and not context.has_own_comparison:
             self._become_shards(rank_shards.shard_line(key, registry.of_some), None)
         elif object_of(key) in registry.of_some:
             if not placement.has_mesh:  # else `check_mesh` knows whether this rank has a replica
@@ -265,8 +261,8 @@ class Replicas:
                 self._divide_again(self._context.shard_map.without_common())
             return
         owned = self._find_owned(registry)
-        # With --verify-every, a later difference is a fault of the hardware, for the verifier.
-        if not (committed.step and self._context.verify_every):
+        # An extension that compares the replicas takes a later difference for a fault.
+        if not (committed.step and self._context.has_own_comparison):
             unused, self._unused = self._unused, None
             is_first, is_start = is_first or committed.step == 0, live.has_step(0)
             flags = {"is_first": is_first, "is_start": is_start, "has_ddp": has_ddp}
@@ -326,13 +322,14 @@ class Replicas:
         context, live = self._context, self._live
         assert live.committed is not None
         step, old = live.committed.step, live.placement
-        if (checkpoints := context.memory_checkpoints) and not context.withholds(step):
+        if (checkpoints := context.memory_checkpoints) and context.may_publish(step):
             checkpoints.erase_sharding(old.sharding_id)  # or all ranks would get the state of one
-        context.unseal()
+        context.extensions.invalidate()
         place = msgspec.structs.replace(old, was_resized=was_resized, divided_step=step)
         live.placements = shard_map.placements(place, context.rank)
         context.divide(shard_map)
-        self._disk.enter(ResumePoint(ResumeKind.MEMORY, step))
+        for extension in context.extensions.each:
+            extension.divided(ResumePoint(ResumeKind.MEMORY, step))
         # If the step in progress has overwritten the committed one, the copies begin after it.
         (first,) = max(context.distinct([step if live.has_step(step) else step + 1]))
         self._memory.enter(place.generation, first)

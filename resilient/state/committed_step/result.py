@@ -71,7 +71,7 @@ class KeptResult:
         live = self._live
         live.follow_modules()
         committed, registry = live.committed, live.registry
-        if self._context.checkpoint_directory is None or committed is None or registry is None:
+        if not self._context.stores_checkpoints or committed is None or registry is None:
             return
         if is_committed and self._result is not None and committed is self._result.state:
             return
@@ -152,7 +152,7 @@ class KeptResult:
         if committed is None or self._live.registry is None or committed.is_dirty:
             return
         committed.take_marks()  # there are some if no epoch was left
-        if not committed.look() and self._context.checkpoint_directory is None:
-            committed.is_sealed = False
-            self._context.unseal()
+        if not committed.look() and not self._context.stores_checkpoints:
+            committed.fits_orphans = False
+            self._context.extensions.invalidate()
             committed.accept()  # no checkpoint is written, and a recovery can use the changed state

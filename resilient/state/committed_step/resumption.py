@@ -6,7 +6,7 @@ then moves the state to the ranks that need it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Set
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 
@@ -14,9 +14,7 @@ import msgspec
 
 from resilient import migration
 from resilient.checks.suspicions import suspect
-from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
-from resilient.ext.storage import checkpoint_reader
-from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing, ConfigError
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.protocol.ranks import describe, from_spans
@@ -24,7 +22,8 @@ from resilient.state.committed_step.changes import ScriptChanges
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import LiveState
 from resilient.state.committed_step.memory import MemorySaver
-from resilient.state.committed_step.sources import LoadedParts, Sources, StateSource, copies_in
+from resilient.state.committed_step.sources import LoadedParts, Sources, copies_in
+from resilient.state.extension import StoredCheckpoints
 from resilient.state.manifest import Placement, StateDivision
 from resilient.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
 from resilient.state.moving.transfer import Link
@@ -100,7 +99,9 @@ class Resumption:
         holdings = self._sources.holdings(point)
         if on_disk is not None:
             shards = restoration.shards_to_read(on_disk.num_shards)
-            holdings.copies = copies_in(self._read(shards))
+            holdings.copies = copies_in(
+                LoadedParts("disk", self._stored().read(point.step, shards))
+            )
         if point.may_lack_objects:
             holdings.copies |= {
                 label: partial(self._fit, registry, read)
@@ -125,8 +126,8 @@ class Resumption:
         return registry, restoration
 
     def _sweep(self) -> None:
-        if (arena := self._context.arena) is not None:
-            arena.sweep(lambda label: label.version == self._context.resume_point.version)
+        if (orphans := self._context.extensions.orphans()) is not None:
+            orphans.sweep(lambda label: label.version == self._context.resume_point.version)
 
     def settle(self, resume_point: ResumePoint, handled: Collection[str]) -> None:
         """Complete the restore of the small state, when every rank has the step. Collective.
@@ -158,7 +159,7 @@ class Resumption:
             f"To continue with new values there, write job.mark_handled({names}) before "
             "job.protect()"
         )
-        if any(older < step for older in steps_in(self._context.directory())):
+        if self._stored().has_older(step):
             error = CheckpointCorrupt(f"{problem}. {hint}", step=step)
             error.is_on_disk = True
             return error
@@ -195,7 +196,7 @@ class Resumption:
         else:
             self.loaded = point.step, num_sections
             if (old := restoration.heirs.get(context.rank, context.rank)) != context.rank:
-                data = checkpoint_reader.load_record(context.directory(), point.step, old)
+                data = self._stored().read_record(point.step, old)
                 others = [data] if data else []
         if point.may_lack_objects:
             new_fields = live.rank_state.find_new_fields(snapshot)
@@ -224,14 +225,13 @@ class Resumption:
         context = self._context
         if context.resume_point.kind is not ResumeKind.DISK:
             return None
-        manifest = checkpoint_reader.load_manifest(context.directory(), context.resume_point.step)
-        return manifest.placement
+        return self._stored().placement(context.resume_point.step)
 
-    def _read(self, shards: Set[int]) -> StateSource:
-        """Read these shards of the resume point from disk."""
-        context = self._context
-        read = partial(checkpoint_reader.load, context.directory(), context.resume_point.step)
-        return LoadedParts("disk", [read(shard, context.progress) for shard in sorted(shards)])
+    def _stored(self) -> StoredCheckpoints:
+        """Return the checkpoints on disk, or raise `CheckpointMissing` if the job has none."""
+        if (stored := self._context.extensions.stored_checkpoints()) is None:
+            raise CheckpointMissing("resuming from disk needs a checkpoint directory")
+        return stored
 
     def _fit(self, registry: ProtectedObjects, read: Callable[[], Part]) -> Part:
         """Return a part of another script with the objects that this script protects."""
@@ -248,12 +248,12 @@ class Resumption:
         checkpoint. The other ranks then send it the state, but they do not have its record.
         """
         context = self._context
-        step, directory, data = context.resume_point.step, context.checkpoint_directory, None
+        step, data = context.resume_point.step, None
         if context.resume_point.kind is ResumeKind.MEMORY:
             data = self._live.rank_state.find(step, predecessor, num_sections)
         if context.resume_point.kind is ResumeKind.DISK:
-            data = checkpoint_reader.load_record(context.directory(), step, context.rank)
-        elif data is None and directory is not None:
+            data = self._stored().read_record(step, context.rank)
+        elif data is None and context.stores_checkpoints:
             with suppress(CheckpointError):
-                data = checkpoint_reader.load_record(directory, step, context.rank)
+                data = self._stored().read_record(step, context.rank)
         return data

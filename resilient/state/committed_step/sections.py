@@ -10,7 +10,6 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from resilient.errors import ConfigError
-from resilient.ext.arena.state import Sealing
 from resilient.protocol.model import Version
 from resilient.state.committed import CommittedState
 from resilient.state.committed_step.context import RankContext
@@ -49,14 +48,12 @@ class SectionCommit:
         replay: Replay,
         result: KeptResult,
         memory: MemorySaver,
-        sealing: Sealing,
     ) -> None:
         self._context = context
         self._live = live
         self._replay = replay
         self._result = result
         self._memory = memory
-        self._sealing = sealing
         self.after_end: list[Callable[[], None]] = []
         self._section: _Section | None = None  # it is kept between two generations
 
@@ -108,7 +105,7 @@ class SectionCommit:
         live.rank_state.accept(section.step, section.record)
         if section.state is not None:
             before, live.committed = live.committed, section.state
-            self._sealing.seal()
+            self._context.extensions.recorded()
             if live.placement.num_shards == 1:
                 self._memory.copy_again(section.step)
             elif is_copied and _differ(before, section.state):

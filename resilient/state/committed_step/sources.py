@@ -3,7 +3,7 @@
 Each place is a `StateSource`, which lists the labels of its copies, and opens one of them. No
 source decides which copy is used; protocol/resume_point.py does. So a new place needs such a class,
 and a name with a distance in DISTANCES. The source for the memory of the node, which also has the
-copies from the previous node, is `MemoryCheckpoints`. That for dead ranks is `Arena`.
+copies from the previous node, is `MemoryCheckpoints`. Extensions add further sources.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Protocol
 
 from msgspec.structs import replace
 
@@ -21,19 +20,10 @@ from resilient.state.committed import CommittedState
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import LiveState
 from resilient.state.committed_step.sections import SectionCommit
+from resilient.state.extension import StateSource
 from resilient.state.moving.restore import Holdings
 from resilient.state.parts import Part
 from resilient.state.small_state.record import num_sections_in
-
-
-class StateSource(Protocol):
-    """A place with copies of the state."""
-
-    def labels(self) -> list[StateCopy]:
-        """Return the labels of the copies that are complete and intact now."""
-
-    def open(self, label: StateCopy) -> Part:
-        """Return the part with one of these labels. No tensor is copied."""
 
 
 class OwnPart:
@@ -100,15 +90,16 @@ class Sources:
         """Return the copies in all places except the disk, nearest first."""
         self._own.look()
         sources: list[StateSource] = [self._own, LoadedParts("copy", self.borrowed)]
-        of_node = self._context.arena, self._context.memory_checkpoints
-        return copies_in(*sources, *(its for its in of_node if its is not None))
+        of_node = self._context.extensions.orphans(), self._context.memory_checkpoints
+        return copies_in(*sources, *(source for source in of_node if source is not None))
 
     def describe(self) -> tuple[tuple[StateCopy, ...], list[int]]:
         """Return the copies for the leader, and the steps in the memory of the node to which the
         job may return."""
         self._own.look()
         found = [*self._own.labels(), *LoadedParts("copy", self.borrowed).labels()]
-        found += self._context.arena.adopted if self._context.arena else []
+        if (orphans := self._context.extensions.orphans()) is not None:
+            found += orphans.adopted
         checkpoints, placement = self._context.memory_checkpoints, self._live.placement
         in_memory: list[int] = []
         if checkpoints is not None and (not found or placement.num_shards > 1):
@@ -126,8 +117,9 @@ class Sources:
 
     def holdings(self, resume_point: ResumePoint) -> Holdings:
         """Return the parts of the resume point that this rank can give from memory."""
-        holdings = Holdings(self.give_up, self._give_up_own, self._context.arena)
-        holdings.is_sealed = self._live.committed is not None and self._live.committed.is_sealed
+        holdings = Holdings(self.give_up, self._give_up_own, self._context.extensions.orphans())
+        committed = self._live.committed
+        holdings.fits_orphans = committed is not None and committed.fits_orphans
         # Without shards, the leader has chosen the ranks that give the state.
         if resume_point.sharding_id or self._context.rank in resume_point.source_ranks:
             if self._live.placement.sharding_id == resume_point.sharding_id:
@@ -136,17 +128,17 @@ class Sources:
             holdings.copies = {label: read for label, read in copies if resume_point.is_in(label)}
         return holdings
 
-    def parts(self, *, trusts_arena: bool = False) -> list[Part]:
+    def parts(self, *, trusts_orphans: bool = False) -> list[Part]:
         """Return the borrowed parts and then the own ones, which would end with this process.
 
         Args:
-            trusts_arena: leave out the own shard that outlives this process in the arena, and
+            trusts_orphans: leave out the own shard that outlives this process as an orphan, and
                 those that other ranks of the node pass on.
         """
         self._own.look()
-        arena, is_shard = self._context.arena, self._live.placement.num_shards > 1
+        orphans, is_shard = self._context.extensions.orphans(), self._live.placement.num_shards > 1
         labels = [label for label in self._own.labels() if label.is_live]
-        if trusts_arena and is_shard and arena is not None and arena.is_sealed():
+        if trusts_orphans and is_shard and orphans is not None and orphans.keeps_own_part():
             labels = [label for label in labels if self._passes_on(label.shard)]
         return [*self.borrowed, *map(self._own.open, labels)]
 
@@ -183,16 +175,16 @@ class Sources:
 
     def give_up(self) -> None:
         """Forget the own part and the borrowed parts, so that their memory can be freed."""
-        self._context.unseal()
+        self._context.extensions.invalidate()
         self._live.committed, self.borrowed = None, []
 
     def _give_up_own(self) -> None:
         """Forget the own part, because the restore may overwrite its tensors."""
         if self._live.committed is not None:
-            self._context.unseal()
+            self._context.extensions.invalidate()
         self._live.committed = None
 
 
 def copies_in(*sources: StateSource) -> dict[StateCopy, Callable[[], Part]]:
     """Return for each copy in these sources a function that opens it."""
-    return {label: partial(its.open, label) for its in sources for label in its.labels()}
+    return {label: partial(source.open, label) for source in sources for label in source.labels()}

@@ -36,16 +36,14 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import wraps
-from typing import Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar
+from typing import Concatenate, NamedTuple, ParamSpec, TypeAlias, TypeVar
 
 import torch
 from msgspec.structs import astuple
 from torch import Tensor
 
 from resilient.errors import CheckpointError, CheckpointMissing
-from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.host_memory import address_limit_and_peak
-from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumePoint, StateCopy, Version
 from resilient.protocol.node_memory.budget import Room, Use
 from resilient.protocol.node_memory.images import (
@@ -70,6 +68,7 @@ from resilient.state.copies import pinning
 from resilient.state.copies.pace import Pace, steps_to_measure
 from resilient.state.copies.part_files import PartImage, Piece, read_image, view_of
 from resilient.state.encoding import decode, encode
+from resilient.state.extension import CopyCheck, objection_of
 from resilient.state.parts import Part
 from resilient.state.snapshot import Tensors, ToHost
 from resilient.state.threads import start_thread
@@ -95,29 +94,19 @@ class SlotContent(NamedTuple):
 
     Attributes:
         part: the state, as it is written to disk. Its tensors are in the slot.
-        request: how to write the part to disk. None: it stays in memory.
+        request: tells the writer process where to store the part. None: it stays in memory.
         began_ns: the value of `time.monotonic_ns()` when the copy began.
     """
 
     part: Part
-    request: DiskRequest | None
+    request: bytes | None
     began_ns: int
 
 
 def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
     """Return the content of a slot without copying it. It is valid until the slot is written."""
     part, attachment = read_image(memoryview(memory.read(slot, num_bytes)))
-    return SlotContent(part, *decode(attachment, tuple[DiskRequest | None, int]))
-
-
-class CopyGate(Protocol):
-    """A scan of the tensors of a copy; see committed_step/poison.py."""
-
-    def read_host(self, copies: Tensors | None = None) -> None:
-        """Read these copies of the tensors on the CPU, which may have changed since."""
-
-    def poison(self) -> Poison | None:
-        """Return why the copy must not become a checkpoint, or None."""
+    return SlotContent(part, *decode(attachment, tuple[bytes | None, int]))
 
 
 class Readiness(NamedTuple):
@@ -891,11 +880,11 @@ class MemoryCheckpoints:
         self,
         label: StateCopy,
         part: Part,
-        request: DiskRequest | None = None,
+        request: bytes | None = None,
         *,
         watch: WriteWatch | None = None,
         is_kept: bool = True,
-        gate: CopyGate | None = None,
+        checks: Sequence[CopyCheck] = (),
     ) -> bool:
         """Start to copy one of the `shards` into the memory of the node.
 
@@ -906,7 +895,7 @@ class MemoryCheckpoints:
                 before `wait_for_copies`.
             request: see `SlotContent`. Do not pass a request while `is_writing_to_disk`.
             is_kept: False: the copy only goes to disk, and does not become a memory checkpoint.
-            gate: must find nothing before the copy counts as complete.
+            checks: must find nothing before the copy counts as complete.
 
         Returns:
             False if there is no memory for the state.
@@ -953,8 +942,8 @@ class MemoryCheckpoints:
             elif request is not None:
                 self._note(f"checkpoint of step {step} was not written: {problem}")
 
-        check = _ReadBack(part, watch, mapped.data, num_bytes, has_frozen=not first)
-        self._copies[slots] = _Copy(mapped.pairs(pieces), check, done, gate)
+        read_back = _ReadBack(part, watch, mapped.data, num_bytes, has_frozen=not first)
+        self._copies[slots] = _Copy(mapped.pairs(pieces), read_back, done, checks)
         if self.must_wait:
             self.wait_for_copies()
         return True
@@ -1148,18 +1137,18 @@ class _Copy:
         pairs: (copy, source) for each tensor.
         done: is called at the end. It gets the reason why the copy has failed, or "", and whether
             the script has written to a tensor while it was copied.
-        gate: see `MemoryCheckpoints.begin`.
+        checks: see `MemoryCheckpoints.begin`.
     """
 
     def __init__(
         self,
         pairs: Sequence[tuple[Tensor, Tensor]],
-        check: _ReadBack,
+        read_back: _ReadBack,
         done: Callable[[str, bool], None],
-        gate: CopyGate | None,
+        checks: Sequence[CopyCheck],
     ) -> None:
         self.waited_s = 0.0
-        self._check, self._done = check, done
+        self._read_back, self._done = read_back, done
         self._may_change = False  # True after `wait_for_copies`: the sources may change
         self._is_stopped = self._was_torn = False
         self._is_awaited = threading.Event()  # set when the training thread waits for the copy
@@ -1168,40 +1157,40 @@ class _Copy:
         self._to_host = ToHost()
         self._to_host.start([pair for pair in pairs if not pair[1].is_cpu])
         self._is_from_device = len(self._on_cpu) < len(pairs)
-        self._thread = start_thread("resilient-memory-checkpoint", self._run, gate)
+        self._thread = start_thread("resilient-memory-checkpoint", self._run, checks)
 
-    def _run(self, gate: CopyGate | None) -> None:
+    def _run(self, checks: Sequence[CopyCheck]) -> None:
         try:
-            self._done(self._copy_and_check(gate), self._was_torn)
+            self._done(self._copy_and_check(checks), self._was_torn)
         except Exception as error:
             self._done(str(error) or type(error).__name__, self._was_torn)
         finally:
             self._on_cpu = []  # an optimizer may replace its tensors, whose memory is then free
-            del self._check  # its checksums take memory on the device
+            del self._read_back  # its checksums take memory on the device
             self._is_read.set()
 
-    def _copy_and_check(self, gate: CopyGate | None) -> str:
+    def _copy_and_check(self, checks: Sequence[CopyCheck]) -> str:
         """Return why the copy must not become a checkpoint, or ""."""
-        check = self._check
+        read_back = self._read_back
         self._copy_on_cpu()
-        if torn := check.torn(copies := check.copies(), of_cpu=True):
+        if torn := read_back.torn(copies := read_back.copies(), of_cpu=True):
             self._was_torn = True
             self._is_awaited.wait()
             self._copy_on_cpu()
-            torn = check.torn(copies := check.copies(), of_cpu=True)
-        if gate is not None:
-            gate.read_host(copies)
+            torn = read_back.torn(copies := read_back.copies(), of_cpu=True)
+        for check in checks:
+            check.read_host(copies)
         self._is_read.set()
         if self._is_from_device:
             self._to_host.wait()
-            torn |= check.torn(check.copies(), of_cpu=False)
+            torn |= read_back.torn(read_back.copies(), of_cpu=False)
         if torn:
             self._was_torn = True
             return (
                 f"the script has changed {min(torn)} between two steps, while it was copied. From "
                 "now on, the training waits for each copy"
             )
-        return str((gate and gate.poison()) or "")
+        return str(objection_of(checks) or "")
 
     def _copy_on_cpu(self) -> None:
         with torch.no_grad():

@@ -33,11 +33,11 @@ import torch
 from torch import Tensor
 
 from resilient.errors import CheckpointCorrupt
-from resilient.ext.storage.checkpoint_files import manifest_name, metadata_name, tensors_name
 from resilient.protocol.node_memory.images import FrozenPrefix
 from resilient.protocol.page import MAX_OWN_SHARDS
 from resilient.protocol.wire import FROZEN
 from resilient.state.boxes import Box, cut, shape_of, size_of, within
+from resilient.state.copies.file_names import manifest_name, metadata_name, tensors_name
 from resilient.state.encoding import decode, dtype_of, encode
 from resilient.state.manifest import Entry, Manifest, Metadata, Placement, Scope
 from resilient.state.parts import Part

@@ -23,19 +23,18 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 from itertools import starmap
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import msgspec
 
 from resilient import migration
 from resilient.errors import CheckpointMissing, ConfigError
-from resilient.ext.arena.fills import allocate
-from resilient.ext.arena.storages import is_own_memory
 from resilient.ext.updates import comparison
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import DISTANCES, Copies, Group, StateCopy
 from resilient.protocol.resume_point import choose_copies, groups_of, lost_shards, lost_text
 from resilient.state.encoding import decode, encode
+from resilient.state.extension import OrphanSource
 from resilient.state.fingerprint import digest_of
 from resilient.state.gather import gather, gather_distinct, gather_words
 from resilient.state.manifest import Manifest, Mesh, Placement, StateDivision
@@ -58,6 +57,7 @@ from resilient.state.parts import Part, as_part
 from resilient.state.small_state.rank_state import RankState
 from resilient.state.small_state.record import num_sections_in, record_of, without_generators
 from resilient.state.snapshot import StateSnapshot, on_device
+from resilient.state.tensor_memory import allocate, is_own_memory
 
 OTHER_DIVISION = (
     "the state was divided in another way, and the shards of this framework cannot be cut again: "
@@ -72,8 +72,8 @@ class RankOptions(NamedTuple):
     Attributes:
         node, rack: see `wire.Start`.
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
-        verify_every: see `RankContext`.
         needs_first_weights: a set-up has needed the weights that DDP broadcasts.
+        of_extensions: the result of `StateExtensions.own_options`.
         late_writes: see `KnownWrites.late`, which a survivor may have learned from the fault.
     """
 
@@ -81,8 +81,8 @@ class RankOptions(NamedTuple):
     rack: int
     checkpoint_every: int
     copy_every: int
-    verify_every: int
-    needs_first_weights: bool
+    needs_first_weights: bool = False
+    of_extensions: tuple[tuple[str, int], ...] = ()
     late_writes: int = 0
 
 
@@ -102,7 +102,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         orders: for each optimizer, a checksum of the order of its parameters.
-        is_sealed: see `Holdings`.
+        fits_orphans: see `Holdings`.
         old: what the new placement takes from its parts. None: it has none, or they do not matter.
         code: a digest of the files and the libraries that it has imported.
         set_up_end_ns: the time of day at which its node has first ended the set-up, or 0.
@@ -114,7 +114,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True, gc=False):
     options: RankOptions
     num_optimizers: int
     orders: list[int]
-    is_sealed: bool
+    fits_orphans: bool
     old: _OldDivision | None
     code: int
     set_up_end_ns: int
@@ -135,14 +135,6 @@ class _OwnParts(msgspec.Struct, frozen=True, array_like=True, gc=False):
     labels: tuple[tuple[Any, ...], ...]
 
 
-class ArenaInRestore(Protocol):
-    """The methods of `Arena` that a restore needs besides those of any source."""
-
-    def open(self, label: StateCopy, *, adopts: bool = False) -> Part: ...
-
-    def refuse(self) -> None: ...
-
-
 @dataclass
 class Holdings:
     """The parts of the resume point that a process can give.
@@ -150,20 +142,20 @@ class Holdings:
     Attributes:
         give_up: makes the process forget all parts that it has, so that their memory can be freed.
         give_up_own: does so only for the part with which the process has trained.
-        arena: that of this process, if it has one.
+        orphans: their source, if this process has one.
         copies: for the label of each part, a function that returns the part.
         shard: the main shard with which the process has trained, even if it is gone, or -1.
         record: the small state that this process or its predecessor has kept of the step.
-        is_sealed: see `CommittedState`.
+        fits_orphans: see `CommittedState`.
     """
 
     give_up: Callable[[], None]
     give_up_own: Callable[[], None]
-    arena: ArenaInRestore | None = None
+    orphans: OrphanSource | None = None
     copies: dict[StateCopy, Callable[[], Part]] = field(default_factory=dict)
     shard: int = -1
     record: bytes | None = None
-    is_sealed: bool = False
+    fits_orphans: bool = False
 
 
 class Restoration:
@@ -174,7 +166,7 @@ class Restoration:
         layouts: the layouts of the new modules, if they are on a mesh.
         options: the options of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
-        reads_arena: a shard comes from the arena of a dead rank, after `load`.
+        reads_orphan: a shard is the orphan of a dead rank, after `load`.
         had_no_replicas: the state comes from a single rank or from a mesh, after `describe`. So it
             does not show whether the ranks of a job without a mesh stay equal.
 
@@ -213,7 +205,7 @@ class Restoration:
         self._old_division: StateDivision | None = None  # see `_Report`
         self._old = Placement()  # of any old part, after `load`
         self.options: list[RankOptions] = []
-        self.had_no_replicas = self.reads_memory = self.reads_arena = False
+        self.had_no_replicas = self.reads_memory = self.reads_orphan = False
         self._reports: list[_Report] = []  # by rank
         self._had = array("i")  # the `Holdings.shard` of each rank
         self._held: list[Group] = []  # the copies of all ranks
@@ -322,7 +314,7 @@ class Restoration:
                 placement.main.division, placement.owned_names, placement.divided_step
             )
         code, end_ns = comparison.own_description(), comparison.own_set_up_end_ns()
-        own = _Report(options, *optimizers, holdings.is_sealed, old, digest_of(code), end_ns)
+        own = _Report(options, *optimizers, holdings.fits_orphans, old, digest_of(code), end_ns)
         if holdings.record:
             record = record_of(holdings.record)
             own = msgspec.structs.replace(
@@ -464,16 +456,16 @@ class Restoration:
     def _open(
         self, label: StateCopy, holdings: Holdings, chosen: Mapping[int, Mapping[int, StateCopy]]
     ) -> Part:
-        """Return a part that this rank gives. It adopts an arena if it alone wants this shard."""
-        if label.source != "arena" or holdings.arena is None:
+        """Return a part that this rank gives. It adopts an orphan if it alone wants this shard."""
+        if not label.is_orphan or holdings.orphans is None:
             return holdings.copies[label]()
         for rank, its in (pair for givers in chosen.values() for pair in givers.items()):
-            if its.is_live and not self._reports[rank].is_sealed:
-                holdings.arena.refuse()
+            if its.is_live and not self._reports[rank].fits_orphans:
+                holdings.orphans.refuse()
                 text = f"rank {rank} cannot show that its shard is unchanged since step {its.step}"
                 raise CheckpointMissing(text, step=its.step)
         adopts = self.is_divided_alike and self.shard_map.holders[label.shard] == [self._rank]
-        return holdings.arena.open(label, adopts=adopts)
+        return holdings.orphans.open(label, adopts=adopts)
 
     def changed_owners(self, snapshot: StateSnapshot) -> list[str]:
         """Return in words which objects of some ranks are new or gone, given the result of `load`.
@@ -617,7 +609,7 @@ class Restoration:
             raise CheckpointMissing(lost_text(*lost_shards(held)), step=step)
         self.reads_memory = choice.distance == DISTANCES["memory"]
         chosen = Givers(choice, self.shard_map.holders)
-        self.reads_arena = chosen.gives_arena()
+        self.reads_orphan = chosen.gives_orphan()
         return chosen
 
     def _copy(self, parts: Mapping[int, Part], need: Need, memory: Memory) -> dict[int, Part]:

@@ -37,15 +37,15 @@ def inherit(had: Sequence[int], num_shards: int, heirs: Mapping[int, int]) -> li
 def with_one_reader(
     givers: Mapping[int, StateCopy], wanting: Container[int]
 ) -> dict[int, StateCopy]:
-    """Return the givers of a shard, of which at most one reads an arena.
+    """Return the givers of a shard, of which at most one reads an orphan.
 
-    All ranks of a node offer its arenas. But each reader compares all bytes with their checksum,
-    and may take the arena over. So it is a rank that wants this shard, if there is one.
+    All ranks of a node offer its orphans. But each reader compares all bytes with their checksum,
+    and may adopt the orphan. So it is a rank that wants this shard, if there is one.
 
     Args:
         wanting: the ranks that hold the new shard with this number.
     """
-    readers = [rank for rank, its in givers.items() if its.source == "arena"]
+    readers = [rank for rank, its in givers.items() if its.is_orphan]
     if not readers:
         return dict(givers)
     shard = givers[readers[0]].shard
@@ -89,25 +89,25 @@ class Givers(Mapping[int, dict[int, StateCopy]]):
         It leaves out the ranks that certainly give their shard themselves. After a fault these are
         nearly all, and `rounds_of` would compute the givers for each of them.
         """
-        lacking, in_arenas = [list(shards) for shards in wanted], self._shards_in_arenas()
+        lacking, of_orphans = [list(shards) for shards in wanted], self._shards_of_orphans()
         for (first, last), label in self.choice.labels:
             if label.distance < self.choice.distance:
                 continue  # a farther copy may take its place
             held = label.shards
             for shards, rank in product(lacking, range(first, last + 1)):
                 own = (label.shard + rank - first,) if label.is_spread else held
-                if shards[rank] in own and shards[rank] not in in_arenas:  # see `with_one_reader`
+                if shards[rank] in own and shards[rank] not in of_orphans:  # see `with_one_reader`
                     shards[rank] = -1
         return Need(self, lacking)
 
-    def gives_arena(self) -> bool:
-        """Return whether any shard comes from the arena of a dead rank."""
-        given = (self[shard].values() for shard in self._shards_in_arenas())
-        return any(label.source == "arena" for labels in given for label in labels)
+    def gives_orphan(self) -> bool:
+        """Return whether any shard is the orphan of a dead rank."""
+        given = (self[shard].values() for shard in self._shards_of_orphans())
+        return any(label.is_orphan for labels in given for label in labels)
 
-    def _shards_in_arenas(self) -> set[int]:
-        arenas = (label for _, label in self.choice.labels if label.source == "arena")
-        return {shard for label in arenas for shard in label.shards}
+    def _shards_of_orphans(self) -> set[int]:
+        orphans = (label for _, label in self.choice.labels if label.is_orphan)
+        return {shard for label in orphans for shard in label.shards}
 
 
 class Route(NamedTuple):

@@ -21,8 +21,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from resilient.ext.arena.fills import take_over
-from resilient.ext.arena.storages import is_own_memory
 from resilient.state.boxes import Box, Even, cut, size_of, within
 from resilient.state.encoding import decode, dtype_of, encode
 from resilient.state.gather import group_of
@@ -32,6 +30,7 @@ from resilient.state.moving.reshard_plan import Grid, Holders, ReshardPlan, Tens
 from resilient.state.moving.routes import Route
 from resilient.state.parts import Part
 from resilient.state.snapshot import Tensors, local_of, narrow
+from resilient.state.tensor_memory import is_own_memory, take_over
 from resilient.torch_private import gloo
 from resilient.torch_private.process_groups import backend_of
 from resilient.torch_private.tensors import local_tensor

@@ -31,7 +31,6 @@ from torch import Tensor, UntypedStorage
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
-from resilient.ext.arena.fills import take_over
 from resilient.state.encoding import (
     Node,
     Put,
@@ -74,6 +73,7 @@ from resilient.state.objects.protectable import Protectable, Replicated
 from resilient.state.objects.shard import OptimizerView
 from resilient.state.objects.walk import ATOMS
 from resilient.state.snapshot import StateSnapshot, Tensors, local_of, on_device
+from resilient.state.tensor_memory import take_over
 from resilient.torch_private.tensors import complete_optimizer, is_dtensor, local_tensor
 
 OTHER_ORDER = (

@@ -22,7 +22,6 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset
 
 from resilient.errors import ConfigError
-from resilient.ext.arena.fills import allocate, take_over
 from resilient.state.encoding import Node, check_tensor, dtype_of, pack, unpack
 from resilient.state.manifest import Entry, MadeAs, Metadata, Scope, entry_of
 from resilient.state.objects.modules import BufferSlot, ProtectedModule
@@ -40,6 +39,7 @@ from resilient.state.snapshot import (
     local_of,
     on_device,
 )
+from resilient.state.tensor_memory import allocate, take_over
 from resilient.torch_private.tensors import (
     init_scale,
     is_dtensor,

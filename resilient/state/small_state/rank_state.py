@@ -24,7 +24,6 @@ that differ between the ranks are in the record, too.
 
 from __future__ import annotations
 
-import threading
 import zlib
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -38,7 +37,6 @@ from torch import Tensor, nn
 
 from resilient.checks.suspicions import suspect
 from resilient.errors import ConfigError, ResilientError
-from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
 from resilient.protocol.anomalies import LostRecords
 from resilient.protocol.model import StateCopy
 from resilient.protocol.node_memory.loose import RECEIVED, LooseImages
@@ -62,6 +60,7 @@ from resilient.state.objects.values import Converter, dump, is_generator, load, 
 from resilient.state.objects.walk import Classifier, Fate, Ruling
 from resilient.state.owners import object_of
 from resilient.state.small_state.buffers import PREFIX, ModuleBuffers, old_values_in
+from resilient.state.small_state.field_watcher import FieldWatcher
 from resilient.state.small_state.open_record import OpenRecord
 from resilient.state.small_state.record import (
     Draft,
@@ -80,9 +79,6 @@ from resilient.state.small_state.record_writer import RecordWriter
 from resilient.state.small_state.rng import Generators, RandomState, seed_all
 from resilient.state.snapshot import StateSnapshot, Tensors, on_device
 from resilient.state.verdict import Verdict
-
-MAX_NAMED = 10
-"""The largest number of values or ranks that one line lists."""
 
 COMPARE_EVERY = 1024
 """The ranks compare their values after 1, 2, 4, ... steps, and later at this interval."""
@@ -159,7 +155,9 @@ class RankState:
     """Keeps the small state of this rank, for the life of the process.
 
     Attributes:
-        epoch_start, of_loaders: go into the next records. They are replaced, and never changed.
+        epoch_start, of_loaders, early_hooks: go into the next records. They are replaced, and
+            never changed.
+        watchers: are told when the fields are captured.
         before_record: functions that bring `of_loaders` up to date.
         borrowed: records of any ranks that the agent or a donor has given to this process, each
             after its step. They are kept until a restore is complete.
@@ -195,7 +193,7 @@ class RankState:
         self.local_rank: int | None = None
         self._page, self._note, self._node_store = page, note, store
         self._has_named_store = False
-        self.withholds: Callable[[int], bool] = lambda step: False  # see `RankContext`
+        self.may_publish: Callable[[int], bool] = lambda step: True  # see `RankContext`
         self.verdict: Callable[[], Verdict | None] = lambda: None  # the same
         self._random = None if has_derived_random else RandomState()
         self._newest = self._previous = OpenRecord(Draft())  # of the last two commits
@@ -209,8 +207,9 @@ class RankState:
         self._converter, self._aliases = Converter(), NO_ALIASES
         self._classifier = Classifier()
         self._modules: list[nn.Module] = []
-        self._watchers: list[Attributes] = []
-        self.unrestored = UnrestoredValues()
+        self._attributes: list[Attributes] = []
+        self.watchers: list[FieldWatcher] = []
+        self.early_hooks: tuple[str, ...] = ()
         self._unlimited: set[str] = set()  # fields that were restored beyond the limit of size
         self._first: Values = {}  # before the objects were restored
         self._new: Values = {}  # see `find_new_fields`
@@ -264,16 +263,18 @@ class RankState:
             watch_hooks(modules),
             bool(shards_in(protected or objects)),
         )
-        self._watchers = []
+        self._attributes = []
         for name, fields in self._objects.items():
             if isinstance(fields, Attributes):
                 fields.begin(name, surroundings)
-                self._watchers += _watchers_in(fields)
+                self._attributes += _attributes_in(fields)
         self.set_anchor("protect")
         self._first, self._new = self._read()[0], {}
         self._converter.learns = False
         parts = dict(self._converter.anchored())
-        self.unrestored.attach(protected or objects, self._watchers, parts, classifier, optimizers)
+        self.early_hooks = ()
+        for watcher in self.watchers:
+            watcher.attach(protected or objects, self._attributes, parts, classifier, optimizers)
 
     def follow_modules(self, others: Iterable[Any]) -> None:
         """Watch the parts that the script has put into its modules since `attach`.
@@ -288,7 +289,8 @@ class RankState:
         for fields in self._objects.values():
             if isinstance(fields, ModuleAttributes):
                 fields.follow_module()
-        self.unrestored.follow_modules()
+        for watcher in self.watchers:
+            watcher.follow_modules()
 
     def generators(self) -> dict[str, Any]:
         """Return the random number generators in the protected objects, by their paths."""
@@ -321,7 +323,8 @@ class RankState:
             resets: return them to the values with which they were attached. An object may outlive
                 the call of the train function, and must not keep values of an interrupted step.
         """
-        self.unrestored.detach(is_interrupted=resets)
+        for watcher in self.watchers:
+            watcher.detach(is_interrupted=resets)
         if resets:
             self._objects = {
                 name: its
@@ -331,11 +334,11 @@ class RankState:
             with suppress(ConfigError):  # a value that cannot be kept has ended the function
                 self._write(self._first)
         self._objects, self._converter = {}, Converter()
-        self._aliases, self._watchers, self._modules = NO_ALIASES, [], []
+        self._aliases, self._attributes, self._modules = NO_ALIASES, [], []
 
     def _read(self) -> tuple[Values, dict[str, Any]]:
         """Return the same as `_read_open`, without holes. This waits for the device."""
-        for watcher in self._watchers:
+        for watcher in self._attributes:
             watcher.see_writes()
         values, large = self._read_open()
         return OpenRecord(draft_of(RankRecord(), values)).record().values, large
@@ -354,7 +357,7 @@ class RankState:
                 values[key] = open_value_of(plain, key)
                 if not values[key]:
                     large[key] = plain
-            for watcher in _watchers_in(fields):
+            for watcher in _attributes_in(fields):
                 if watcher.unseen.suffices():
                     node, has_changed = watcher.unseen.read()
                     values[watcher.unseen_key] = OpenValue([node, []], (has_changed, b"\0"))
@@ -367,7 +370,7 @@ class RankState:
             snapshot: has the large fields. None: they keep their values.
         """
         values = dict(values)
-        unseen = [(watcher, values.pop(watcher.unseen_key, b"")) for watcher in self._watchers]
+        unseen = [(watcher, values.pop(watcher.unseen_key, b"")) for watcher in self._attributes]
         self._write_fields(values, snapshot)
         for watcher, data in unseen:
             if data:
@@ -402,10 +405,11 @@ class RankState:
         Args:
             is_final: False: `amend` follows. A device then writes only the amended record.
         """
-        if is_comparison_due(step):
-            self.unrestored.look()
+        for watcher in self.watchers:
+            watcher.before_commit(step)
         values, large = self._read_open()
-        self.unrestored.commit(has_looked=is_comparison_due(step))
+        for watcher in self.watchers:
+            watcher.commit(step)
         record = OpenRecord(self._draft(values), self.verdict())
         self._previous = self._newest
         self._accept(step, record, writes=is_final or not record.needs_device)
@@ -429,12 +433,12 @@ class RankState:
     @property
     def by_step(self) -> dict[int, bytes]:
         """The newest record that counts for each of the last steps. This waits for the device."""
-        return {step: data for step in self._steps() if (data := self._own(step))}
+        return {step: data for step in self._steps() if (data := self.own_record(step))}
 
     def _steps(self) -> list[int]:
         return sorted(self._records)
 
-    def _own(self, step: int) -> bytes:
+    def own_record(self, step: int) -> bytes:
         """Return one record of `by_step`, or b""."""
         record = self._records.get(step)
         return record.data() if record and record.counts() else b""
@@ -454,7 +458,8 @@ class RankState:
                 yield name, Ruling(Fate.COPIED, reason or "it is state as a whole")
             for key in getattr(fields, "metrics", ()):
                 yield f"{name}.{key}", Ruling(Fate.COPIED, "it is state as a whole")
-        yield from self.unrestored.fates()
+        for watcher in self.watchers:
+            yield from watcher.fates()
 
     def read(self) -> RankSnapshot:
         """Return the same as `commit`, as if a section had ended now. Nothing is written."""
@@ -475,6 +480,11 @@ class RankState:
         if writes:
             self._publish(step, record)
         self._forget_other_steps(step)
+
+    @property
+    def place(self) -> tuple[int, tuple[int, ...]]:
+        """The rank and the mesh for which the records are made."""
+        return self._rank, self._layout
 
     @property
     def num_sections(self) -> int:
@@ -544,7 +554,7 @@ class RankState:
             generation=self._generation,
             of_loaders=self.of_loaders,
             digests=last.record.digests,
-            early_hooks=self.unrestored.early_hooks,
+            early_hooks=self.early_hooks,
         )
         return replace(draft_of(record, values), digests=last.digests)
 
@@ -552,13 +562,13 @@ class RankState:
         return Generators() if self._random is None else self._random.read()
 
     def _publish(self, step: int, record: OpenRecord) -> None:
-        if not self.withholds(step):
+        if self.may_publish(step):
             self.writer.write(step, record)
 
     def store(self, label: StateCopy) -> None:
         """Keep this rank's record for the checkpoint with this label, here and on the next node."""
         store, step = self._node_store, label.step
-        if store is None or self.withholds(step) or not (data := self._own(step)):
+        if store is None or not self.may_publish(step) or not (data := self.own_record(step)):
             return
         assert self.local_rank is not None
         try:
@@ -658,7 +668,7 @@ class RankState:
         return by_sections([*self._of_this_process(step), *inherited, *stored])
 
     def _of_this_process(self, step: int) -> list[bytes]:
-        own = [data] if (data := self._own(step)) else []
+        own = [data] if (data := self.own_record(step)) else []
         return [*own, *_kept_on(self._page, step)]
 
     def stored(self, step: int, local_rank: int | None = None) -> list[bytes]:
@@ -707,7 +717,7 @@ class RankState:
                 for this rank, whichever rank has made them.
         """
         step, reference = snapshot.step, self._with_new_fields(record_of(snapshot.metadata.record))
-        own = self._own_record(step, data, reference)
+        own = self._record_to_restore(step, data, reference)
         if data:  # the node from which it has come may be lost before `settle`
             self.borrowed.append((step, data))
         self._restored = _Restored(step, own, reference)
@@ -730,7 +740,7 @@ class RankState:
         is_first = not step and not reference.num_sections
         self._take(record, None if is_first and is_of_other else snapshot)
 
-    def _own_record(
+    def _record_to_restore(
         self, step: int, data: bytes | None, reference: RankRecord
     ) -> RankRecord | None:
         """Return the record with which this rank has ended a step, or None if it is gone."""
@@ -798,9 +808,14 @@ class RankState:
             self._take(replace(record, values=record.values | _without_buffers(first)))
         self._accept(step, self._newest)
         self.borrowed.clear()
-        if self._rank == 0 and step and is_resized:
-            self._name_differing()
         return self._newest.data()
+
+    def differing_after_resize(self) -> list[str]:
+        """Return the values of all ranks that differ, if `restore` has changed the mesh."""
+        if self._restored.reference.layout == self._layout:
+            return []
+        differing = (key for key in self._differing if not key.startswith(PREFIX))
+        return [key for key in differing if object_of(key) not in self.of_some]
 
     def _of_each_rank(self) -> set[str]:
         """Return the names of the objects that no other rank could give to this one."""
@@ -829,7 +844,7 @@ class RankState:
             record = replace(record, values=record.values | lacking, epoch_start=start)
         self._write(record.values, snapshot)
         self.epoch_start = record.epoch_start
-        self.of_loaders, self.unrestored.early_hooks = record.of_loaders, record.early_hooks
+        self.of_loaders, self.early_hooks = record.of_loaders, record.early_hooks
         record = replace(
             record,
             generators=self._read_generators(),
@@ -846,16 +861,6 @@ class RankState:
             self._random.write(generators)
         elif self._random is not None and step:
             seed_all(rank, step)
-
-    def _name_differing(self) -> None:
-        """Name the values that cannot continue as they would have on the old number of ranks."""
-        differing = (key for key in self._differing if not key.startswith(PREFIX))
-        if common := [key for key in differing if object_of(key) not in self.of_some]:
-            self._note(
-                "the number of ranks has changed, and these values differ between the ranks: "
-                f"{_listed(common)}. Each rank continues with the values of one old rank, "
-                "and a further rank begins again. So a sum over all ranks may be wrong"
-            )
 
     # ------------------------------------------------------------ code that runs again
 
@@ -886,43 +891,16 @@ class RankState:
         self._write(start.values)
         return load(start.schedules)
 
-    # ------------------------------------------------------------ the disk
-
-    def leave(
-        self, disk: Any, directory: str, in_memory: Iterable[int], on_disk: tuple[int, int]
-    ) -> None:
-        """Write the records to disk, because another rank may need them to write a checkpoint.
+    def newest_records(self, in_memory: Iterable[int]) -> Iterator[tuple[int, dict[int, bytes]]]:
+        """Yield each step that may become a checkpoint, newest first, with the records of this
+        process by their number of sections.
 
         Args:
-            in_memory: the steps of the memory checkpoints that may become this checkpoint.
-            on_disk: the step and the number of sections of a checkpoint that is known to be there.
+            in_memory: the steps of the memory checkpoints.
         """
         for step in sorted({*self._steps(), *in_memory}, reverse=True):
-            # No rank has ended fewer sections than the last two of this one.
-            newest = sorted(self._by_sections(step).items())[-2:]
-            needed = {number: data for number, data in newest if (step, number) > on_disk}
-            if not self.withholds(step) and not self._leave(disk, directory, step, needed):
-                return
-
-    def leave_in_background(self, disk: Any, directory: str, step: int) -> None:
-        """Write the record of one step to disk. The training does not wait for the storage."""
-        self.unrestored.look(is_checkpoint=True)
-        arguments = (disk, directory, step, {self.num_sections: self._own(step)})
-        threading.Thread(target=self._leave, args=arguments, daemon=True).start()
-
-    def _leave(self, disk: Any, directory: str, step: int, records: dict[int, bytes]) -> bool:
-        """Write the records of a step, and return False if the storage has failed."""
-        rank = self._rank
-        for num_sections, data in records.items():
-            record = record_of(data)  # an older one may belong to a rank that this process has had
-            owner = record.rank if record.layout == self._layout else rank
-            try:
-                disk.write_record(directory, step, owner, data, num_sections)
-            except OSError as error:
-                if not disk.is_superseded(directory, step, num_sections):
-                    self._note(f"rank {rank} cannot write to the checkpoint directory: {error}")
-                return False
-        return True
+            if self.may_publish(step):  # no rank has ended fewer sections than the last two here
+                yield step, dict(sorted(self._by_sections(step).items())[-2:])
 
 
 def is_comparison_due(step: int) -> bool:
@@ -969,7 +947,7 @@ def _differing_in(summaries: Collection[_Summary]) -> frozenset[str]:
     )
 
 
-def _watchers_in(fields: Fields) -> list[Attributes]:
+def _attributes_in(fields: Fields) -> list[Attributes]:
     metrics = fields.metrics.values() if isinstance(fields, ModuleAttributes) else ()
     return [fields, *metrics] if isinstance(fields, Attributes) else []
 
@@ -986,10 +964,3 @@ def _fields_in(by_key: Mapping[str, Any], name: str) -> dict[str, Any]:
 
 def _without_buffers(values: Values) -> Values:
     return {key: data for key, data in values.items() if not key.startswith(PREFIX)}
-
-
-def _listed(items: Iterable[Any]) -> str:
-    # The name of a field of `ModuleBuffers` ends with a checksum.
-    names = list(dict.fromkeys(str(item).partition(" #")[0] for item in sorted(items)))
-    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
-    return ", ".join(names[:MAX_NAMED]) + more

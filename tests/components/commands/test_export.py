@@ -15,8 +15,8 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from resilient import State
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.objects.nested import with_nested
-from resilient.state.protect import Protected
 from resilient_run.commands import tools
+from tests.components.state.writing import disk_of, with_disk
 from tests.jobs.recovery.harness import flatten
 
 
@@ -43,14 +43,14 @@ def checkpoints(tmp_path: Path) -> tuple[Path, Net]:
     compiled = torch.compile(net, backend="eager")  # it only wraps the module, which is not called
     optimizer = torch.optim.AdamW(net.parameters(), lr=0.1)
     directory = tmp_path / "checkpoints"
-    state = Protected(checkpoint_directory=str(directory))
+    state = with_disk(directory)
     objects = {"model": compiled, "average": average, "optimizer": optimizer}
     state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
     for step in (1, 2):
         net(torch.arange(7)).square().mean().backward()
         optimizer.step()
         state.commit(step)
-        state.disk.persist(step, str(directory))
+        disk_of(state, directory).persist(step)
     return directory, net
 
 
@@ -83,10 +83,10 @@ def test_a_module_is_found_by_the_name_of_its_plain_object(tmp_path) -> None:
     ema = SimpleNamespace(source=nn.Sequential(net), module=Net())
     objects = with_nested({"model": net, "ema": ema}, lambda value: value)
     assert list(objects) == ["model", "ema", "ema/module"]
-    state = Protected(checkpoint_directory=directory)
+    state = with_disk(directory)
     state.protect(objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1)
     state.commit(1)
-    state.disk.persist(1, directory)
+    disk_of(state, directory).persist(1)
     for options, module in ((), net), (("--object=ema",), ema.module):
         assert export(directory, out, *options) == 0
         assert_same(torch.load(out, weights_only=True), module.state_dict())
@@ -115,12 +115,12 @@ def test_any_object_with_tensors(tmp_path, size, capsys) -> None:
         "table": {"mean": values}, "mean": values, "plain": plain, "scale": scale, "losses": [1.0],
         "optimizer": torch.optim.Adam([scale]),
     }  # fmt: skip
-    state, start = Protected(checkpoint_directory=directory), ResumePoint(ResumeKind.INITIAL, 0)
+    state, start = with_disk(directory), ResumePoint(ResumeKind.INITIAL, 0)
     state.protect(with_nested(objects, lambda its: its), resume_point=start, rank=0, world_size=1)
     plain.mean, scale.grad = values + 1, torch.ones(2)
     objects["optimizer"].step()
     state.commit(1)
-    state.disk.persist(1, directory)
+    disk_of(state, directory).persist(1)
     for name, expected in {
         "ema": objects["ema"].state_dict(),
         "stats": {"mean": values, "counts": torch.ones(2).double(), "best": 0.5},
@@ -146,12 +146,12 @@ def test_any_object_with_tensors(tmp_path, size, capsys) -> None:
 def test_an_alias_has_the_tensor_of_its_module(tmp_path, size) -> None:
     directory, out = str(tmp_path / "checkpoints"), tmp_path / "stats.pt"
     net, stats = Net(), State(best=None)
-    state, start = Protected(checkpoint_directory=directory), ResumePoint(ResumeKind.INITIAL, 0)
+    state, start = with_disk(directory), ResumePoint(ResumeKind.INITIAL, 0)
     objects = {"model": torch.compile(net, backend="eager"), "stats": stats}
     state.protect(objects, resume_point=start, rank=0, world_size=1)
     stats.best = {**net.state_dict(), "mask": net.mask, "own": torch.randn(size)}
     state.commit(1)
-    state.disk.persist(1, directory)
+    disk_of(state, directory).persist(1)
     assert export(directory, out, "--object=stats") == 0
     assert_same(torch.load(out, weights_only=True)["best"], stats.best)
 

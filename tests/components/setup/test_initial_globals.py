@@ -27,6 +27,7 @@ from resilient.setup.build import BuildCache
 from resilient.setup.first_call import FirstCall
 from resilient.setup.initial_globals import InitialGlobals, restored_ids
 from resilient.state.objects.walk import Classifier
+from resilient.state.small_state.rank_state import RankState
 
 IMPORTS = """
 import argparse, collections, dataclasses, functools, gc, itertools, os, random, sys, threading
@@ -372,10 +373,10 @@ def test_what_the_loop_has_changed_is_suspected(
 
 
 def watching(process: Process) -> UnrestoredValues:
-    values = UnrestoredValues()
+    values = UnrestoredValues(RankState(None, print))
     values.variables = GlobalVariables(process.script.main, {})
     values.attach({"kept": vars(process.script).get("kept")}, [], {}, Classifier(), [])
-    values.commit(has_looked=True)
+    values.commit(1)
     return values
 
 

@@ -35,7 +35,7 @@ from resilient.state.small_state.record import record_of
 from resilient.state.snapshot import StateSnapshot
 from resilient.torch_private import gloo
 from tests.components.state.passes import Passes
-from tests.components.state.writing import part_of
+from tests.components.state.writing import disk_of, part_of, with_disk
 from tests.support.waiting import ENDLESS_S, wait_at_gate
 
 DTYPES = [
@@ -393,7 +393,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     notes: list[str] = []
     target = directory / "checkpoints"
     final = target / "step-00000002"
-    protected = Protected(note=notes.append, checkpoint_directory=str(target))
+    protected = with_disk(target, note=notes.append)
     objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     own = target / ".rank-step-00000002-00001"
     began: list[Any] = []
@@ -416,7 +416,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
         _step(objects, protected, step, world_size)
     objects["optimizer"].zero_grad()
     mine = protected.rank_state.by_step[2]
-    protected.disk.persist(2, str(target))
+    disk_of(protected, target).persist(2)
     wait_at_gate(lambda: rank != 1 or began)  # the thread that writes begins
     protected.state_copies()
     everyones: list[Any] = [None] * world_size

@@ -10,12 +10,15 @@ from torch import nn
 
 from resilient.ext.nan import finite
 from resilient.ext.nan.finite import FINITE, INFINITE, MINUS_INFINITE, NAN, Scan, grade_of
+from resilient.ext.nan.poison import PoisonCheck
 from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory.images import NodeMemory
+from resilient.protocol.startup import WorkerSettings
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.protect import Protected
+from tests.components.state.writing import disk_of
 
 
 @pytest.mark.parametrize(
@@ -52,13 +55,15 @@ class Masked:
         self.model = nn.ParameterDict({"mask": torch.tensor([0, -torch.inf]), "w": torch.ones(2)})
         self.model.register_buffer("lowest", torch.zeros(()))
         self.optimizer, self.step = torch.optim.SGD(self.model.parameters()), 0
-        self.state = Protected(memory_checkpoints=checkpoints, checks_finite=True)
+        self.state = Protected(
+            memory_checkpoints=checkpoints, settings=WorkerSettings(checks_finite=True)
+        )
         objects = {"model": self.model, "optimizer": self.optimizer}
         point = ResumePoint(ResumeKind.INITIAL, 0)
         self.state.protect(objects, resume_point=point, rank=0, world_size=1)
         self.model.lowest.fill_(torch.inf)
         self.optimizer.state[self.model["w"]]["best"] = torch.tensor(torch.inf)
-        assert self.state.poison.in_objects(1) is None
+        assert self.state.extensions[PoisonCheck].in_objects(1) is None
 
     def train(self, num_steps: int, name: str = "w", gradient: float = 1.0) -> None:
         for self.step in range(self.step + 1, self.step + 1 + num_steps):  # noqa: B020
@@ -76,15 +81,17 @@ def test_only_copies_are_scanned_and_poison_never_displaces_the_newest(monkeypat
         scans, scan = [], finite._extremes_of
         monkeypatch.setattr(finite, "_extremes_of", lambda its: scans.append(job.step) or scan(its))
         job.train(25)
-        assert scans == [10, 20] and job.state.poison.refused is None
+        assert scans == [10, 20] and job.state.extensions[PoisonCheck].refused is None
         job.train(30, name, gradient)
         assert checkpoints.steps() == [20]
-        assert job.state.poison.refused == Poison(30, f"model.{name}")
+        assert job.state.extensions[PoisonCheck].refused == Poison(30, f"model.{name}")
 
 
 def test_a_rank_without_memory_for_a_copy_writes_no_poison(tmp_path):
     job = Masked()
     for gradient in 1.0, torch.nan:
         job.train(1, gradient=gradient)
-        job.state.disk.persist(job.step, str(tmp_path), keep=1)
-    assert steps_in(tmp_path) == [1] and job.state.poison.refused == Poison(2, "model.w")
+        disk_of(job.state, tmp_path).persist(job.step, keep=1)
+    assert steps_in(tmp_path) == [1] and job.state.extensions[PoisonCheck].refused == Poison(
+        2, "model.w"
+    )

@@ -44,6 +44,7 @@ from resilient.state.protect import Protected
 from resilient.state.small_state.rank_state import RankState, RecordsLost
 from tests.components.data.sources import StatefulItems, make_source
 from tests.components.state.passes import Passes
+from tests.components.state.writing import disk_of, with_disk
 from tests.support.forms import slow
 from tests.support.waiting import WAIT_S, wait_until
 
@@ -1018,15 +1019,15 @@ def test_a_scheduler_is_restored_into_the_objects_that_it_still_had():
 
 def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     """The rank gets the state from elsewhere, but the disk may have its generators."""
-    protected = Protected(checkpoint_directory=str(tmp_path))
+    protected = with_disk(tmp_path)
     Run(protected, BUILDS["SGD"]).train(7)
-    protected.disk.persist(7, str(tmp_path))
+    disk_of(protected, tmp_path).persist(7)
     first = torch.rand(3)
     protected.rank_state._records.clear()
     Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
     assert torch.equal(torch.rand(3), first)
     protected.rank_state._records.clear()
-    protected.context.checkpoint_directory = None
+    disk_of(protected, tmp_path / "empty")
     with pytest.raises(RecordsLost, match="rank 0 at step 7"):
         Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
 
@@ -1034,13 +1035,13 @@ def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
 def test_a_checkpoint_that_lacks_a_record_is_passed_over_or_refused(tmp_path, monkeypatch):
     def start(step, handled=()):
         point, place = ResumePoint(ResumeKind.DISK, step), {"rank": 0, "world_size": 1}
-        protected = Protected(checkpoint_directory=str(tmp_path))
+        protected = with_disk(tmp_path)
         return protected.protect(BUILDS["SGD"](), resume_point=point, handled=handled, **place)
 
-    run = Run(protected := Protected(checkpoint_directory=str(tmp_path)), BUILDS["SGD"])
+    run = Run(protected := with_disk(tmp_path), BUILDS["SGD"])
     for step in 2, 4:
         run.train(2)
-        protected.disk.persist(step, str(tmp_path))
+        disk_of(protected, tmp_path).persist(step)
         wait_until(lambda step=step: checkpoint_reader.newest_complete(tmp_path) == step, "a write")
     monkeypatch.setattr(RankState, "_own_record", lambda *_: None)  # as if another rank had written
     with pytest.raises(CheckpointCorrupt, match=r"4 lacks the state of rank 0.*mark_handled"):
@@ -1227,13 +1228,15 @@ def test_the_first_epoch_ends_with_a_checkpoint_although_its_slots_are_slow_to_g
 def test_a_process_without_a_state_writes_the_memory_checkpoint_to_disk(tmp_path):
     """A stop can come while all ranks evaluate after the last step of an epoch."""
     protected = with_memory()
-    protected.context.checkpoint_directory = str(tmp_path)
+    disk_of(protected, tmp_path)
     run = Run(protected, BUILDS["AdamW"]).train(4)
     expected, generator = run.model.hidden.weight.clone(), torch.get_rng_state()
     run.half_step()
     assert protected.state_copies() == (StateCopy(4, "memory"),)
-    protected.disk.persist_last(Persist(SELF, 4, (StateCopy(4),)), DiskRequest(str(tmp_path)))
-    new = Protected(checkpoint_directory=str(tmp_path))
+    disk_of(protected, tmp_path).persist_last(
+        Persist(SELF, 4, (StateCopy(4),)), DiskRequest(str(tmp_path))
+    )
+    new = with_disk(tmp_path)
     again = Run(new, BUILDS["AdamW"], ResumePoint(ResumeKind.DISK, 4))
     assert torch.equal(again.model.hidden.weight, expected)
     assert torch.equal(torch.get_rng_state(), generator)
@@ -1317,7 +1320,7 @@ def test_the_state_of_an_optimizer_keeps_its_strides():
 def test_the_last_checkpoint_never_has_weights_that_were_loaded_after_the_last_step(
     tmp_path, is_kept
 ):
-    protected = Protected(checkpoint_directory=str(tmp_path))
+    protected = with_disk(tmp_path)
     run = Run(protected, BUILDS["AdamW"]).train(3)
     last = {f"model.{name}": its.detach().clone() for name, its in run.model.named_parameters()}
     if is_kept:
@@ -1327,7 +1330,9 @@ def test_the_last_checkpoint_never_has_weights_that_were_loaded_after_the_last_s
     protected.result.end_function()
     assert protected.state_copies() == ((StateCopy(3, "live"),) if is_kept else ())
     if is_kept:
-        protected.disk.persist_last(Persist(SELF, 3, (StateCopy(3),)), DiskRequest(str(tmp_path)))
+        disk_of(protected, tmp_path).persist_last(
+            Persist(SELF, 3, (StateCopy(3),)), DiskRequest(str(tmp_path))
+        )
         torch.testing.assert_close(
             checkpoint_reader.load(tmp_path, 3).snapshot().parameters, last, rtol=0, atol=0
         )

@@ -19,6 +19,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.ext.storage.state import DiskSaver
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.resume_point import alone, newest_resume_point
 from resilient.state import gather
@@ -28,6 +29,7 @@ from resilient.state.protect import Protected
 from resilient.state.snapshot import local_of
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
+from tests.components.state.writing import disk_of
 
 Mesh = tuple[int, int, int]
 BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
@@ -116,7 +118,8 @@ class CountingAdam(torch.optim.Optimizer):
 def train_over_two_entries(rank: int, disk: str) -> tuple[list[Tensor], list[Tensor]]:
     """disk: where the second one has its state from; "": from memory."""
     entries, resume_point = Entries(rank), BEGINNING
-    entries.state.context.checkpoint_directory = disk or None
+    if disk:
+        disk_of(entries.state, disk)
     for stop in (3, 6):
         model = sharded_net()
         optimizer = CountingAdam(model.parameters())
@@ -127,15 +130,15 @@ def train_over_two_entries(rank: int, disk: str) -> tuple[list[Tensor], list[Ten
             optimizer.zero_grad()
             entries.state.commit(step + 1)
         if stop == 3 and disk:
-            entries.state.disk.persist(3, disk)
+            disk_of(entries.state, disk).persist(3)
             dist.barrier()
             entries, resume_point = Entries(rank), ResumePoint(ResumeKind.DISK, 3)
-            entries.state.context.checkpoint_directory = disk
+            disk_of(entries.state, disk)
         elif stop == 3:
             resume_point = entries.leave()
             assert resume_point.step == 3
     if disk:
-        entries.state.disk.persist(6, disk)
+        disk_of(entries.state, disk).persist(6)
         dist.barrier()
     plain = net()
     optimizer = CountingAdam(plain.parameters())
@@ -162,14 +165,14 @@ def test_optimizer_state_that_is_a_number_follows_its_parameter(
 
 def save_with_a_buffer_of_each_rank(rank: int, disk: str) -> None:
     entries, model = Entries(rank), sharded_net()
-    entries.state.context.checkpoint_directory = disk
+    disk_of(entries.state, disk)
     model.register_buffer("owner", torch.tensor([float(rank)]))
     entries.enter((1, 2, 1), model=model)
     model.register_buffer("late", torch.full((2 + rank,), 7))
     entries.state.commit(1)
     # Without this collective, rank 0 could still be removing unfinished checkpoints in `enter`.
-    entries.state.disk.survey(1, lists=False)
-    entries.state.disk.persist(1, disk)
+    entries.state.extensions[DiskSaver].survey(1, lists=False)
+    disk_of(entries.state, disk).persist(1)
     dist.barrier()
 
 
@@ -579,7 +582,7 @@ class Tied(nn.Module):
 def share_a_weight(rank: int, disk: str) -> dict[str, Tensor]:
     """From two stages to one and back, with the gradients that a script has added up."""
     entries, resume_point = Entries(rank), BEGINNING
-    entries.state.context.checkpoint_directory = disk
+    disk_of(entries.state, disk)
     for number, stages in enumerate((2, 1, 2)):
         model = Tied(stages, rank if stages == 2 else 0)
         optimizer = torch.optim.Adam(model.parameters(), lr=0.1)
@@ -590,7 +593,7 @@ def share_a_weight(rank: int, disk: str) -> dict[str, Tensor]:
             entries.state.commit(step + 1)
         if number < 2:
             resume_point = entries.leave()
-    entries.state.disk.persist(6, disk)
+    disk_of(entries.state, disk).persist(6)
     dist.barrier()
     return {name: param.detach() for name, param in model.named_parameters()}
 

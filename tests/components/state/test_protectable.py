@@ -18,6 +18,7 @@ from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
 from tests.components.state import test_protect_sharded as sharded
 from tests.components.state.test_protect_sharded import BEGINNING, Entries, net, refusal
+from tests.components.state.writing import disk_of
 
 
 class Average(resilient.Protectable):
@@ -75,7 +76,7 @@ def test_modules_and_optimizers_give_their_state_through_the_same_interface():
 
 def through_layouts(rank: int, directory: Path) -> dict[str, Tensor]:
     entries, point = Entries(rank), BEGINNING
-    entries.state.context.checkpoint_directory = str(directory)
+    disk_of(entries.state, directory)
     for mesh in ((1, 2, 1), (1, 2, 1), None, (1, 2, 1)):
         objects = objects_of(sharded.sharded_net() if mesh else net())
         first = entries.enter(mesh, point, **objects)
@@ -84,7 +85,7 @@ def through_layouts(rank: int, directory: Path) -> dict[str, Tensor]:
             entries.state.commit(number)
         weights = objects["mean"].weights
         assert all(entries.state.live.keeps(list(weights.values()))), "a commit has copied them"
-        entries.state.disk.persist(number, str(directory))
+        disk_of(entries.state, directory).persist(number)
         point = entries.leave()
     return {name: its.full_tensor() for name, its in weights.items()}
 

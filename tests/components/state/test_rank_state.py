@@ -25,6 +25,8 @@ from torch import nn
 import resilient
 from resilient.checks import suspicions
 from resilient.errors import ConfigError
+from resilient.ext.script_checks.state import resize_warning
+from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
 from resilient.protocol.anomalies import LostRecords
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import AREA_BYTES, Page
@@ -62,6 +64,7 @@ def attached(
     objects: dict, rank: int = 0, world_size: int = 2, notes: list | None = None, others=()
 ):
     state = RankState(None, print if notes is None else notes.append)
+    UnrestoredValues(state)
     state.attach(objects, others, rank, (world_size,))
     state.begin()
     return state
@@ -566,7 +569,7 @@ def test_another_number_of_ranks(monkeypatch, world_size):
     new = Ranks(monkeypatch, world_size)
     found = new.restore(snapshot, [*records, None][:world_size])
     assert found == [{"count": 2, "total": total} for total in (2.0, 20.0, 0.0)[:world_size]]
-    (line,) = new.notes
+    line = resize_warning(new.states[0].differing_after_resize())
     assert "the number of ranks has changed" in line and ": stats.total." in line
     assert not new.errors
 

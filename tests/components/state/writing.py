@@ -15,10 +15,13 @@ from torch import Tensor
 
 from resilient.ext.storage.checkpoint_catalog import checkpoints_in
 from resilient.ext.storage.checkpoint_reader import problem_of
+from resilient.ext.storage.state import DiskSaver
 from resilient.protocol.node_memory.images import NodeMemory
+from resilient.protocol.startup import CheckpointOptions, WorkerSettings
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.manifest import Component, Manifest, Metadata, Placement, entry_of
 from resilient.state.parts import Part, as_part
+from resilient.state.protect import Protected
 from resilient.state.snapshot import StateSnapshot
 from resilient_run.helpers.writer_process import SlotWriter
 from tests.support.waiting import wait_until
@@ -33,6 +36,20 @@ def part_of(
     components = (Component(num_shards=num_shards),)
     placement = Placement(components=components, shard=shard, is_leading=not shard)
     return as_part(snapshot, Manifest(placement=placement))
+
+
+def disk_of(protected: Protected, directory: str | Path) -> DiskSaver:
+    """Let a state have its checkpoints in this directory from now on, and return their saver."""
+    if protected.extensions.get(DiskSaver) is None:
+        protected.extensions.add([DiskSaver(protected, "")])
+    protected.extensions[DiskSaver].directory = str(directory)
+    return protected.extensions[DiskSaver]
+
+
+def with_disk(directory: str | Path | None, **options: Any) -> Protected:
+    """Return a new state with this checkpoint directory, if there is one."""
+    checkpoints = CheckpointOptions(str(directory), 0) if directory else None
+    return Protected(settings=WorkerSettings(checkpoints), **options)
 
 
 def used_mib(memory: NodeMemory) -> int:

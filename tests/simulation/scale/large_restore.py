@@ -70,11 +70,11 @@ class LargeRestore:
         self._checkpoints = messages_to_first([self._in_memory(rank) for rank in ranks])
         memory: Any = SimpleNamespace(checkpoints=list)
         self._memory = MemoryCheckpoints(memory, AUTOMATIC, print)
-        self._context = RankContext(None, print, self._memory, None, 0, None)  # type: ignore[arg-type]
+        self._context = RankContext(None, print, self._memory, None)  # type: ignore[arg-type]
 
     def _options(self, rank: int) -> restore.RankOptions:
         node = rank // NUM_SLOTS
-        return restore.RankOptions(node, node, AUTOMATIC, AUTOMATIC, 0, False)
+        return restore.RankOptions(node, node, AUTOMATIC, AUTOMATIC)
 
     def _copies(self, rank: int) -> list[StateCopy]:
         places = [("live", rank)] if rank != self.dead else []
@@ -115,7 +115,7 @@ class LargeRestore:
 
     def read_reports(self) -> None:
         holdings: Any = SimpleNamespace(
-            copies=self._copies(0), shard=0, is_sealed=True, record=None
+            copies=self._copies(0), shard=0, fits_orphans=True, record=None
         )
         with (
             receiving(self._reports + self._offers),
@@ -135,7 +135,7 @@ class LargeRestore:
         chosen = restoration._choose(STEP)
         assert [*chosen[self.dead]] == [self.dead] and [*chosen.of_rank(0)] == [0]
         need = chosen.need_of(restoration.shard_map.shards)
-        assert restoration.reads_arena and not restore.rounds_of(need, restoration._nodes)
+        assert restoration.reads_orphan and not restore.rounds_of(need, restoration._nodes)
 
     def check_layouts(self) -> None:
         layouts, self._registry.parameters = self._restoration.layouts, self._manifest.entries

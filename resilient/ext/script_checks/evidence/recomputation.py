@@ -39,6 +39,7 @@ from torch.optim import Optimizer
 
 from resilient.checks import suspicions
 from resilient.errors import ConfigError
+from resilient.ext.nan.skips import SkippedSteps
 from resilient.ext.script_checks.evidence import checksums, files
 from resilient.ext.script_checks.evidence.files import StoredSuspicions
 from resilient.ext.script_checks.evidence.history import TrainingHistory
@@ -226,7 +227,7 @@ class Evidence(CallExtension):
             first_step=known.first_step,
             has_older_on_disk=any(known.first_step <= step < point.step for step in on_disk),
             may_begin_again=self.history.is_young and not known.first_step,
-            skipped=self._protected.skipped.steps,
+            skipped=self._protected.extensions[SkippedSteps].steps,
             is_start=point.is_start,
         )
 
@@ -235,7 +236,7 @@ class Evidence(CallExtension):
         running = self._running
         if self._finding is not None:
             self._leave(self._finding)
-        self._protected.disk.after_persist.append(self._store_in_background)
+        self._protected.after_checkpoint.append(self._store_in_background)
         if running is None and self._is_open:
             suspicions.listen("recovery", self._note_late)
             for suspicion in self._own().suspicions[:1]:
@@ -442,7 +443,7 @@ class Evidence(CallExtension):
         self._skipped_saves.close()
         self._protected.rank_state.flag = bool
         self._protected.sections.after_end.clear()
-        self._protected.disk.after_persist.clear()
+        self._protected.after_checkpoint.clear()
 
 
 def _list_of(found: tuple[Suspicion, ...]) -> str:

@@ -61,6 +61,7 @@ from resilient.state.objects.walk import (
     script_values_in,
     walk,
 )
+from resilient.state.small_state.rank_state import RankState, is_comparison_due
 from resilient.torch_private.tensors import parameters_in
 from resilient.torch_private.waits import never_compile
 
@@ -94,16 +95,20 @@ _CARRIED = (
 
 
 class UnrestoredValues:
-    """The suspicions of one process.
+    """The suspicions of one process. This is a `FieldWatcher`.
 
     Attributes:
         variables: None: only the surroundings are compared.
-        early_hooks: see `RankRecord`. Until the first commit, these are of the restored record.
+
+    Args:
+        rank_state: is watched from now on. Until the first commit, its `early_hooks` are those of
+            the restored record.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, rank_state: RankState) -> None:
         self.variables: GlobalVariables | None = None
-        self.early_hooks: tuple[str, ...] = ()
+        self._rank_state = rank_state
+        rank_state.watchers.append(self)
         self._until_step = ExitStack()
         self._call: _WatchedCall | None = None
         self._has_looked = False  # at the end of the last call
@@ -118,16 +123,10 @@ class UnrestoredValues:
         classifier: Classifier,
         optimizers: Collection[ProtectedOptimizer],
     ) -> None:
-        """Make the first survey, before the objects are restored.
-
-        Args:
-            objects: all protected objects by name.
-            kept: the attributes of these objects that are restored.
-            parts: the objects inside them by path. They are restored, whoever else refers to them.
-        """
+        """Make the first survey, before the objects are restored."""
         self.detach(is_interrupted=False)
         self._call = _WatchedCall(objects, kept, parts, classifier, optimizers, self.variables)
-        self._suspected, self.early_hooks = {}, ()
+        self._suspected = {}
 
     def restored(self, *, is_start: bool = False) -> None:
         """Suspect what the restore of a step has not brought back.
@@ -148,14 +147,14 @@ class UnrestoredValues:
             unseen = now.variable - loaded
             self._suspect(unseen - call.saved_among(unseen, now), _UNSEEN)
             self._suspect(call.unseen(), _UNSEEN)
-        for optimizer in call.optimizers.values() if self.early_hooks else ():
+        for optimizer in call.optimizers.values() if self._rank_state.early_hooks else ():
             handle = optimizer.register_step_pre_hook(self._check_early_hooks)
             table: Any = self._until_step.enter_context(handle).hooks_dict_ref()
             table.move_to_end(handle.id, last=False)  # a later suspicion would miss this recovery
 
     def _check_early_hooks(self, *_: Any) -> None:
         if self._call is not None:
-            self._suspect(set(self.early_hooks) - self._call.hooks.changed(), _HOOKS)
+            self._suspect(set(self._rank_state.early_hooks) - self._call.hooks.changed(), _HOOKS)
 
     def follow_modules(self) -> None:
         """Watch the parts that the script has put into its modules."""
@@ -164,20 +163,20 @@ class UnrestoredValues:
             for watcher in call.kept:
                 self._suspect(watcher.replaced, _REPLACED)
 
-    def commit(self, *, has_looked: bool) -> None:
-        """End a step, whose fields have been read.
+    def before_commit(self, step: int) -> None:
+        if is_comparison_due(step):
+            self.look()
 
-        Args:
-            has_looked: `look` has run just before this read.
-        """
+    def commit(self, step: int) -> None:
+        """End a step, whose fields have been read."""
         if (call := self._call) is not None:
             if not call.has_committed:
                 self._until_step.close()
                 self._check_early_hooks()
-                self.early_hooks = tuple(sorted(call.hooks.changed()))
+                self._rank_state.early_hooks = tuple(sorted(call.hooks.changed()))
                 self._suspect(call.state_in_new_hooks(), _IN_NEW_HOOK)
                 call.hooks.accept()
-            call.commit(has_looked=has_looked)
+            call.commit(has_looked=is_comparison_due(step))
             self._suspect(call.hooks.changed(), _HOOKS)
             self._suspect(call.gradients.carried, _CARRIED)
 

@@ -24,11 +24,11 @@ from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.ext.arena import arena as arena_module
 from resilient.ext.arena import host
 from resilient.ext.arena.arena import Arena
-from resilient.ext.arena.fills import Fills, Record, take_over
+from resilient.ext.arena.fills import Fills, Record
 from resilient.ext.arena.node_arenas import NodeArenas, start_of
-from resilient.ext.arena.storages import is_own_memory
 from resilient.protocol.model import StateCopy
 from resilient.state.snapshot import StateSnapshot, Tensors
+from resilient.state.tensor_memory import is_own_memory, take_over
 from resilient.state.watch import WriteWatch
 from resilient.torch_private.tensors import mark_memory, take_marks
 from tests.components.state.test_watch import num_lines_in
@@ -300,7 +300,7 @@ def test_a_seal_says_why_too_much_stays_outside(node, reason):
         else:
             host._USERFAULTFD = -1
             host._problem_of_kernel.cache_clear()
-        assert not is_shared(sealed(arena, state)["large"]) and arena.is_sealed()
+        assert not is_shared(sealed(arena, state)["large"]) and arena.keeps_own_part()
         arena_module.MAX_COPIED_BYTES = LARGE_BYTES // 2
         with pytest.raises(CheckpointError, match=f"^large .* {reason}"):
             sealed(arena, state)

@@ -35,22 +35,16 @@ from resilient.ext.storage import (
     checkpoint_retention,
     checkpoint_writer,
 )
-from resilient.ext.storage.checkpoint_files import (
-    LAST,
-    DiskRequest,
-    attempt_name,
-    manifest_name,
-    metadata_name,
-    record_name,
-    tensors_name,
-)
+from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name, record_name
 from resilient.ext.storage.checkpoint_folder import NewFolder
 from resilient.ext.storage.places import place_of
 from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.wire import SELF
+from resilient.state.copies.file_names import manifest_name, metadata_name, tensors_name
 from resilient.state.copies.part_files import files_of, wrap
+from resilient.state.encoding import encode
 from resilient.state.manifest import Placement
 from resilient.state.parts import Part, as_part
 from resilient.state.protect import Protected
@@ -58,7 +52,7 @@ from resilient.state.snapshot import StateSnapshot
 from resilient.stderr import say
 from resilient_run.commands import tools
 from tests.components.state.rank_checks import _bits, _odd_tensors
-from tests.components.state.writing import part_of, scan, step_dir, writer_of
+from tests.components.state.writing import disk_of, part_of, scan, step_dir, with_disk, writer_of
 from tests.support.seeds import SEED
 from tests.support.waiting import wait_until
 
@@ -89,7 +83,7 @@ def submit(directory, part, world_size=1, *, is_stale=False, **options) -> list[
     with contextlib.closing(memory), writer_of(memory, notes.append) as checkpoints:
         checkpoints.enter(0, 0, 0, [(0, [0])])
         request = DiskRequest(str(directory), world_size, **options)
-        assert checkpoints.begin(StateCopy(part.manifest.step), part, request)
+        assert checkpoints.begin(StateCopy(part.manifest.step), part, encode(request))
         if is_stale:
             memory.mark_stale()
     return notes
@@ -559,7 +553,7 @@ def train(protected, objects, first, last, directory=None, every=0):
         objects["scheduler"].step()
         protected.commit(step)
         if every and step % every == 0:
-            protected.disk.persist(step, str(directory))
+            disk_of(protected, directory).persist(step)
     return objects
 
 
@@ -592,7 +586,7 @@ def test_saved_in_the_background_and_loaded(tmp_path):
     memory.close()
 
     torch.manual_seed(77)
-    late = Protected(checkpoint_directory=str(tmp_path))
+    late = with_disk(tmp_path)
     again = train(late, begin(late, ResumePoint(ResumeKind.DISK, 4)), 5, 9)
     assert bits(again) == bits(unbroken)
 
@@ -607,7 +601,7 @@ def test_only_the_newest_are_kept(tmp_path):
 
 def test_persist_when_asked(tmp_path, monkeypatch):
     """One rank of three is told to write what it holds; the others left their generators."""
-    ranks = [Protected(checkpoint_directory=str(tmp_path)) for _ in range(3)]
+    ranks = [with_disk(tmp_path) for _ in range(3)]
     for rank, protected in enumerate(ranks):
         # three ranks in one process: no group, so the same seed makes them replicas
         torch.manual_seed(1)
@@ -627,19 +621,23 @@ def test_persist_when_asked(tmp_path, monkeypatch):
     notes = []
     ranks[1].context.note = notes.append
     ranks[2].release()
-    ranks[1].disk.persist_last(Persist(SELF, 3, (StateCopy(3),)), DiskRequest(str(tmp_path)))
+    disk_of(ranks[1], tmp_path).persist_last(
+        Persist(SELF, 3, (StateCopy(3),)), DiskRequest(str(tmp_path))
+    )
     assert checkpoint_reader.newest_complete(tmp_path) == 3
     records = [checkpoint_reader.load_record(tmp_path, 3, rank) for rank in range(3)]
     for rank, record in enumerate(records):
         # Without a group, only rank 0 gets the tensors. So it takes the place of each rank.
         monkeypatch.setattr(checkpoint_reader, "load_record", lambda *_, its=record: its)
-        late = Protected(checkpoint_directory=str(tmp_path), note=notes.append)
+        late = with_disk(tmp_path, note=notes.append)
         assert notes == []
         assert bits(begin(late, ResumePoint(ResumeKind.DISK, 3))) == expected
         assert (torch.initial_seed() == 50 + rank) == (rank < 2)
     assert records[2] is None and notes == [], "on another number of ranks, new seeds are usual"
     with pytest.raises(CheckpointMissing):
-        ranks[1].disk.persist_last(Persist(SELF, 9, (StateCopy(9),)), DiskRequest(str(tmp_path)))
+        disk_of(ranks[1], tmp_path).persist_last(
+            Persist(SELF, 9, (StateCopy(9),)), DiskRequest(str(tmp_path))
+        )
 
 
 def test_a_rank_that_never_comes(tmp_path):

@@ -16,6 +16,7 @@ from torch import nn
 
 from resilient.ext.storage import checkpoint_reader
 from resilient.ext.storage.checkpoint_files import DiskRequest
+from resilient.ext.storage.state import DiskSaver
 from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
@@ -23,9 +24,8 @@ from resilient.protocol.wire import SELF
 from resilient.state.copies import memory_checkpoint
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints, read_slot
 from resilient.state.parts import Part
-from resilient.state.protect import Protected
 from resilient_run.helpers import peer_checkpoint
-from tests.components.state.writing import step_dir
+from tests.components.state.writing import step_dir, with_disk
 
 BASE_BYTES = 4 << 20
 
@@ -41,9 +41,7 @@ class Tuning:
         )
         self.optimizer = torch.optim.Adam([*self.base.parameters(), *self.head.parameters()])
         self.checkpoints = memory and MemoryCheckpoints(memory, 1, print)
-        self.state = Protected(
-            memory_checkpoints=self.checkpoints, checkpoint_directory=directory and str(directory)
-        )
+        self.state = with_disk(directory, memory_checkpoints=self.checkpoints)
         self.step = checkpoint_reader.newest_complete(directory) or 0 if directory else 0
         point = ResumePoint(ResumeKind.DISK if self.step else ResumeKind.INITIAL, self.step)
         objects = {**self.modules, "optimizer": self.optimizer}
@@ -152,7 +150,7 @@ def num_written(job: Tuning, directory: Path) -> int:
     """Make a step and its checkpoint. Return how often the base was written for it."""
     job.train()
     before = bytes_written()
-    job.state.disk.persist_last(
+    job.state.extensions[DiskSaver].persist_last(
         Persist(SELF, job.step, job.state.sources.describe()[0]),
         DiskRequest(str(directory), keep=1),
     )

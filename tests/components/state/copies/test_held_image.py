@@ -12,7 +12,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -108,16 +107,15 @@ def test_no_record_waits_for_the_file_of_a_large_image(num_ranks):
     assert of_records.isdisjoint(of_large) and (num_ranks > 8 or len({*of_large}) == len(large))
 
 
-def test_only_the_rank_of_a_slot_takes_its_record_for_its_own(memory, tmp_path):
+def test_only_the_rank_of_a_slot_takes_its_record_for_its_own(memory):
     """The ranks 8 and 9 have become 7 and 8. Their processes are new."""
-    store, written = LooseImages(memory), []
+    store = LooseImages(memory)
     records = [encode(RankRecord(layout=(1, 10, 1), rank=rank)) for rank in (8, 9)]
     for local_rank, record in enumerate(records):
         store.keep_record(label(5), 8 + local_rank, local_rank, record)
     state = RankState(None, print, store=store)
-    disk = SimpleNamespace(write_record=lambda *arguments: written.append(arguments))
-    state.leave(disk, str(tmp_path), [5], (0, 0))
-    assert not written, "a process that is interrupted in its set-up does not know its rank"
+    found = dict(state.newest_records([5]))
+    assert found == {5: {}}, "a process that is interrupted in its set-up does not know its rank"
 
     with closing(Page.create()) as of_old_rank_8:
         of_old_rank_8.keep(5, records[0])

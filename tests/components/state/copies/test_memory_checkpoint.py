@@ -19,7 +19,6 @@ import pytest
 import torch
 from msgspec.structs import astuple, replace
 
-from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.protocol.model import StateCopy, Version
 from resilient.protocol.node_memory import ledger
 from resilient.protocol.node_memory.budget import Room, Use
@@ -107,7 +106,7 @@ def test_a_writer_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(warm
 def test_a_checkpoint_that_is_written_to_disk_is_not_written_over():
     memory = NodeMemory.create()
     checkpoints = ready(memory)
-    begin(checkpoints, 10, request=DiskRequest("nowhere"))
+    begin(checkpoints, 10, request=b"a request")
     for step in (11, 12, 13):
         begin(checkpoints, step)
     assert checkpoints.is_writing_to_disk() and (copied(checkpoints, 10)["a"] == 10).all()
@@ -123,7 +122,7 @@ def test_checkpoints_on_disk_reuse_their_only_slot_if_memory_checkpoints_are_off
     for step in (8, 16):  # all ranks die after each step
         checkpoints = MemoryCheckpoints(memory, 0, print)
         checkpoints.enter(step - 8, 0, *ALONE)
-        assert begin(checkpoints, step, request=DiskRequest("nowhere"))
+        assert begin(checkpoints, step, request=b"a request")
         checkpoints._wait_copied()
         memory.release(*memory.submitted())
     assert checkpoints.steps() == [16] and memory.ledger.taken_bytes(1) == 0
@@ -225,7 +224,7 @@ def test_a_torn_copy_is_repeated_or_is_no_checkpoint(monkeypatch, capsys, puts_b
     checkpoints, other = ranks_at([(0, 0), (1, 0)])
     assert not agree([checkpoints, other], 4) and agree([checkpoints, other], 8)
     state = state_of(8)
-    begin(checkpoints, 8, state, DiskRequest("nowhere"))
+    begin(checkpoints, 8, state, b"a request")
     state["a"].numpy()[77] = 0
     has_changed.set()
     has_copied.wait()
@@ -403,7 +402,7 @@ def test_a_new_mesh_keeps_the_safe_step_and_then_frees_unused_slots():
 
 def test_shards_are_copied_while_one_of_them_is_written_to_disk():
     ring = Ring([0, 1])
-    begin(ring.ranks[0], 1, request=DiskRequest("nowhere"))
+    begin(ring.ranks[0], 1, request=b"a request")
     for step in (2, 4, 6):
         ring.send(0, 1)
         assert ring.step(step) and ring.safe_step() == step - 2
@@ -629,7 +628,7 @@ def test_after_a_restore_the_copies_yield_to_an_evaluation_but_not_to_the_past_p
 
 def test_a_slot_stays_until_it_is_on_disk(budget):
     checkpoints = ready(memory := NodeMemory.create())
-    begin(checkpoints, 10, request=DiskRequest("nowhere"))
+    begin(checkpoints, 10, request=b"a request")
     budget.mib = budget.first_mib = 0
     memory.ledger.refused()
     checkpoints.keep_budget(11)

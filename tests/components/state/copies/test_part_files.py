@@ -19,6 +19,7 @@ from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.placement_types import _StridedShard
 
 from resilient.ext.storage import checkpoint_reader
+from resilient.ext.storage.state import DiskSaver
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.state.copies.part_files import PartImage, read_image
@@ -27,7 +28,7 @@ from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
 from tests.components.state.copies import test_checkpoint_writer as disk
 from tests.components.state.test_reshard import Bits, bits, fsdp, fsdp_tp, join, net, train
-from tests.components.state.writing import step_dir, writer_of
+from tests.components.state.writing import disk_of, step_dir, with_disk, writer_of
 
 BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
 RECIPE = (
@@ -36,7 +37,7 @@ RECIPE = (
 
 
 def protect(directory: Path, mesh: Any, point: ResumePoint, **objects: Any) -> Protected:
-    state, group = Protected(checkpoint_directory=str(directory)), dist.group.WORLD
+    state, group = with_disk(directory), dist.group.WORLD
     world = {"rank": group.rank(), "world_size": group.size(), "group": group}
     state.protect(objects, resume_point=point, mesh=mesh, copy_every=0, **world)
     return state
@@ -44,8 +45,10 @@ def protect(directory: Path, mesh: Any, point: ResumePoint, **objects: Any) -> P
 
 def write_step_1(state: Protected, directory: Path) -> str:
     state.commit(1)
-    state.disk.survey(1, lists=False)  # rank 0 may still be removing unfinished checkpoints
-    state.disk.persist(1, str(directory))
+    state.extensions[DiskSaver].survey(
+        1, lists=False
+    )  # rank 0 may still be removing unfinished checkpoints
+    disk_of(state, directory).persist(1)
     dist.barrier()
     return str(step_dir(directory, 1))
 

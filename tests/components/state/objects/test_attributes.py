@@ -47,7 +47,7 @@ class Rank:
         """Restore a step of a rank that was killed."""
         self.state.restore(committed(old.state, step), old.state.by_step[step])
         self.state.settle(None)
-        self.state.unrestored.restored()
+        self.state.watchers[0].restored()
 
     def interrupt(self) -> None:
         self.state.commit(5)
@@ -320,7 +320,7 @@ def test_the_modules_of_torch_need_no_field_and_no_suspicion(suspects):
         snapshot = committed(state, step)
     state.restore(snapshot, state.by_step[3])
     state.settle(None)
-    state.unrestored.restored()
+    state.watchers[0].restored()
     assert not suspects and state._objects["model"].read() == {}
 
 

@@ -18,13 +18,16 @@ from torch.distributed.tensor import Shard
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from resilient.errors import ConfigError
+from resilient.ext.nan.poison import PoisonCheck
 from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.startup import CheckpointOptions, WorkerSettings
 from resilient.state.objects.optimizer_values import KnownNames, packages_of
 from resilient.state.objects.optimizers import KeptGradients
 from resilient.state.protect import Protected
 from resilient.torch_private.tensors import local_tensor, tree_leaves
 from tests.components.ranks import run_ranks
 from tests.components.state.test_protect_sharded import BEGINNING, Entries, refusal, whole
+from tests.components.state.writing import disk_of, with_disk
 from tests.support import optimizers as kinds
 
 DATA = torch.randn(8, 24, generator=torch.Generator().manual_seed(5))
@@ -66,14 +69,15 @@ def same_bits(one, other):
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_survivor_and_a_new_process_keep_the_bits_of_plain_torch(kind, tmp_path):
     notes, point = [], BEGINNING
-    options = {"note": notes.append, "checkpoint_directory": str(tmp_path), "checks_finite": True}
+    settings = WorkerSettings(CheckpointOptions(str(tmp_path), 0), checks_finite=True)
+    options = {"note": notes.append, "settings": settings}
     protected = Protected(**options)
     for stop, is_new_process in ((3, False), (5, True), (7, False), (8, True), (11, False)):
         model, optimizer = enter(protected, kind, point)
         train(protected, model, optimizer, range(point.step, stop))
-        assert protected.poison.in_committed() is None
+        assert protected.extensions[PoisonCheck].in_committed() is None
         if is_new_process:
-            protected.disk.persist(stop, str(tmp_path))
+            disk_of(protected, tmp_path).persist(stop)
             protected, point = Protected(**options), ResumePoint(ResumeKind.DISK, stop)
         else:
             assert [copy.step for copy in protected.state_copies()] == [stop]
@@ -267,7 +271,7 @@ class Prepared(torch.optim.Adagrad):
 
 
 def test_views_from_the_set_up_stay_valid(tmp_path):
-    protected, point, old = Protected(checkpoint_directory=str(tmp_path)), BEGINNING, lambda: None
+    protected, point, old = with_disk(tmp_path), BEGINNING, lambda: None
     for stop in (2, 4, 6, 8):
         model, optimizer = enter(protected, Prepared, point)
         gc.collect()
@@ -275,8 +279,8 @@ def test_views_from_the_set_up_stay_valid(tmp_path):
         protected.replay.rewind_modules()
         train(protected, model, optimizer, range(point.step, stop))
         if stop == 4:
-            protected.disk.persist(stop, str(tmp_path))
-            protected = Protected(checkpoint_directory=str(tmp_path))
+            disk_of(protected, tmp_path).persist(stop)
+            protected = with_disk(tmp_path)
             point = ResumePoint(ResumeKind.DISK, stop)
         else:
             old = weakref.ref(optimizer.state[model[0].weight]["sum"].untyped_storage())

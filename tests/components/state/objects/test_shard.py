@@ -9,7 +9,7 @@ from torch import nn
 from resilient.adapter import Shard
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.committed_step import resumption
-from resilient.state.protect import Protected
+from tests.components.state.writing import disk_of, with_disk
 
 
 class Engine(Shard):
@@ -26,11 +26,11 @@ def test_a_derived_parameter_that_lacks_a_change_is_suspected(derives_late, tmp_
     names = []
     monkeypatch.setattr(resumption, "suspect", lambda name, *_: names.append(name))
     for point in ResumePoint(ResumeKind.INITIAL, 0), ResumePoint(ResumeKind.DISK, 1):
-        protected = Protected(checkpoint_directory=str(tmp_path))
+        protected = with_disk(tmp_path)
         model = (engine := Engine(derives_late)).model
         objects = {"engine": engine, "model": model}
         if not protected.protect(objects, resume_point=point, rank=0, world_size=1):
             model["pruned"].data[1], model["freed"].data = 0, torch.empty(0)
             protected.commit(1)
-            protected.disk.persist(1, str(tmp_path), waits=True)
+            disk_of(protected, tmp_path).persist(1, waits=True)
     assert names == ([] if derives_late else ["model.pruned"])

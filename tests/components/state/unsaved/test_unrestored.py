@@ -18,6 +18,8 @@ from torch import nn
 from torch.nn.utils import prune
 
 import resilient
+from resilient.ext.script_checks.state import RestoreChecks
+from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.protect import Protected
 from resilient.state.small_state.rank_state import RankState
@@ -37,6 +39,7 @@ class Call:
         objects = {"model": self.model} | (set_up(self) or {})
         vars(self).update(objects)
         self.state = RankState(None, print)
+        self.unrestored = UnrestoredValues(self.state)
         others = [self.optimizer, *self.model.parameters()]
         self.state.attach(objects, others, 0, (1,), 0, objects | {"optimizer": self.optimizer})
         self.state.begin()
@@ -54,10 +57,10 @@ class Call:
         old.state.detach(resets=is_survivor)
         if is_survivor:
             for name in "_has_looked", "_expected":
-                setattr(self.state.unrestored, name, getattr(old.state.unrestored, name))
+                setattr(self.unrestored, name, getattr(old.unrestored, name))
         self.state.restore(snapshot, record)
         self.state.settle(None)
-        self.state.unrestored.restored(is_start=is_start)
+        self.unrestored.restored(is_start=is_start)
 
 
 def counting():
@@ -126,7 +129,7 @@ def test_a_variable_of_code_is_suspected_if_it_has_changed_or_nobody_has_looked(
 def test_a_checkpoint_on_disk_comes_with_a_look(suspects):
     call = Call(lambda call: setattr(call.model, "helper", counting()))
     call.model.helper()
-    call.state.leave_in_background(mock.Mock(), "", 0)
+    RestoreChecks.checkpoint_begins(mock.Mock(unrestored=call.unrestored))
     assert suspects == ["model.helper.count"]
 
 

@@ -13,8 +13,8 @@ import torch
 
 from resilient.errors import ConfigError
 from resilient.ext.storage.checkpoint_catalog import find, steps_in
-from resilient.ext.storage.checkpoint_files import tensors_name
 from resilient.ext.storage.places import place_of
+from resilient.state.copies.file_names import tensors_name
 from resilient_run.commands import run as run_command
 from resilient_run.commands import tools
 from resilient_run.options import read_values

@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import resilient
 from resilient.ext.arena.arena import MIN_BLOCK_BYTES
+from resilient.ext.arena.state import arena_of
 from resilient.loop.extension import AfterCommit
 from resilient.state.boxes import size_of
 from resilient.state.moving import transfer
@@ -153,7 +154,7 @@ def main(job: resilient.Job) -> None:
         torch.manual_seed(50 + job.rank)
     job.mark_handled("LARGE_RECEIVED", "optimizer.in_the_middle")
     job.protect(**modules, optimizer=optimizer, scheduler=scheduler, loader=loader)
-    if is_new and job.generation and (arena := job._call.context.protected.context.arena):
+    if is_new and job.generation and (arena := arena_of(job._call.context.protected)):
         # The set-up has filled these small parameters, so they keep their addresses.
         params = [local_tensor(param) for param in model.parameters()]
         kept = sum(p.untyped_storage().nbytes() for p in params if p.nbytes >= MIN_BLOCK_BYTES)
