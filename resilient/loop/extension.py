@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 
 from resilient import extensions
 from resilient.errors import ConfigError
+from resilient.protocol.events import WorkerRestored
 from resilient.state.manifest import Mesh
 
 Finding = Struct | ConfigError
@@ -165,6 +166,10 @@ class CallExtension(StepHooks):
     def restored(self, objects: Objects, step: int) -> None:
         """All ranks come here when the objects have the state of this step."""
 
+    def describe_restore(self, report: WorkerRestored) -> WorkerRestored:
+        """Return the report that tells the agent that this rank trains, with any additions."""
+        return report
+
     def begin_training(self, objects: Objects) -> None:
         """All ranks come here when the steps have begun, and the agent knows this."""
 
@@ -211,6 +216,10 @@ class CallExtension(StepHooks):
 
     def finish(self) -> None:
         """The device has done all work of the call. The extensions come in reverse order."""
+
+    def objection_to_copy(self) -> Finding | None:
+        """Return what has kept a copy of this generation from becoming a checkpoint, or None."""
+        return None
 
     def cause_of_abort(self) -> Exception | None:
         """Return the error to report, if this rank may have caused the timeout of a collective."""

@@ -256,7 +256,7 @@ def _restore_and_compare(call: TrainCall, objects: Objects, mesh: Mesh | None) -
     try:
         step = call.restore(objects, mesh)
     except ConfigError as error:
-        if point.probation or not point.is_start:
+        if not point.is_start or point.probation_end:  # the job itself returns from such steps
             raise
         raise ConfigError(
             f"{error}. The checkpoint of step {point.step} is unchanged. To keep its weights "

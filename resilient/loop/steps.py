@@ -57,7 +57,6 @@ from resilient.devices.generation import GenerationContext
 from resilient.devices.step_clock import StepClock
 from resilient.devices.streams import side_streams
 from resilient.errors import ConfigError, Interrupted, StaleGeneration
-from resilient.ext.nan.skips import SkippedSteps
 from resilient.gradients.averaging import Gradients
 from resilient.loop.between_steps.body import LoopBody
 from resilient.loop.between_steps.call_sites import CallSite
@@ -395,12 +394,18 @@ class Steps:
         if self.phase is StepPhase.BUILDING:  # else the script has read a batch before `protect`
             self._move(StepPhase.STEPPING)
         self._context.page.act(Activity.TRAINING)
-        generation, timeout_s = self._generation_context.generation, timeouts.longest_s()
-        tells = self._generation_context.resume_point.is_start and not self._generation_context.rank
-        inherited = self._protected.extensions[SkippedSteps].loaded if tells else ()
-        facts = self.set_up_s, timeout_s, inherited, self.has_own_checkpoints
-        if self.is_protected or self.reports_early:
-            self._context.client.send(ev.WorkerRestored(wire.SELF, generation, *facts))
+        if not (self.is_protected or self.reports_early):
+            return
+        report = ev.WorkerRestored(
+            wire.SELF,
+            self._generation_context.generation,
+            set_up_s=self.set_up_s,
+            timeout_s=timeouts.longest_s(),
+            has_own_checkpoints=self.has_own_checkpoints,
+        )
+        for extension in self._extensions:
+            report = extension.describe_restore(report)
+        self._context.client.send(report)
 
     def close(self) -> None:
         """Remove all hooks, because the call of the train function is over."""

@@ -55,6 +55,8 @@ class Anomalies(CallExtension):
         self._call, self._skipping, self._steps = call, skipping, call.steps
         self._context, self._generation_context = context, call.generation_context
         self._protected, self._precautions = context.protected, point.precautions
+        self._poison = context.protected.extensions[PoisonCheck]
+        self._skipped = context.protected.extensions[SkippedSteps]
         self._watch: StepWatch | None = None
         self._scanned_step = -1
         self._roll_backs = RollBacks(
@@ -74,7 +76,7 @@ class Anomalies(CallExtension):
     def begin_training(self, objects: Objects) -> None:
         if self._call.is_dry_run:
             return
-        place, skipped = self._generation_context, self._protected.extensions[SkippedSteps].steps
+        place, skipped = self._generation_context, self._skipped.steps
         self._refuse_poisoned_start()
         self._begin_step()
         if skipped and place.rank == place.generation == 0:
@@ -82,7 +84,7 @@ class Anomalies(CallExtension):
         self._continue_roll_back()
 
     def _refuse_poisoned_start(self) -> None:
-        if (poison := self._protected.extensions[PoisonCheck].at_start) is None:
+        if (poison := self._poison.at_start) is None:
             return
         problem = "before the first step: initialise it or load other weights"
         if poison.step:
@@ -116,7 +118,7 @@ class Anomalies(CallExtension):
 
     def _ask_for_roll_back(self, num_steps: int, skip: range | None) -> None:
         self._steps.settle()  # the request is written to disk
-        step, skipped = self._steps.step, self._protected.extensions[SkippedSteps]
+        step, skipped = self._steps.step, self._skipped
         if isinstance(self._context.client, NoAgent):
             self._roll_backs.refuse(step, "start the script with resilient-run")
         elif step not in skipped and not self._skipping.is_skipped:
@@ -154,9 +156,7 @@ class Anomalies(CallExtension):
         if self._watch is None or self._scanned_step == step + 1:
             return
         self._steps.vote_for_step(None)  # other ranks may still wait before their optimizers
-        wrong = self._watch.end_step(
-            step, self._protected.extensions[PoisonCheck].in_objects(step + 1)
-        )
+        wrong = self._watch.end_step(step, self._poison.in_objects(step + 1))
         self._steps.leave_with(wrong and replace(wrong, was_skipped=self._skipping.is_skipped))
         self._scanned_step = step + 1
 
@@ -164,33 +164,35 @@ class Anomalies(CallExtension):
         self._begin_step()
 
     def between_steps(self) -> None:
-        self._steps.leave_with(self._protected.extensions[PoisonCheck].refused)
+        self._steps.leave_with(self._poison.refused)
 
     def check_state(self, *, waits: bool) -> None:
         steps = self._steps
         if steps.is_made:
             self.before_commit()
         if (step := steps.step + steps.is_made) != self._scanned_step:
-            steps.leave_with(self._protected.extensions[PoisonCheck].in_objects(step))
+            steps.leave_with(self._poison.in_objects(step))
             if waits and self._protected.live.placement.num_shards > 1:
                 steps.votes.wait_for_all()  # no rank may save its shard if another one is poisoned
             self._scanned_step = step
 
     def check_own_state(self) -> None:
-        self._steps.leave_with(self._protected.extensions[PoisonCheck].in_objects(self._steps.step))
+        self._steps.leave_with(self._poison.in_objects(self._steps.step))
 
     def before_comparison(self) -> None:
         if not self._context.step:
-            self._protected.extensions[PoisonCheck].share()
+            self._poison.share()
 
     def finish(self) -> None:
         """Raise Interrupted if the train function has returned with a poisoned state."""
-        poison = self._protected.extensions[PoisonCheck]
-        self._steps.leave_with(poison.refused or poison.in_committed())
+        self._steps.leave_with(self._poison.refused or self._poison.in_committed())
+
+    def objection_to_copy(self) -> Finding | None:
+        return self._poison.refused
 
     def explain_error(self, error: BaseException) -> Finding | None:
         """Many scripts raise an error at a loss of NaN, which an earlier step has caused."""
-        return self._protected.extensions[PoisonCheck].in_committed()
+        return self._poison.in_committed()
 
     def _end_watch(self) -> None:
         if self._watch is not None:

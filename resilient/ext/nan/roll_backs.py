@@ -21,7 +21,7 @@ import msgspec
 
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.ext.nan.skips import SkippedSteps
-from resilient.ext.storage import REQUEST_PREFIX
+from resilient.ext.storage.names import REQUEST_PREFIX
 from resilient.protocol.anomalies import EmptyPass, Spike, StepSpans, describe_steps, has_steps
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.startup import CheckpointOptions
@@ -107,6 +107,7 @@ class RollBacks:
     ) -> None:
         self._protected, self._options, self._point = protected, options, point
         self._directory = node_directory if options is None else options.directory
+        self._skipped = protected.extensions[SkippedSteps]
         self._has_refused = False
 
     def refuse(self, step: int, reason: str) -> None:
@@ -117,7 +118,7 @@ class RollBacks:
 
     def ask(self, spike: Spike) -> Spike | None:
         """Return a request of the script if the rank has to report it."""
-        if has_steps(self._protected.extensions[SkippedSteps].steps, spike.steps):
+        if has_steps(self._skipped.steps, spike.steps):
             return None
         if problem := self._why_unreachable(spike):
             self.refuse(spike.step, problem)
@@ -150,7 +151,7 @@ class RollBacks:
         from resilient.ext.storage.checkpoint_files import storage_errors
         from resilient.ext.storage.places import place_of
 
-        skipped = self._protected.extensions[SkippedSteps]
+        skipped = self._skipped
         with storage_errors(place := place_of(self._directory)):
             names = [name for name in place.names() if fnmatchcase(name, f"{REQUEST_PREFIX}*.json")]
         for name in names:
@@ -176,9 +177,7 @@ class RollBacks:
         return found
 
     def _missed(self) -> Spike | None:
-        spike = self._point.precautions.missed_by(
-            self._point.step, self._protected.extensions[SkippedSteps].steps
-        )
+        spike = self._point.precautions.missed_by(self._point.step, self._skipped.steps)
         if spike and (problem := self._why_unreachable(spike)):
             self.refuse(spike.step, problem)
             return None
@@ -198,7 +197,7 @@ class RollBacks:
             step,
             min(first, steps[0][0]),
             steps,
-            self._protected.extensions[SkippedSteps].steps,
+            self._skipped.steps,
             False,
         )
         on_disk = self._usable(steps_in(options.directory))

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import torch
+from msgspec.structs import replace
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
@@ -16,6 +17,7 @@ from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
 from resilient.patches import around, patch
 from resilient.protocol.anomalies import next_run
+from resilient.protocol.events import WorkerRestored
 from resilient.torch_private.closures import closure_in
 from resilient.torch_private.tensors import runs_step_hooks, update_cell_of
 
@@ -52,6 +54,12 @@ class Skipping(CallExtension):
         if self._skipped.steps:
             for optimizer in self._steps.optimizers:
                 self._allow_skips(optimizer)
+
+    def describe_restore(self, report: WorkerRestored) -> WorkerRestored:
+        """Tell the leader which steps the checkpoint of an earlier start skips."""
+        if self._place.resume_point.is_start and self._place.rank == 0:
+            return replace(report, inherited=self._skipped.loaded)
+        return report
 
     def _allow_skips(self, optimizer: Optimizer) -> None:
         """Let `optimizer.step()` run only its hooks and its closure in a skipped step.

@@ -15,8 +15,9 @@ if TYPE_CHECKING:
     from resilient.state.extension import StateExtension
     from resilient.state.protect import Protected
 
-REQUIRES = ("storage", "updates")
-"""The suspicions belong to a code version, and repeated steps begin at a stored checkpoint."""
+REQUIRES = ("nan", "storage", "updates")
+"""The suspicions belong to a code version. Repeated steps may begin at a stored checkpoint, and
+must skip the same steps."""
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:

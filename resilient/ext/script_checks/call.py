@@ -31,9 +31,8 @@ class CheckedCall(CallExtension):
 
     def before_restore(self, objects: Objects, mesh: Mesh | None) -> None:
         """Let a recovery compare the global variables, except for what the loaders look after."""
-        self._call.context.protected.extensions[
-            RestoreChecks
-        ].unrestored.variables = self.global_variables
+        checks = self._call.context.protected.extensions[RestoreChecks]
+        checks.unrestored.variables = self.global_variables
         for hooks in self._call.loaders.protected:
             self.leave_out(*hooks.writes.watch.parts.values())
 

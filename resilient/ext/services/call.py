@@ -77,7 +77,7 @@ class Services(CallExtension):
 
     def before_commit(self) -> None:
         for versions in self._attached:
-            versions.take_if_due()
+            versions.take_if_due(self._call.context, self._call.steps)
 
     def after_commit(self) -> None:
         if self.orders.services:

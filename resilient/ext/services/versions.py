@@ -218,13 +218,6 @@ class Versions(Protectable):
                 self._first = steps.step
                 section.end()
 
-        def take_if_due() -> None:
-            if (context.step + 1) % self._every == 0:
-                self._refuse_copies(context.protected.live.registry)
-                steps.settle()  # the gate of an optimizer would not withhold this copy
-                context.protected.hold_step()
-                self._take(context.step + 1)
-
         def step() -> int:
             steps.begin_call()
             return steps.step
@@ -232,13 +225,16 @@ class Versions(Protectable):
         own_writer = writer(Path(parent, name), outlives_node=bool(self._directory))
         self._cache = _Published(own_writer, steps.check_state, step)
         context.protected.live.known_writes.learn(late=True)
-        self._take_if_due = take_if_due
         self._cache.adopt({step: self._cached_names.get(step, "") for step in self._steps})
         self.publish()
 
-    def take_if_due(self) -> None:
+    def take_if_due(self, context: ProcessContext, steps: Steps) -> None:
         """Copy the weights of the step that is made, if it gets a version."""
-        self._take_if_due()
+        if (context.step + 1) % self._every == 0:
+            self._refuse_copies(context.protected.live.registry)
+            steps.settle()  # the gate of an optimizer would not withhold this copy
+            context.protected.hold_step()
+            self._take(context.step + 1)
 
     def publish(self) -> None:
         """Write the files of the versions that have none. Collective."""

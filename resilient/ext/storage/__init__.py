@@ -15,9 +15,6 @@ if TYPE_CHECKING:
     from resilient.state.extension import StateExtension
     from resilient.state.protect import Protected
 
-REQUEST_PREFIX = ".roll-back-"
-"""Begins the names of the files beside the checkpoints that ask a job to go back."""
-
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...] | None:
     if (options := call.context.settings.checkpoints) is None:

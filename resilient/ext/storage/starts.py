@@ -11,9 +11,10 @@ from __future__ import annotations
 from contextlib import suppress
 
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
-from resilient.ext.storage import REQUEST_PREFIX, checkpoint_catalog, checkpoint_retention
+from resilient.ext.storage import checkpoint_catalog, checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import FolderStatus, steps_in
 from resilient.ext.storage.checkpoint_files import INDEX, storage_errors
+from resilient.ext.storage.names import REQUEST_PREFIX
 from resilient.protocol.model import ResumePoint
 from resilient.protocol.startup import GIVEN_UP, RESUMED_FROM, CheckpointOptions
 from resilient.protocol.wire import checkpoint_name

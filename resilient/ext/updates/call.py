@@ -9,7 +9,6 @@ from typing import Any
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
-from resilient.ext.nan.poison import PoisonCheck
 from resilient.ext.updates.loading import CODE
 from resilient.ext.updates.state import keep_for_update
 from resilient.loop.call import TrainCall
@@ -36,7 +35,8 @@ class KeepForUpdate(CallExtension):
         """Keep the state, and raise Interrupted."""
         context, steps = self._call.context, self._call.steps
         is_kept = keep_for_update(context.protected)
-        steps.leave_with(context.protected.extensions[PoisonCheck].refused)
+        for extension in self._call.extensions:
+            steps.leave_with(extension.objection_to_copy())
         steps.begin(step, hooks=[])
         if is_kept:  # or the next process would get a further copy
             context.protected.sources.give_up()

@@ -16,8 +16,13 @@ if TYPE_CHECKING:
     from resilient.state.protect import Protected
 
 
+def _may_be_on(settings: WorkerSettings) -> bool:
+    """Another node may have the option if this one has not."""
+    return settings.verify_every > 0 or settings.max_nodes > 1
+
+
 def call_extension(call: TrainCall) -> CallExtension | None:
-    if call.is_dry_run:
+    if call.is_dry_run or not _may_be_on(call.context.settings):
         return None
     from resilient.ext.verify.call import VerifyIfAgreed
 
@@ -31,8 +36,8 @@ def worker_extension(context: ProcessContext) -> WorkerExtension:
 
 
 def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
-    """Return the gate of `--verify-every`. Another node may have the option if this one has not."""
-    if not settings.verify_every and settings.max_nodes <= 1:
+    """Return the gate of `--verify-every`."""
+    if not _may_be_on(settings):
         return ()
     from resilient.ext.verify.state import Verification
 
