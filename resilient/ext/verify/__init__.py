@@ -29,7 +29,9 @@ def call_extension(call: TrainCall) -> CallExtension | None:
     return VerifyIfAgreed(call)
 
 
-def worker_extension(context: ProcessContext) -> WorkerExtension:
+def worker_extension(context: ProcessContext) -> WorkerExtension | None:
+    if not _may_be_on(context.settings):
+        return None
     from resilient.ext.verify.worker import VerifyWorker
 
     return VerifyWorker(context)

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class VerifyWorker(WorkerExtension):
-    """Exists also without `--verify-every`, because another node may have this option."""
+    """In a job of several nodes, it exists without `--verify-every`, which another may have."""
 
     @functools.cached_property
     def repetitions(self) -> Repetitions:
