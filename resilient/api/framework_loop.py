@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
+from resilient import extensions
 from resilient.adapter import registry as adapters
 from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
 from resilient.data.kinds import is_standard, plain_sampler_of
@@ -35,14 +36,23 @@ def services_of(call: TrainCall) -> Services:
     return call.extensions.get(Services) or call.extensions.add(Services(call))
 
 
+def is_exact(call: TrainCall) -> bool:
+    """Return whether the train function has the option `exact=True`."""
+    if not extensions.is_installed("exact"):
+        return False
+    from resilient.ext.exact import Exact
+
+    return call.context.options.get(Exact) is not None
+
+
 def adapt(call: TrainCall, trainer: Any, objects: dict[str, Any], rebuild: bool | None) -> None:
     """See `Job.adapt`."""
     call.steps.check()
     adapter = adapters.of_trainer(trainer)
     takes_mesh = adapter.takes_mesh and call.context.has_own_mesh
-    if call.context.exact or (call.generation_context.mesh is not None and not takes_mesh):
+    if is_exact(call) or (call.generation_context.mesh is not None and not takes_mesh):
         what = "mesh=" if call.context.has_own_mesh else "parallel="
-        what = "exact=True" if call.context.exact else what
+        what = "exact=True" if is_exact(call) else what
         raise ConfigError(f"job.adapt() does not support {what}")
     call.leave_out(trainer)
     adapter.adapt(FrameworkLoop(call, objects, rebuild), trainer)

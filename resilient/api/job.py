@@ -22,7 +22,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from resilient.api.framework_loop import FrameworkLoop, adapt, services_of
+from resilient.api.framework_loop import FrameworkLoop, adapt, is_exact, services_of
 from resilient.checks import suspicions
 from resilient.data.kinds import in_own_loader, is_builtin_iterator, is_own_loader, is_standard
 from resilient.errors import ConfigError
@@ -219,7 +219,7 @@ class Job:
             replica = call.generation_context.replica
             is_shared = replica[1] < self.world_size  # a built loader seeds its data workers then
             rebuild = is_standard(dataset, replica) and not (is_shared and dataset.num_workers)
-        rebuild |= bool(call.context.exact or max_batch_size or whole_batches or equal_batches)
+        rebuild |= bool(is_exact(call) or max_batch_size or whole_batches or equal_batches)
         if has_arguments:
             dataset = in_own_loader(dataset, batch_size, shuffle, options)
         if not rebuild and is_own_loader(dataset, has_arguments):
@@ -248,7 +248,7 @@ class Job:
             "seed": seed,
             "state_every": state_every,
         }
-        if call.context.exact:
+        if is_exact(call):
             from resilient.ext.exact.loading import exact_options
 
             options = exact_options(options)

@@ -212,9 +212,9 @@ class _ScriptCall:
         return Training(
             self._call,
             init_process_group=options.init_process_group,
-            exact=options.exact,
+            derived_random=options.exact,
             parallel=meshes,
-            options=ByType([] if options.diloco is None else [options.diloco]),
+            options=_options_of_extensions(options),
             script=(self._fn, self._arguments),
         )
 
@@ -233,6 +233,15 @@ class _ScriptCall:
 
     def _call_with(self, job: object) -> Any:
         return self._fn(job, *self._args, **self._kwargs)
+
+
+def _options_of_extensions(options: _Options) -> ByType:
+    found: list[object] = [] if options.diloco is None else [options.diloco]
+    if options.exact:
+        from resilient.ext.exact import Exact
+
+        found.append(Exact())
+    return ByType(found)
 
 
 def _sequence_of_trainings() -> TrainingSequence | None:

@@ -113,7 +113,7 @@ class ProcessContext:
         options: the arguments of `@resilient.train` that turn on an extension.
         script: the train function and its arguments. None without an agent.
         extensions: the `WorkerExtension`s that are on, in the order of their hooks.
-        exact, parallel: the arguments of `@resilient.train`. `parallel` also stands for `mesh=`.
+        parallel: the argument of `@resilient.train`, which also stands for `mesh=`.
         has_result: the train function has returned something else than None.
         has_named_back_end: this process has said what it trains on, if that is its task.
         metrics: writes the values of `job.log`.
@@ -135,7 +135,6 @@ class ProcessContext:
     options: ByType = field(default_factory=ByType)
     script: tuple[Callable[..., Any], dict[str, Any]] | None = None
     extensions: ByType = field(init=False)
-    exact: bool = False
     parallel: Parallel | None = None
     has_result: bool = False
     has_named_back_end: bool = False

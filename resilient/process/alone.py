@@ -39,10 +39,9 @@ def run(training: Training) -> None:
     axes = _axes_without_agent(parallel, world_size)
     context = ProcessContext(
         client,
-        new_state(client.page, training.exact, parallel),
+        new_state(client.page, training),
         first_world_size=world_size if axes is None else axes.num_replicas,
         options=training.options,
-        exact=training.exact,
         parallel=parallel,
     )
     device = groups.pick_device(local_rank)

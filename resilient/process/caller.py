@@ -46,8 +46,8 @@ class Caller:
     """The calls of one train function in this process. It is the usual `Admission`.
 
     Attributes:
-        initial_globals: the values with which each call begins. It is None if this process calls the
-            train function only once.
+        initial_globals: the values with which each call begins. None: this process calls the train
+            function only once.
         can_start_again: a new process could take over from this one.
         has_entered: a call has come to `job.protect`, or only an abort prevented this.
     """

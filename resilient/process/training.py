@@ -28,6 +28,8 @@ class Training:
 
     Attributes:
         function: runs in each generation. The default is for a worker that enters none.
+        derived_random: the random numbers follow from the seed and the step, so the generators are
+            no part of the state.
         parallel: the argument of this name, which also stands for `mesh=`.
         options: the arguments that turn on an extension.
         script: the train function of the script and its arguments, which lead to the values with
@@ -36,7 +38,7 @@ class Training:
 
     function: Callable[[TrainCall], None] = lambda call: None
     init_process_group: bool = True
-    exact: bool = False
+    derived_random: bool = False
     parallel: Parallel | None = None
     options: ByType = field(default_factory=ByType)
     script: tuple[Callable[..., Any], dict[str, Any]] | None = None
@@ -47,11 +49,10 @@ def new_context(training: Training, client: AgentClient) -> ProcessContext:
     settings = startup.read_settings()
     return ProcessContext(
         client,
-        new_state(client.page, training.exact, training.parallel, client),
+        new_state(client.page, training, client),
         settings,
         options=training.options,
         script=training.script,
-        exact=training.exact,
         parallel=training.parallel,
         resizing_option=settings.resizing_option,
         grace_s=settings.grace_s,
@@ -60,9 +61,7 @@ def new_context(training: Training, client: AgentClient) -> ProcessContext:
     )
 
 
-def new_state(
-    page: Page, exact: bool, parallel: Parallel | None, client: AgentClient | None = None
-) -> Protected:
+def new_state(page: Page, training: Training, client: AgentClient | None = None) -> Protected:
     """Create the object that holds the training state of this process."""
     settings, checkpoints = startup.read_settings(), None
     if client is not None and settings.memory_path:
@@ -74,7 +73,7 @@ def new_state(
                 memory, every, say, client.is_aborting, persists=persists
             )
         except OSError as error:  # a security policy may hide the files of the agent
-            if parallel is not None and parallel.copy_every != 0:
+            if training.parallel is not None and training.parallel.copy_every != 0:
                 warn(
                     "no node memory",
                     f"shards are not copied, because the node's memory cannot be opened: {error}",
@@ -82,7 +81,7 @@ def new_state(
     return Protected(
         page,
         note=say,
-        derived_random=exact,
+        derived_random=training.derived_random,
         memory_checkpoints=checkpoints,
         settings=None if client is None else settings,
         temporary_directory="" if client is None else client.handover.directory,

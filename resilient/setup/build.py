@@ -31,10 +31,10 @@ from torch.optim import Optimizer
 
 from resilient.data.kept import AnyLoader
 from resilient.errors import ConfigError
-from resilient.ext.arena.fills import pending_writes
 from resilient.setup.initial_globals import Effects, InitialGlobals
 from resilient.state.fingerprint import checksums_of
 from resilient.state.small_state.rng import Generators, RandomState
+from resilient.state.tensor_memory import pending_writes
 from resilient.stderr import say
 
 Key = tuple[str, int]

@@ -57,7 +57,7 @@ class FirstCall(Replicated):
     def compare_settings(self, objects: Mapping[str, Any], place: object) -> None:
         """Suspect each number in a module that differs from that of the last set-up at this place.
 
-        This shows the effect of state that initial_globals.py cannot see. A clock or a file can have
+        This shows the effect of state that `InitialGlobals` cannot see. A clock or a file can have
         the same effect, which a new process would not avoid.
         """
         now = {

@@ -21,6 +21,10 @@ class MemoryManager:
     def hand_over(self, new: Tensor, old: Tensor) -> None:
         """Give `new` the memory of `old` if that is safe, and otherwise memory of its own."""
 
+    def pending_writes(self, tensor: Tensor) -> object:
+        """Return a value that changes with each write that is put off, or else None."""
+        return None
+
     def owns(self, storage: UntypedStorage) -> bool:
         """Return whether this process may train in a storage that torch cannot resize."""
         return False
@@ -34,6 +38,11 @@ def allocate(tensor: Tensor) -> Tensor:
     for manager in managers:
         manager.allocate(tensor)
     return tensor
+
+
+def pending_writes(tensor: Tensor) -> object:
+    """Return a value that stands for the content of a tensor whose values were put off, or None."""
+    return next(filter(None, (manager.pending_writes(tensor) for manager in managers)), None)
 
 
 def take_over(new: Tensor, old: Tensor) -> None:

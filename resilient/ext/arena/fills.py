@@ -367,18 +367,16 @@ def _tensors_in(values: Any) -> Iterator[Tensor]:
                 yield from _tensors_in(value)
 
 
-def pending_writes(tensor: Tensor) -> object:
-    """Return a value that changes with each write to a pending tensor, and None for other ones."""
-    storage = _storage_of(tensor)
-    return None if storage is None else _pending.get(storage)
-
-
 class _PendingMemory(MemoryManager):
     """Gives the pending tensors their memory when a restore needs it."""
 
     def allocate(self, tensor: Tensor) -> None:
         if (storage := plain_storage(tensor)) is not None:
             _make_up(storage)
+
+    def pending_writes(self, tensor: Tensor) -> object:
+        storage = _storage_of(tensor)
+        return None if storage is None else _pending.get(storage)
 
     def hand_over(self, new: Tensor, old: Tensor) -> None:
         """Let a parameter whose fills were dropped take the memory of `old`, with all its views.

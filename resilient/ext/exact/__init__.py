@@ -11,8 +11,12 @@ if TYPE_CHECKING:
     from resilient.loop.extension import CallExtension
 
 
+class Exact:
+    """The option `exact=True` of `@resilient.train`."""
+
+
 def call_extension(call: TrainCall) -> CallExtension | None:
-    if not call.context.exact:
+    if call.context.options.get(Exact) is None:
         return None
     from resilient.ext.exact.call import ExactCall
 

@@ -213,7 +213,6 @@ def _call(
         director,
         make_state(director.page),
         first_world_size=order.first_world_size,
-        exact=real.exact,
         parallel=real.parallel,
         options=real.options,
     )

@@ -51,7 +51,7 @@ class RehearsalWorker(WorkerExtension):
             def function(call: TrainCall) -> None:
                 running.caller.call(call, running.extensions)
 
-            state = functools.partial(new_state, exact=context.exact, parallel=None)
+            state = functools.partial(new_state, training=running.training)
             self._rehearsed = rehearse(function, order, context.client.has_order, state, context)
             suspicions.clear()  # they are not about the real training
             context.page.act(Activity.WAITING)

@@ -262,7 +262,7 @@ from resilient.devices import groups
 from tests.support.waiting import ENDLESS_S
 
 def connect(host, port, check):
-    client = sys._getframe(1).f_locals["self"]._client
+    client = sys._getframe(1).f_locals["client"]
     with socket.create_connection((host, port)) as connection:
         print("connecting", flush=True)
         client.wait_abort(0, ENDLESS_S)

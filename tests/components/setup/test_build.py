@@ -9,8 +9,9 @@ import torch
 from torch import nn
 
 from resilient.errors import ConfigError
-from resilient.ext.arena.fills import Fills, Record, pending_writes
+from resilient.ext.arena.fills import Fills, Record
 from resilient.setup.build import BuildCache
+from resilient.state.tensor_memory import pending_writes
 
 CPU = torch.device("cpu")
 

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.utils.dlpack import to_dlpack
 
 from resilient.ext.arena import fills
-from resilient.ext.arena.fills import Fills, Record, pending_writes
-from resilient.state.tensor_memory import take_over
+from resilient.ext.arena.fills import Fills, Record
+from resilient.state.tensor_memory import pending_writes, take_over
 
 WIDTH = 32
 

@@ -19,8 +19,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
-from resilient.ext.arena.fills import pending_writes
 from resilient.state.fingerprint import checksums_of
+from resilient.state.tensor_memory import pending_writes
 from resilient.torch_private.tensors import local_tensor
 from tests.jobs.recovery.setup.patches_page import replaced
 
