@@ -133,7 +133,10 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import from_ranks, from_spans, iterate, spans
 from resilient_run.decisions.job import coordinator
-from resilient_run.decisions.state import Ending, JobState
+from resilient_run.decisions.state import JobState
+from resilient_run.ext.machines.inquiry import NodeTests
+from resilient_run.ext.storage.last_write import LastWrite
+from resilient_run.ext.updates.messages import CodeHistory
 
 NODE = "n0"
 
@@ -455,11 +458,11 @@ def _exited(line: Line, state: JobState) -> ev.Event:
 
 def _persisted(line: Line, state: JobState) -> ev.Event:
     """Return the answer to the newest attempt to write, or else to a look at the disk."""
-    ending = state.ending or Ending(Outcome.DONE)
+    attempt = state[LastWrite].attempt
     if step := line.number("poison"):
-        return ev.Persisted(line.worker(), None, "bad", ending.attempt, Poison(step, "weight"))
+        return ev.Persisted(line.worker(), None, "bad", attempt, Poison(step, "weight"))
     note = "disk full" if "refused" in line.words else ""
-    return ev.Persisted(line.worker(), line.number("step"), note, ending.attempt)
+    return ev.Persisted(line.worker(), line.number("step"), note, attempt)
 
 
 def _hung(line: Line, state: JobState) -> ev.Event:
@@ -472,7 +475,9 @@ def _hung(line: Line, state: JobState) -> ev.Event:
 
 
 def _update(line: Line, state: JobState) -> ev.Event:
-    revision = line.number("revision", state.update.revision if state.update else 0)
+    revision = line.number(
+        "revision", update.revision if (update := state[CodeHistory].newest) else 0
+    )
     options = "later" in line.words, 20, 100.0
     return ev.UpdateRequested(Update(revision, line.words[0], NODE, *options, revision))
 
@@ -517,14 +522,14 @@ def _in_memory(line: Line, state: JobState) -> ev.Event:
 
 
 def _tested(line: Line, state: JobState) -> ev.Event:
-    assert state.generation.test is not None
+    assert state[NodeTests].test is not None
     node, *partners = line.words
     links = (
         LinkResult(word.lstrip("!~"), "no route" * (word[0] == "!"), 1.0 + (word[0] == "~"))
         for word in partners
     )
     result = NodeResult(tuple(links), line.options.get("device", ""))
-    return ev.NodeTested(node, state.generation.test.number, result)
+    return ev.NodeTested(node, state[NodeTests].test.number, result)
 
 
 def _node_left(line: Line, state: JobState) -> ev.Event:
@@ -590,7 +595,9 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
     "command": lambda line, _: ev.ReleaseRequested(line.words[0], NODE, line.number("id", 0)),
     "update": _update,
     "obtained": lambda line, state: ev.CodeObtained(
-        line.words[0], state.update.token if state.update else 0, "no file" * ("not" in line.words)
+        line.words[0],
+        update.token if (update := state[CodeHistory].newest) else 0,
+        "no file" * ("not" in line.words),
     ),
     "time": lambda line, _: ev.TimePassed(),
 }

@@ -57,7 +57,6 @@ from resilient_run.decisions.cluster.parts import OrderPart
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import progress
 from resilient_run.decisions.faults import verdict as policy
-from resilient_run.decisions.faults.verdict import FaultVerdict
 from resilient_run.decisions.job import (
     completion,
     coordinator,
@@ -70,15 +69,23 @@ from resilient_run.decisions.job import (
 )
 from resilient_run.decisions.members import donors, membership, next_members, standby, waits
 from resilient_run.decisions.members.membership import Membership
+from resilient_run.decisions.policy import FaultVerdict
 from resilient_run.decisions.records import NodeRecords
 from resilient_run.decisions.state import Ending, JobState, WorkerState
 from resilient_run.ext.machines import blame as machines
 from resilient_run.ext.machines import exchange, inspection, node_test, trials
+from resilient_run.ext.machines.messages import OpenTrials
 from resilient_run.ext.nan import policy as anomalies
 from resilient_run.ext.nan import roll_backs as spikes
+from resilient_run.ext.nan.messages import NanHistory
 from resilient_run.ext.outages import origin
 from resilient_run.ext.outages import policy as back_off
+from resilient_run.ext.outages.messages import OutageState
+from resilient_run.ext.storage import last_write, scans
+from resilient_run.ext.storage.last_write import LastWrite
+from resilient_run.ext.storage.messages import DamagedCheckpoints
 from resilient_run.ext.updates import policy as updates
+from resilient_run.ext.updates.messages import CodeHistory
 from tests.simulation.faults.kinds import MESHES, draw_all, plain_settings, with_stops
 from tests.simulation.run import Violation, run
 
@@ -640,7 +647,8 @@ def counts_an_error_twice(right: Callable[..., FaultVerdict], state: JobState) -
     cause = policy.root_cause(state.recovery.faults)
     if cause is not None and cause.error is not None:
         key = (cause.step, cause.error.type_name, cause.error.frame)
-        state = replace(state, errors_seen=state.errors_seen | {key}, new_ranks=((0, 99),))
+        state = replace(state, errors_seen=state.errors_seen | {key})
+        state = state.updated(OpenTrials, new_ranks=((0, 99),))
     return right(state)
 
 
@@ -809,7 +817,7 @@ def gives_up_a_finished_step(
 @mistake((DecisionDraft, "drop_given_up"), seed=10, family="open-steps")
 def keeps_copies_that_were_reported_first(right: Callable[..., None], draft: DecisionDraft) -> None:
     """The report of an unfinished step does not affect the copies of the earlier reports."""
-    if draft.state.has_anomaly:
+    if draft.state.is_distrusted:
         right(draft)
 
 
@@ -838,40 +846,40 @@ def ignores_the_open_step_of_a_returned_node(
 _DISK: dict[str, Any] = {"nodes": (1, 2, 3), "has_disk": True}
 
 
-@mistake((ending, "_give_up"), seed=11, **_DISK)
+@mistake((last_write, "_give_up"), seed=11, **_DISK)
 def claims_an_unsaved_step(right: Callable[..., None], draft: DecisionDraft, *_: Any) -> None:
     """A job whose last write has failed ends as done, or as stopped."""
     assert draft.state.outcome is not None
     ending.close(draft, draft.state.outcome, "the write has failed")
 
 
-@mistake((coordinator, "note_written"), seed=1, **_DISK)
+@mistake((last_write, "note_written"), seed=1, **_DISK)
 def writes_the_last_step_once(
     right: Callable[..., None], draft: DecisionDraft, event: ev.Persisted
 ) -> None:
     """The job gives up when the first attempt to write its last step has failed."""
     right(draft, event)
-    if draft.state.ending is not None and draft.state.ending.problem:
-        draft.set_ending(by_s=draft.now_s)
+    if draft.state[LastWrite].problem:
+        draft.update(LastWrite, by_s=draft.now_s)
 
 
-@mistake((coordinator, "note_written"), seed=1, **_DISK)
+@mistake((last_write, "note_written"), seed=1, **_DISK)
 def pauses_until_the_end(
     right: Callable[..., None], draft: DecisionDraft, event: ev.Persisted
 ) -> None:
     """After a failed write, the job waits until its time is over, but makes no other attempt."""
     right(draft, event)
-    if draft.state.ending is not None and draft.state.ending.problem:
-        draft.set_ending(retry_s=draft.state.ending.by_s)
+    if draft.state[LastWrite].problem:
+        draft.update(LastWrite, retry_s=draft.state[LastWrite].by_s)
 
 
-@mistake((ending, "_last_step"), seed=7, memory_steps=4, **_DISK)
+@mistake((last_write, "_last_step"), seed=7, memory_steps=4, **_DISK)
 def stops_without_the_memory_checkpoint(right: Callable[..., Any], state: JobState, _: Any) -> Any:
     """If the ranks die during a stop, the job does not write the memory checkpoint."""
     return right(state, ())
 
 
-@mistake((ending, "_may_be_newer_elsewhere"), seed=299, **_DISK)
+@mistake((last_write, "_may_be_newer_elsewhere"), seed=299, **_DISK)
 def stops_without_the_absent_nodes(right: Callable[..., bool], *_: Any) -> bool:
     """A stop claims that the newest step is on disk, although all ranks are cut off."""
     return False
@@ -885,7 +893,7 @@ def aborts_at_a_signal(
     right(draft, reason, draft.now_s)
 
 
-@mistake((ending, "_num_lost_steps"), seed=34, memory_steps=4, **_DISK)
+@mistake((last_write, "_num_lost_steps"), seed=34, memory_steps=4, **_DISK)
 def hides_the_lost_steps(right: Callable[..., int], state: JobState) -> int:
     """A stop that has only written a memory checkpoint does not say what it has lost."""
     return 0
@@ -914,7 +922,7 @@ def a_notice_prolongs_the_grace_period(
 # ---------------------------------------------------------------- checkpoints that cannot be used
 
 
-@mistake((coordinator, "_doubt_disk"), seed=2, **_DISK)
+@mistake((scans, "_doubt_disk"), seed=2, **_DISK)
 def takes_an_error_for_damage(
     right: Callable[..., None], draft: DecisionDraft, bad: BadCheckpoint
 ) -> None:
@@ -940,16 +948,16 @@ def never_begins_again(right: Callable[..., bool], state: JobState) -> bool:
     return False
 
 
-@mistake((recovery, "_needs_scan"), seed=3, **_DISK)
+@mistake((scans, "_needs_scan"), seed=3, **_DISK)
 def does_not_look_for_the_one_before(
     right: Callable[..., bool], state: JobState, *rest: Any
 ) -> bool:
     """After a damaged checkpoint, the job ends without a look for an older one."""
-    return not state.damaged_steps and right(state, *rest)
+    return not state[DamagedCheckpoints].steps and right(state, *rest)
 
 
-@mistake((policy, "_judge_outage"), seed=0, family="outages")
-def counts_an_outage_as_a_bug(right: Callable[..., Any], state: JobState) -> None:
+@mistake((back_off.OutagesPolicy, "judge"), seed=0, family="outages")
+def counts_an_outage_as_a_bug(right: Callable[..., Any], *_: Any) -> None:
     """The error of an outage is counted like any other one."""
 
 
@@ -962,19 +970,20 @@ def back_offs_do_not_grow(right: Callable[..., float], *_: Any) -> float:
 @mistake((back_off, "_is_time_over"), seed=2, family="outages")
 def waits_only_a_minute(right: Callable[..., bool], state: JobState) -> bool:
     """The job ignores the time that the user allows for an outage."""
-    return state.outage is not None and state.outage.waited_s > 60
+    outage = state[OutageState].outage
+    return outage is not None and outage.waited_s > 60
 
 
 @mistake((origin, "_has_stayed"), seed=2, family="outages")
 def blames_a_node_for_a_server(right: Callable[..., bool], state: JobState) -> bool:
     """An error that has followed its rank in an exchange counts against the node."""
-    return state.exchange is not None
+    return state[OpenTrials].exchange is not None
 
 
 @mistake((origin, "_replace_proven"), seed=44, family="outages")
 def replaces_a_stale_node_late(right: Callable[..., bool], draft: Any, nodes: Any) -> bool:
     """A node with a stale mount keeps its ranks for minutes, although a standby node waits."""
-    return draft.state.outage.waited_s > 200 and right(draft, nodes)
+    return draft.state[OutageState].outage.waited_s > 200 and right(draft, nodes)
 
 
 @mistake((origin, "_is_safe"), seed=8, family="outages")
@@ -983,11 +992,11 @@ def keeps_stale_handles(right: Callable[..., bool], *_: Any, **__: Any) -> bool:
     return False
 
 
-@mistake((policy, "_judge_checkpoint"), seed=2, **_DISK)
+@mistake((scans, "judge_checkpoint"), seed=2, **_DISK)
 def reads_a_checkpoint_once(right: Callable[..., Any], state: JobState) -> Any:
     """A single error of the storage ends the job."""
     verdict = right(state)
-    is_error = verdict is not None and not state.damaged_steps
+    is_error = verdict is not None and not state[DamagedCheckpoints].steps
     return verdict._replace(outcome=Outcome.UNREADABLE) if is_error else verdict
 
 
@@ -1026,7 +1035,7 @@ def ignores_the_state_of_excluded_slots(right: Callable[..., Any], state: JobSta
 @mistake((machines, "_may_be_of_age"), seed=26, has_machines=True)
 def renews_only_one_node(right: Callable[..., bool], draft: DecisionDraft, *rest: Any) -> bool:
     """The script is blamed if an error comes in the old processes of a second node."""
-    return draft.state.renewal is None and right(draft, *rest)
+    return draft.state[OpenTrials].renewal is None and right(draft, *rest)
 
 
 @mistake((machines, "replaceable_nodes"), seed=199, has_machines=True)
@@ -1127,22 +1136,22 @@ def stops_for_a_drain(right: Callable[..., bool], draft: DecisionDraft) -> bool:
 # ---------------------------------------------------------------- roll-backs
 
 
-@mistake((JobState, "is_rolled_back"), seed=4, family="roll-backs")
+@mistake((JobState, "is_too_new"), seed=4, family="roll-backs")
 def goes_back_too_little(right: Callable[..., bool], state: JobState, step: int) -> bool:
     """A roll-back takes a memory checkpoint that has already trained on the spike."""
     return False
 
 
-@mistake((recovery, "_needs_scan"), seed=0, family="roll-backs")
+@mistake((scans, "_needs_scan"), seed=0, family="roll-backs")
 def gives_a_roll_back_up_at_once(right: Callable[..., bool], state: JobState, *rest: Any) -> bool:
     """The job does not look for an older checkpoint on disk."""
-    return state.roll_back is None and right(state, *rest)
+    return state[NanHistory].roll_back is None and right(state, *rest)
 
 
 @mistake((spikes, "review"), seed=16, family="roll-backs")
 def rolls_back_without_a_limit(right: Callable[..., Any], draft: Any, verdict: Any) -> Any:
     """The roll-backs do not count against --max-skips."""
-    draft.set(num_skips=0)
+    draft.update(NanHistory, num_skips=0)
     return right(draft, verdict)
 
 
@@ -1160,7 +1169,7 @@ def keeps_the_poisoned_state(right: Callable[..., None], draft: DecisionDraft) -
     """After an anomaly, the job continues with the state that its ranks have."""
 
 
-@mistake((coordinator, "note_written"), seed=67, family="nan")
+@mistake((last_write, "note_written"), seed=67, family="nan")
 def writes_poison_again(
     right: Callable[..., None], draft: DecisionDraft, event: ev.Persisted
 ) -> None:
@@ -1183,7 +1192,7 @@ def is_done_with_poison(
 @mistake((JobState, "is_continued"), seed=10, family="nan")
 def gives_up_good_checkpoints(right: Callable[..., bool], state: JobState, its: StateCopy) -> bool:
     """After an anomaly, the job also gives up its memory checkpoints, and may begin again."""
-    return right(state, its) and not state.has_anomaly
+    return right(state, its) and not state.is_distrusted
 
 
 @mistake((anomalies, "note_anomaly"), seed=116, family="nan")
@@ -1192,7 +1201,7 @@ def makes_no_copy_before_the_wrong_step(
 ) -> None:
     """A job that ends because of a batch does not have its last good step on disk."""
     right(draft, event)
-    draft.set(precautions=replace(draft.state.precautions, wrong_step=-1))
+    draft.update(NanHistory, wrong_step=-1)
 
 
 @mistake((machines, "_move_repeated"), seed=38, family="nan")
@@ -1212,13 +1221,13 @@ def blames_a_machine_for_a_batch(right: Callable[..., bool], *_: Any) -> bool:
 @mistake((failover, "archive"), seed=9, family="nan")
 def a_new_leader_forgets_the_skips(right: Callable[..., Any], state: JobState) -> Any:
     """The skipped steps are not published with the plan."""
-    return replace(right(state), precautions=replace(state.precautions, skipped=()))
+    return right(state.updated(NanHistory, skipped=()))
 
 
-@mistake((anomalies, "review"), seed=24, family="nan")
+@mistake((anomalies, "skip_if_allowed"), seed=24, family="nan")
 def skips_without_a_limit(right: Callable[..., Any], draft: DecisionDraft, verdict: Any) -> Any:
     """The job does not count the steps that it skips."""
-    draft.set(num_skips=0)
+    draft.update(NanHistory, num_skips=0)
     return right(draft, verdict)
 
 
@@ -1253,7 +1262,7 @@ def tries_code_without_a_way_back(right: Callable[..., bool], *_: Any) -> bool:
 @mistake((updates, "conclude"), seed=0, family="updates")
 def blames_slots_for_new_code(right: Callable[..., bool], draft: DecisionDraft) -> bool:
     """The deaths in a probation count like any others."""
-    orders.count(draft, draft.state.recovery.faults if draft.state.probation else ())
+    orders.count(draft, draft.state.recovery.faults if draft.state.is_provisional else ())
     return right(draft)
 
 
@@ -1262,7 +1271,8 @@ def gives_up_code_that_goes_on(
     right: Callable[..., None], draft: DecisionDraft, *rest: Any
 ) -> None:
     """An update fails while its ranks still train, so that they keep their steps."""
-    if draft.state.generation.stepped and draft.state.update and not draft.state.update.is_over:
+    update = draft.state[CodeHistory].newest
+    if draft.state.generation.stepped and update and not update.is_over:
         updates._fail(draft, "too early")
     right(draft, *rest)
 
@@ -1271,7 +1281,7 @@ def gives_up_code_that_goes_on(
 def watches_no_step(right: Callable[..., None], draft: DecisionDraft, event: Any) -> None:
     """The ranks repeat their steps without a look, so the job never finds the wrong one."""
     right(draft, event)
-    draft.set(precautions=replace(draft.state.precautions, watch_until=0))
+    draft.update(NanHistory, watch_until=0)
 
 
 def main(names: Sequence[str]) -> None:

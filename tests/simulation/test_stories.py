@@ -30,7 +30,6 @@ from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import progress
 from resilient_run.decisions.job import (
     coordinator,
-    ending,
     failover,
     orders,
     recovery,
@@ -39,7 +38,12 @@ from resilient_run.decisions.job import (
 )
 from resilient_run.decisions.members import donors, waits
 from resilient_run.decisions.state import GenerationState, JobState
+from resilient_run.ext.arena import policy as arena_policy
 from resilient_run.ext.machines import blame as machines
+from resilient_run.ext.machines import policy as machines_policy
+from resilient_run.ext.machines.messages import OpenTrials
+from resilient_run.ext.nan.messages import NanHistory
+from resilient_run.ext.storage import scans
 from resilient_run.ext.storage.node_policy import (
     WatchedWriters,
 )
@@ -107,7 +111,7 @@ def a_new_leader_loses_the_first_memory_checkpoint(patch: pytest.MonkeyPatch) ->
 @story(Outcome.DONE)
 def a_donor_reads_an_arena_with_wrong_checksums(patch: pytest.MonkeyPatch) -> None:
     """The next plans count on the same arena, and the job blames its script."""
-    patch.setattr(coordinator, "_doubt_arenas", lambda draft: None)
+    patch.setattr(arena_policy, "MISSING_COPY", "")
     patch.setattr(machines, "_may_be_of_age", lambda *_: False)  # a third attempt would hide it
 
 
@@ -161,7 +165,7 @@ def all_ranks_are_lost_after_a_roll_back_on_a_full_disk(patch: pytest.MonkeyPatc
     """The new leader forgets the roll-back, and no file has the request."""
 
     def inherited(right: Any, *arguments: Any) -> JobState:
-        return replace(right(*arguments), roll_back=None)
+        return right(*arguments).updated(NanHistory, roll_back=None)
 
     wrap(patch, failover, "_inherited", inherited)
 
@@ -214,7 +218,7 @@ def a_checkpoint_is_completed_on_nodes_that_are_cut_off(patch: pytest.MonkeyPatc
 @story(Outcome.DONE)
 def nodes_that_are_cut_off_write_a_damaged_step_again(patch: pytest.MonkeyPatch) -> None:
     """The job still takes the step for damaged."""
-    patch.setattr(recovery, "_may_be_rewritten", lambda state, found: False)
+    patch.setattr(scans, "_may_be_rewritten", lambda state, found: False)
 
 
 @story(Outcome.DONE)
@@ -304,8 +308,8 @@ def a_bad_node_is_found_before_the_first_checkpoint(patch: pytest.MonkeyPatch) -
     """It gets its ranks back for some useless shards, although the job could begin again."""
 
     def without_resume_point(right: Any, state: JobState, *rest: Any) -> Any:
-        holders = frozenset(filter(state.may_hold, state.suspects))
-        return recovery.Readmit(holders, "it has a copy") if holders else right(state, *rest)
+        holders = frozenset(filter(state.may_hold, state[OpenTrials].suspects))
+        return machines_policy._readmit(holders, "it has a copy") or right(state, *rest)
 
     wrap(patch, recovery, "_without_resume_point", without_resume_point)
 
@@ -334,7 +338,7 @@ def stop_while_only_an_excluded_node_has_the_state(patch: pytest.MonkeyPatch) ->
     def slot_for_reader(right: Any, state: JobState, name: str) -> Any:
         return None if right(state, name) in state.excluded else right(state, name)
 
-    wrap(patch, ending, "slot_for_reader", slot_for_reader)
+    wrap(patch, orders, "slot_for_reader", slot_for_reader)
 
 
 def ignore_nodes_with_excluded_slots(patch: pytest.MonkeyPatch) -> None:

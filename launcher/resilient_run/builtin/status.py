@@ -10,7 +10,7 @@ from resilient.protocol.model import Phase, Status, WaitKind
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentService
 from resilient_run.decisions.cluster.node_state import NodeState
-from resilient_run.decisions.members.standby import readiness
+from resilient_run.decisions.job.readiness import readiness
 from resilient_run.decisions.state import JobState
 from resilient_run.output.status import StatusServer
 

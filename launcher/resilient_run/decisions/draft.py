@@ -15,15 +15,14 @@ from typing import Any, Literal, TypeVar
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import joined_steps
 from resilient.protocol.events import Effect
+from resilient.protocol.messages import Extra
 from resilient.protocol.model import (
     Fault,
     FaultKind,
     Group,
     Member,
     Phase,
-    Slot,
     StateCopy,
     Status,
     Wait,
@@ -32,7 +31,7 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Ranks, bit, from_ranks, iterate
 from resilient.protocol.resume_point import alone
-from resilient_run.decisions.state import JobState, Roster, Trial, WorkerState
+from resilient_run.decisions.state import JobState, Roster, WorkerState
 
 _Value = TypeVar("_Value")
 _Table = Literal[
@@ -40,10 +39,7 @@ _Table = Literal[
     "incarnations",
     "racks",
     "node_ranks",
-    "machines",
     "in_memory",
-    "first_code",
-    "obtained",
     "node_drains",
     "unranked",
 ]
@@ -58,8 +54,7 @@ class DecisionDraft:
         self.effects: list[Effect] = []
         self.reasons: list[str] = []
         self.noted: list[Fault] = []
-        self.forgiven: frozenset[str] = frozenset()
-        self._own: dict[_Table, dict[Any, Any]] = {}  # the copies that this decision has made
+        self._own: dict[object, dict[Any, Any]] = {}  # the copies that this decision has made
 
     def set(self, **changes: Any) -> None:
         """Change these fields of the state."""
@@ -85,6 +80,19 @@ class DecisionDraft:
     def set_ending(self, **changes: Any) -> None:
         assert self.state.ending is not None
         self.set(ending=replace(self.state.ending, **changes))
+
+    def update(self, kind: type[Extra[Any]], /, **changes: Any) -> None:
+        """Change these fields in the state of a policy."""
+        self.state = self.state.updated(kind, **changes)
+
+    def put_entry(self, kind: type[Extra[Any]], table: str, key: object, value: object) -> None:
+        """Change one entry of a table in the state of a policy. Like `own`, it copies only once."""
+        entries = getattr(self.state[kind], table)
+        if entries is self._own.get((kind, table)):
+            self._own[kind, table][key] = value
+        else:
+            self._own[kind, table] = {**entries, key: value}
+            self.update(kind, **{table: self._own[kind, table]})
 
     def do(self, *effects: Effect) -> None:
         """Add effects, which the agents carry out in this order."""
@@ -120,34 +128,11 @@ class DecisionDraft:
         used."""
         return self.state.drain is not None and self.now_s >= self.state.drain.by_s
 
-    # ---------------------------------------------------------------- records and trials
+    # ---------------------------------------------------------------- records of the nodes
 
     def mark(self, nodes: Iterable[str], **changes: Any) -> None:
         """Change these fields in the records of these nodes."""
         self.set(records=self.state.records.change(nodes, **changes))
-
-    def forgive(self, nodes: Iterable[str]) -> None:
-        """Forget the faults of these nodes. Their machines lose those of earlier jobs, too."""
-        nodes = frozenset(nodes)
-        self.forgiven |= nodes
-        self.mark(nodes, num_faults=0)
-
-    def take_back_fault(self) -> None:
-        """Remove the newest fault from the record of its node, because the script has caused it."""
-        for node in self.state.last_counted[:1]:
-            if num_faults := self.state.records[node].num_faults:
-                self.mark([node], num_faults=num_faults - 1)
-                self.set(last_counted=())
-
-    def put_trial(self, trial: Trial) -> None:
-        """Open a trial, or replace the one with its key."""
-        by_key = {known.key: known for known in (*self.state.trials, trial)}
-        self.set(trials=tuple(by_key[key] for key in sorted(by_key)))
-
-    def end_trials(self, trials: Iterable[Trial | None]) -> None:
-        """End these trials without a conclusion."""
-        if keys := {trial.key for trial in trials if trial is not None}:
-            self.set(trials=tuple(trial for trial in self.state.trials if trial.key not in keys))
 
     # ---------------------------------------------------------------- members, as sets of ranks
 
@@ -220,18 +205,6 @@ class DecisionDraft:
         """Return the workers without a rank, as a dictionary that may be changed; see `own`."""
         return self.own("unranked")
 
-    def launch(self, slot: Slot | None, node: str) -> None:
-        """Start a worker for this slot; None: start a spare."""
-        worker = Worker(node, self.state.next_number)
-        self.own_unranked()[worker] = WorkerState(slot=slot)
-        self.set(next_number=worker.number + 1)
-        self.do(ev.StartWorker(worker, slot, self.state.num_restarts, self.state.code))
-
-    def know_code(self, node: str, digest: str) -> None:
-        """Note the code version that a node has taken, unless the job has chosen one."""
-        if digest and not self.state.code and self.state.first_code.get(node) != digest:
-            self.own("first_code")[node] = digest
-
     def kill_ranks(self, ranks: Ranks, reason: str) -> None:
         """Kill the workers with these ranks, except those that were killed already."""
         fresh = ranks & ~self.state.roster.killed
@@ -300,10 +273,11 @@ class DecisionDraft:
         state = self.state
         assert state.plan is not None
         held = (
-            (ranks, self.usable(its, state.plan.generation))
-            for ranks, its in state.roster.state_copies
+            (ranks, self.usable(copies, state.plan.generation))
+            for ranks, copies in state.roster.state_copies
         )
-        self.set(roster=replace(state.roster, state_copies=tuple(its for its in held if its[1])))
+        groups = tuple((ranks, copies) for ranks, copies in held if copies)
+        self.set(roster=replace(state.roster, state_copies=groups))
         self.drop_unusable()
 
     def drop_unusable(self) -> None:
@@ -327,32 +301,9 @@ class DecisionDraft:
             self.set(persisted_step=step)
             self.know(step)
 
-    def count_step(self, step: int) -> None:
-        """Note a step of the current generation, and reset what is counted until its first one."""
-        self.set_generation(step=max(self.state.generation.step, step))
-        if not self.state.generation.stepped:
-            # Another rank may still fail in the step that this one has committed.
-            newer = frozenset(key for key in self.state.errors_seen if key[0] >= step - 1)
-            self.set_generation(stepped=True, entry_s=self.now_s - self.state.generation.began_s)
-            self.set(deaths={}, errors_seen=newer, mismatch=None, damaged_steps=())
-            self.set(precautions=replace(self.state.precautions, way=0))
-            self.why(f"step {step - 1} is committed in this generation")
-            self.end_roll_back()
-
-    def end_roll_back(self) -> None:
-        """Record the skipped steps of the roll-back with which this generation has begun."""
-        state = self.state
-        if state.roll_back is None or state.plan is None:
-            return
-        spike, planned = state.roll_back.spike, state.plan.resume_point.precautions
-        if spike == planned.spike:
-            skipped = joined_steps(state.precautions.skipped, spike.steps, spike.earlier)
-            self.set(precautions=replace(state.precautions, skipped=skipped))
-            self.set(roll_back=None, num_skips=state.num_skips + spike.is_new)
-            if spike.is_new:  # it may have come while the job repeated later steps
-                self.set(repeated_step=0)
-            if spike.steps:
-                self.do(ev.SkipSteps(spike.steps, f"it has rolled back from step {spike.step}"))
+    def doubt_disk(self, step: int) -> None:
+        """Forget what is on disk. No report of a checkpoint up to this step counts any more."""
+        self.set(persisted_step=None, doubted_step=max(self.state.doubted_step, step))
 
     def know_progress(self, joined: ev.NodeJoined) -> None:
         """Note the newest step that a node knows of."""

@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.protocol.events import ReleaseRequested
-from resilient.protocol.model import Finding, Slot
+from resilient.protocol.model import Slot
 
 
 class Departure(IntEnum):
@@ -39,34 +39,41 @@ class SlotDefect(Enum):
     FAULTY = "faulty"  # its processes have died or have computed wrongly
 
 
+class Exclusion(Struct, frozen=True):
+    """The reason for the exclusion of a whole node.
+
+    Attributes:
+        evidence: one or two sentences for people.
+        may_give: the node can still hand its copies of the state over.
+    """
+
+    evidence: str
+    may_give: bool = True
+
+
 class NodeRecord(Struct, frozen=True, omit_defaults=True):
-    """The record of one node. A suspect has no mark here, but an open trial (hardware/trials.py).
+    """The record of one node.
 
     Attributes:
         exclusion: why the whole node is excluded; None if it is not.
         num_slots: the most slots that it has had during its exclusion.
         defects: the slots that are excluded by themselves, by local rank. They stay excluded when
             the node returns.
-        to_list: its machine is listed for this reason when the job has committed a later step
-            without it; see hardware/machine_records.py.
         commands: those of `resilient drain` that wait for its release. There are none after a
             signal. A node with commands stays if the job comes to need it.
         is_unreachable: its lease has ended while workers lived there. It may return with a newer
             state.
         num_losses: how often it was lost or excluded.
-        num_faults: how many root causes were on it, in the whole job.
         num_failed_hand_overs: how often its donors have failed since the last restore.
     """
 
-    exclusion: Finding | None = None
+    exclusion: Exclusion | None = None
     num_slots: int = 0
     defects: Mapping[int, SlotDefect] = {}
-    to_list: Finding | None = None
     departure: Departure = Departure.NONE
     commands: tuple[ReleaseRequested, ...] = ()
     is_unreachable: bool = False
     num_losses: int = 0
-    num_faults: int = 0
     num_failed_hand_overs: int = 0
 
 
@@ -99,9 +106,9 @@ class NodeRecords(Struct, frozen=True, dict=True):
         """Return the table in which the records of these nodes have these values."""
         return self.put({node: replace(self[node], **changes) for node in sorted(nodes)})
 
-    def with_exclusion(self, node: str, finding: Finding, num_slots: int) -> NodeRecords:
+    def with_exclusion(self, node: str, exclusion: Exclusion, num_slots: int) -> NodeRecords:
         """Return the table in which this node is excluded with all its slots."""
-        return self.change([node], exclusion=finding, num_slots=num_slots)
+        return self.change([node], exclusion=exclusion, num_slots=num_slots)
 
     def without_exclusion(self, nodes: Iterable[str]) -> NodeRecords:
         """Return the table in which only single slots of these nodes are excluded, if any."""
@@ -140,14 +147,9 @@ class NodeRecords(Struct, frozen=True, dict=True):
         return frozenset(node for node, record in self.marked.items() if condition(record))
 
     @cached_property
-    def exclusions(self) -> Mapping[str, Finding]:
+    def exclusions(self) -> Mapping[str, Exclusion]:
         """The excluded nodes, each with the reason."""
         return {node: found for node, record in self.marked.items() if (found := record.exclusion)}
-
-    @cached_property
-    def to_list(self) -> Mapping[str, Finding]:
-        """The nodes whose machines wait for the proof that lists them, each with the reason."""
-        return {node: found for node, record in self.marked.items() if (found := record.to_list)}
 
     @cached_property
     def excluded_slots(self) -> frozenset[Slot]:

@@ -1,51 +1,44 @@
 """The state of the coordinator, divided by the lifetime of its parts.
 
     Durable           lasts as long as the job. It is all that a new leader inherits.
+    TermState         lasts as long as the leader.
     GenerationState   lasts from one plan to the next.
     RecoveryState     lasts from the first fault of a generation to the next plan.
     Ending            exists from the moment at which the outcome of the job is decided.
 
 A part begins anew as a whole, so a new field needs no code that resets or archives it. All times
 are in seconds of the leader's monotonic clock.
+
+A policy (policy.py) keeps its own state in the same way. It defines a subclass of the `...Part`
+with the right lifetime, reads it as `state[Class]`, and changes it with `DecisionDraft.update`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from math import inf
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from resilient.protocol.anomalies import Precautions, Recomputation, Spike
-from resilient.protocol.events import AnswerRelease, Effect, TrainingAsked
+from resilient.protocol.events import AnswerRelease, Effect
 from resilient.protocol.footprint import Footprint
 from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.messages import Extra
 from resilient.protocol.model import (
     INSIDE,
     Config,
     Fault,
-    Finding,
-    Ground,
     Group,
-    Machine,
-    Mismatch,
-    Move,
-    NodeResult,
     Outcome,
     Phase,
     Plan,
-    Probation,
     RankStack,
-    Remedy,
     Slot,
     StateCopy,
     Status,
     Symptom,
-    Training,
-    Update,
-    UpdateStage,
     Version,
     Wait,
     WaitKind,
@@ -53,8 +46,9 @@ from resilient.protocol.model import (
     WorkerReport,
     stop_reason,
 )
-from resilient.protocol.ranks import Ranks, Spans, from_ranks, from_spans, has, iterate, show
+from resilient.protocol.ranks import Ranks, from_ranks, from_spans, has, iterate, show
 from resilient.protocol.resume_point import copies_of, only_ranks, with_groups, without_ranks
+from resilient_run.decisions import installed
 from resilient_run.decisions.records import NodeRecords
 
 
@@ -176,99 +170,6 @@ class Roster(Struct, frozen=True):
         return f"Roster({'; '.join(shown)})"
 
 
-class RollBack(Struct, frozen=True):
-    """A roll-back in progress; see job/spikes.py.
-
-    Attributes:
-        resumed_from: the value of `Durable.resumed_from` before it.
-        has_disk: a checkpoint was on disk when it began.
-    """
-
-    spike: Spike
-    resumed_from: tuple[tuple[int, Version], ...]
-    has_disk: bool
-
-
-class Outage(Struct, frozen=True):
-    """An outage in progress; see outages/back_off.py and outages/origin.py.
-
-    Attributes:
-        text: its newest error, for people.
-        step: it is over when the job has committed a later step.
-        num_failures: the number of attempts that have failed.
-        waited_s: for how long it had stopped the job at the last failure or plan.
-        nodes: those that have failed in the last attempt.
-        proven: the suspects that are excluded if the current attempt passes the step.
-        scouts: the workers that show whether a new process gets through the preamble.
-        has_tried_processes: ranks have got new processes, or cannot get any. An exchange resets it.
-        renew_s, move_s: the values of `waited_s` from which these trials may be repeated.
-    """
-
-    text: str
-    step: int
-    num_failures: int = 0
-    waited_s: float = 0.0
-    nodes: frozenset[str] = frozenset()
-    proven: frozenset[str] = frozenset()
-    scouts: tuple[Worker, ...] = ()
-    has_tried_processes: bool = False
-    renew_s: float = 0.0
-    move_s: float = 0.0
-
-
-class Trial(Struct, frozen=True):
-    """A remedy for a finding, until the job has passed its step; see hardware/trials.py.
-
-    Attributes:
-        nodes: those whose ranks get new processes, or move. Each suspect has a trial of its own.
-        moves: the ranks that change their places.
-        is_proven: the symptom has come again on the hardware that the ranks had left. Such a
-            suspect counts as excluded, but keeps its state until another node comes.
-        earlier_nodes: those that have had a renewal for the same finding before.
-        first_nodes: those that have shown the symptom of a renewal. It is empty if no node stands
-            out any more.
-    """
-
-    remedy: Remedy
-    finding: Finding
-    nodes: frozenset[str]
-    moves: tuple[Move, ...] = ()
-    is_proven: bool = False
-    earlier_nodes: frozenset[str] = frozenset()
-    first_nodes: frozenset[str] = frozenset()
-
-    @classmethod
-    def of_suspect(cls, node: str, finding: Finding, *, is_proven: bool = False) -> Trial:
-        return cls(Remedy.OTHER_NODE, finding, frozenset({node}), is_proven=is_proven)
-
-    @classmethod
-    def of_moves(cls, remedy: Remedy, finding: Finding, moves: tuple[Move, ...]) -> Trial:
-        return cls(remedy, finding, frozenset(move.source.node for move in moves), moves)
-
-    @property
-    def key(self) -> tuple[int, str]:
-        """Its place among the open trials. A newer trial with the same key replaces it."""
-        if self.moves:
-            return 2, ""
-        if self.remedy is Remedy.OTHER_NODE:
-            return 1, min(self.nodes)
-        return 0, self.finding.ground.value
-
-    @property
-    def renewed_nodes(self) -> frozenset[str]:
-        return self.nodes | self.earlier_nodes
-
-    @property
-    def sources(self) -> frozenset[Slot]:
-        """The slots that the ranks leave."""
-        return frozenset(move.source for move in self.moves)
-
-    @property
-    def is_within_nodes(self) -> bool:
-        """Whether its moves compare devices, and not nodes."""
-        return self.moves[0].source.node == self.moves[0].target.node
-
-
 class Durable(Struct, frozen=True, kw_only=True):
     """The facts about a job that no node could report again. They are published with each plan.
 
@@ -280,13 +181,6 @@ class Durable(Struct, frozen=True, kw_only=True):
         records: what the job has found out and decided about each node.
         answers: the newest ones to `resilient drain`. A request may be repeated after its answer.
         serving_node: the node whose agent serves the rendezvous; "" if none does.
-        trials: the open ones, ascending by their keys.
-        new_ranks: the ranks of the plan whose processes had no rank in the generation before.
-        outage: the one in progress.
-        last_counted: the node whose fault has ended the last generation with a new step, and then
-            the nodes that have trained with it. It is empty if this fault does not count.
-        faulty_ranks: ranks whose faults have followed them to another node. They count for no node.
-        machines: the machine of each node, with the record that it had when it first joined.
         racks: the rack of each node that has named one.
         node_ranks: the --node-rank of each node, unless it is 0. The first ranks follow it.
         num_asked_ranks: the number of slots of the `config.min_nodes` smallest nodes with which the
@@ -294,7 +188,6 @@ class Durable(Struct, frozen=True, kw_only=True):
             mesh.
         next_number: the number of the next worker that starts.
         managed: a worker has reached `@resilient.train`. So the script has a train function.
-        code: the digest of the job's code version. The first plan chooses it.
         can_have_spares: False if a spare has ended with NEEDS_RANK.
         num_restarts: number of restarts before any worker reached a train function.
         usual_step_s: the measured time of a step, from which some limits are derived; None before
@@ -303,8 +196,7 @@ class Durable(Struct, frozen=True, kw_only=True):
         script_timeout_s: the longest timeout of the script's process groups that is known.
         committed_step: the newest step that any worker is known to have committed.
         persisted_step: the newest step that is known to be complete on disk.
-        damaged_steps: the checkpoints that were found damaged since the last committed step.
-        doubted_step: the newest checkpoint that a rank could not use, or that a roll-back may have
+        doubted_step: the newest checkpoint that a rank could not use, or that a return may have
             given up; 0 if there was none. Workers and agents still remember it. So up to this step,
             only a new look at the disk counts.
         has_own_checkpoints: see `WorkerRestored`.
@@ -313,22 +205,17 @@ class Durable(Struct, frozen=True, kw_only=True):
         resumed_from: the generation and the version of each resume point so far. All later versions
             of older generations were given up. Entries that rule out nothing more are removed. So
             the first entry has the step from which this start has begun.
-        mismatch: why the state of all ranks was discarded. The next committed step resets it.
-        distrusted_generation: the newest generation with an anomaly, or -1. Of the copies that it
-            and the older ones have made, only the checkpoints count.
-        precautions: for the next generation; see job/anomalies.py.
-        update: the newest one, even if it is over; see updates.py.
-        obtained: the token, the incarnation and the problem of each node's `CodeObtained`.
-        updated_step: older code has made the steps up to this one; 0 without an update.
-        num_skips: how often the job has decided to skip steps.
-        roll_back: the one in progress. The first committed step after the return resets it.
+        distrusted_generation: the newest generation whose state may be wrong, or -1. Of the copies
+            that it and the older ones have made, only the checkpoints count.
+        keeps_size: all further plans have the size and the mesh of this one; see `SizeFixed`.
+        rereading_way: the largest `Rereading.way` since the last committed step.
         errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
             reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
             the exit status, the line of the script). Each also adds (step, "any fault", its node).
         deaths: number of deaths of each slot since the last committed step.
         num_without_progress: number of attempts in a row without progress; see faults/progress.py.
         repeated_step: the highest step below `committed_step` at which an attempt has ended.
-            A new step and a roll-back reset it.
+            A new step resets it.
         num_total_losses: how often all ranks were lost with their nodes since the job has advanced.
     """
 
@@ -337,18 +224,11 @@ class Durable(Struct, frozen=True, kw_only=True):
     records: NodeRecords = NodeRecords()
     answers: tuple[AnswerRelease, ...] = ()
     serving_node: str = ""
-    trials: tuple[Trial, ...] = ()
-    new_ranks: Spans = ()
-    outage: Outage | None = None
-    last_counted: tuple[str, ...] = ()
-    faulty_ranks: frozenset[int] = frozenset()
-    machines: Mapping[str, Machine] = {}
     racks: Mapping[str, str] = {}
     node_ranks: Mapping[str, int] = {}
     num_asked_ranks: int = 1
     next_number: int = 0
     managed: bool = False
-    code: str = ""
     can_have_spares: bool = True
     num_restarts: int = 0
     usual_step_s: float | None = None
@@ -356,56 +236,26 @@ class Durable(Struct, frozen=True, kw_only=True):
     script_timeout_s: float = 0.0
     committed_step: int = 0
     persisted_step: int | None = None
-    damaged_steps: tuple[int, ...] = ()
     doubted_step: int = 0
     is_young: bool = False
     has_own_checkpoints: bool = False
     in_memory: Mapping[str, tuple[StateCopy, ...]] = {}
     resumed_from: tuple[tuple[int, Version], ...] = ()
-    mismatch: Mismatch | None = None
     distrusted_generation: int = -1
-    precautions: Precautions = Precautions()
-    update: Update | None = None
-    obtained: Mapping[str, tuple[int, int, str]] = {}
-    updated_step: int = 0
-    num_skips: int = 0
-    roll_back: RollBack | None = None
+    keeps_size: bool = False
+    rereading_way: int = 0
     errors_seen: frozenset[Symptom] = frozenset()
     deaths: Mapping[Slot, int] = {}
     num_without_progress: int = 0
     repeated_step: int = 0
     num_total_losses: int = 0
+    extras: installed.Extras = ()
 
 
-class NodeTest(Struct, frozen=True):
-    """A node test that has begun.
+class TermState(Struct, frozen=True):
+    """The knowledge of the policies that a new leader does not inherit."""
 
-    Attributes:
-        number: see `events.RunNodeTest`.
-        nodes: all that take part.
-        began_s: when it was ordered.
-        is_of_standby: the job trains meanwhile, so the links are tested without the devices.
-        results: the answers so far, by node; None when the conclusions are drawn.
-    """
-
-    number: int
-    nodes: frozenset[str]
-    began_s: float
-    is_of_standby: bool
-    results: Mapping[str, NodeResult] | None = {}
-
-
-class LinkSearch(Struct, frozen=True):
-    """The search for a slow link; see hardware/slow_links.py.
-
-    Attributes:
-        evidence: how slow the job was, for people.
-        nodes: those that were slow in each of the `num_tests` tests so far.
-    """
-
-    evidence: str
-    num_tests: int = 0
-    nodes: frozenset[str] = frozenset()
+    extras: tuple[Extra[Any], ...] = ()
 
 
 class GenerationState(Struct, frozen=True):
@@ -423,22 +273,18 @@ class GenerationState(Struct, frozen=True):
         complete_step: the lowest of these steps; None before the first report.
         has_found_records: a rank has reported its restore, so no record of the resume point is
             lost. `is_restored` cannot show this, because a new leader assumes it for lost ranks.
-        has_hidden_disk: the job has begun a roll-back, because the disk has a later step.
         finished_step: the step after which its train function has returned.
         commit_status_unknown: no rank is left that knows whether it has committed a step.
         ranks_possibly_training: ranks that were in it when the lease of their node ended.
         killed_by_s: when the ranks that were killed last must be gone.
         num_spare_deaths: the number of spares that have ended by themselves.
-        num_failed_starts, staff_s: how often an outage has ended workers without a rank, and when
-            they are started again.
-        free_config: the options before its `SizeFixed`, if it has had one.
         pause_reason: why its ranks were told to pause; "" if they were not.
         pause_by_s: when it is aborted if no rank has paused.
         waiting, waiting_until_s: the ranks that stand still, and until when this is known.
         debugged_until_s: until when a worker counts as being in a debugger.
-        test: the newest node test.
-        tested: for the nodes without a rank that were tested, whether they have passed. A test
-            may also show nothing about a node.
+        provisional_until: its steps count only when it has committed this many; 0 if they count at
+            once. Until then, the job keeps its members, and would return to its resume point.
+        is_rejected: it is provisional, and none of its steps will count.
     """
 
     began_s: float = 0.0
@@ -451,22 +297,19 @@ class GenerationState(Struct, frozen=True):
     reported: Ranks = 0
     complete_step: int | None = None
     has_found_records: bool = False
-    has_hidden_disk: bool = False
     finished_step: int = 0
     commit_status_unknown: bool = False
     ranks_possibly_training: Ranks = 0
     killed_by_s: float = -inf
     num_spare_deaths: int = 0
-    num_failed_starts: int = 0
-    staff_s: float = inf
-    free_config: Config | None = None
     pause_reason: str = ""
     pause_by_s: float = inf
     waiting: Ranks = 0
     waiting_until_s: float = -inf
     debugged_until_s: float = -inf
-    test: NodeTest | None = None
-    tested: Mapping[str, bool] = {}
+    provisional_until: int = 0
+    is_rejected: bool = False
+    extras: tuple[Extra[Any], ...] = ()
 
 
 class RecoveryState(Struct, frozen=True):
@@ -475,36 +318,13 @@ class RecoveryState(Struct, frozen=True):
     Attributes:
         faults: the faults, in the order in which they were noticed.
         stacks: the stacks of the ranks, which were read because of a fault.
-        scan_needed: ranks were lost with their nodes, and may have written a newer checkpoint.
-        scan_worker: the worker that is looking for such a checkpoint now.
-        scan_done: a worker has looked for it.
-        scan_problems: the errors of the storage, from each look that has failed.
-        scan_outage: the node and the error of the last look, if an outage has made it fail.
-        failed_s, back_off_s: when the last attempt has failed in an outage, and its back-off.
-        needs_test: all nodes must be tested before the next plan.
-        tests_until_s: after this time, a failed test of all nodes is not repeated. None: there has
-            been no such test.
-        remedy: for the slow rank because of which the generation ends.
-        link_search: the one for which the generation ends.
-        doubted: the nodes that the last test of all nodes has found bad, but with a doubt.
-        renewed: the workers that get new processes, because a symptom has come twice.
+        are_workers_late: the replacements have had their time, although other waits came between.
     """
 
     faults: tuple[Fault, ...] = ()
     stacks: tuple[RankStack, ...] = ()
-    scan_needed: bool = False
-    scan_worker: Worker | None = None
-    scan_done: bool = False
-    scan_problems: tuple[str, ...] = ()
-    scan_outage: tuple[str, str] | None = None
-    failed_s: float | None = None
-    back_off_s: float = 0.0
-    needs_test: bool = False
-    tests_until_s: float | None = None
-    remedy: Remedy | None = None
-    link_search: LinkSearch | None = None
-    doubted: frozenset[str] = frozenset()
-    renewed: tuple[Worker, ...] = ()
+    are_workers_late: bool = False
+    extras: tuple[Extra[Any], ...] = ()
 
 
 PAUSE_SHARE = 1 / 3
@@ -541,18 +361,10 @@ class Drain(Struct, frozen=True):
 
 
 class Ending(Struct, frozen=True):
-    """The end of the job: its outcome, its reason for people, and the write of its last step.
+    """The end of the job: its outcome, and its reason for people.
 
     Attributes:
-        by_s: when the job gives up the write.
-        publisher: the worker that writes the last step to disk; None if no write is under way.
-        shard_writers: the workers that still write further shards of that step.
-        attempt: identifies the current attempt to write that step; see `events.Persist`.
-        problem: why the last attempt has failed; "" if none has.
-        num_failures: the number of attempts that have failed.
-        retry_s: no attempt begins before this time.
-        is_written: an attempt has succeeded.
-        is_precaution: the job continues after the write; see `ending.save_first`.
+        is_precaution: the job only saves its state as at its end, and then continues.
         scripts_go_on: the train function has returned, and the code after it runs.
         succeeded: the ranks whose scripts have then ended with exit code 0.
         finished: all processes have ended, and no event has an effect any more.
@@ -560,18 +372,72 @@ class Ending(Struct, frozen=True):
 
     outcome: Outcome
     reason: str = ""
-    by_s: float = -inf
-    publisher: Worker | None = None
-    shard_writers: frozenset[Worker] = frozenset()
-    attempt: int = 0
-    problem: str = ""
-    num_failures: int = 0
-    retry_s: float = -inf
-    is_written: bool = False
     is_precaution: bool = False
     scripts_go_on: bool = False
     succeeded: Ranks = 0
     finished: bool = False
+    extras: tuple[Extra[Any], ...] = ()
+
+
+# ---------------------------------------------------------------- the state of the policies
+
+
+class DurablePart(Extra[Durable], frozen=True):
+    """The state of a policy that a new leader inherits. Define it in ext/NAME/messages.py.
+
+    Its properties are the answers that the choice of members and of a resume point depends on.
+    """
+
+    @property
+    def barred_nodes(self) -> Collection[str]:
+        """The nodes that get no rank, but keep their workers."""
+        return ()
+
+    @property
+    def return_step(self) -> int | None:
+        """The newest step from which the job may continue; None unless it is going back."""
+        return None
+
+    @property
+    def discards_steps(self) -> bool:
+        """Whether the job may begin again if no checkpoint is left, although it has trained."""
+        return False
+
+    def reorder(self, slots: Sequence[Slot], tp: int) -> list[int] | None:
+        """Return the old index for each new one, if slots change places in the next plan.
+
+        Args:
+            slots: the slot of each rank, and then the idle slots.
+            tp: the size of a tensor-parallel group, which must stay on one node.
+        """
+        return None
+
+
+class TermPart(Extra[TermState], frozen=True):
+    """The state of a policy that lasts as long as the leader."""
+
+
+class GenerationPart(Extra[GenerationState], frozen=True):
+    """The state of a policy that lasts from one plan to the next."""
+
+    @property
+    def fitness(self) -> Mapping[str, bool]:
+        """The standby nodes that get ranks before the others (True), or after them (False)."""
+        return {}
+
+
+class RecoveryPart(Extra[RecoveryState], frozen=True):
+    """The state of a policy that lasts from the first fault of a generation to the next plan."""
+
+
+class EndingPart(Extra[Ending], frozen=True):
+    """The state of a policy that lasts from the decision to end the job until the job closes."""
+
+
+Part = TypeVar("Part", bound=Extra[Any])
+
+
+# ---------------------------------------------------------------- the whole state
 
 
 class JobState(Durable, frozen=True):
@@ -593,15 +459,12 @@ class JobState(Durable, frozen=True):
         cut_off_s: when the last of the unreachable nodes was lost. The waits for these nodes are
             counted from this time.
         root_cause: the root cause of the latest recovery, or of the end of the job.
-        first_code: the code version that each node has taken, until the job has chosen one.
         last_call_over: the wait for nodes beyond the minimum is over. Only used at the start.
         num_scale_ups: restarts of an unmodified script whose only reason was a new node.
             `--max-restarts` does not count them.
         avoided_node: the script has failed there before any training, and has got one more start
             with a standby node in its place. `--max-restarts` does not count this one either.
         node_drains: the first request of each node to stop, if this leader has got it.
-        behind: the workers that lack the result of an earlier training; see sequel.py.
-        next_training: the job that follows this one, as far as this is decided.
     """
 
     config: Config
@@ -615,17 +478,44 @@ class JobState(Durable, frozen=True):
     stores: Mapping[int, tuple[str, int]] = {}
     cut_off_s: float = -inf
     root_cause: Fault | None = None
-    first_code: Mapping[str, str] = {}
     last_call_over: bool = False
     num_scale_ups: int = 0
     avoided_node: str = ""
+    term: TermState = TermState()
     generation: GenerationState = GenerationState()
     recovery: RecoveryState = RecoveryState()
     drain: Drain | None = None
     node_drains: Mapping[str, Drain] = {}
     ending: Ending | None = None
-    behind: Mapping[Worker, TrainingAsked] = {}
-    next_training: Training | None = None
+
+    def __getitem__(self, kind: type[Part]) -> Part:
+        """Return the state of a policy."""
+        if issubclass(kind, DurablePart):
+            return kind.of(self)
+        if issubclass(kind, GenerationPart):
+            return kind.of(self.generation)
+        if issubclass(kind, RecoveryPart):
+            return kind.of(self.recovery)
+        if issubclass(kind, TermPart):
+            return kind.of(self.term)
+        return kind() if self.ending is None else kind.of(self.ending)
+
+    def updated(self, kind: type[Extra[Any]], /, **changes: Any) -> JobState:
+        """Return the state with other values for these fields of a policy."""
+        if issubclass(kind, DurablePart):
+            return replace(self, extras=kind.update(self, **changes).extras)
+        if issubclass(kind, GenerationPart):
+            return replace(self, generation=kind.update(self.generation, **changes))
+        if issubclass(kind, RecoveryPart):
+            return replace(self, recovery=kind.update(self.recovery, **changes))
+        if issubclass(kind, TermPart):
+            return replace(self, term=kind.update(self.term, **changes))
+        assert self.ending is not None
+        return replace(self, ending=kind.update(self.ending, **changes))
+
+    @property
+    def _durable_parts(self) -> tuple[DurablePart, ...]:
+        return cast("tuple[DurablePart, ...]", self.extras)
 
     @property
     def outcome(self) -> Outcome | None:
@@ -660,8 +550,8 @@ class JobState(Durable, frozen=True):
         return any(map(has_checkpoint, self.in_memory.values()))
 
     @property
-    def has_anomaly(self) -> bool:
-        """Whether the generation of the plan has had an anomaly."""
+    def is_distrusted(self) -> bool:
+        """Whether only the checkpoints of the generation count, and no other copy of its state."""
         return self.is_current(self.distrusted_generation)
 
     @property
@@ -670,34 +560,9 @@ class JobState(Durable, frozen=True):
         return self.records.excluded_slots
 
     @property
-    def suspects(self) -> Mapping[str, Trial]:
-        """The nodes whose ranks move to other nodes, to find out whether they are broken."""
-        trials = (trial for trial in self.trials if trial.remedy is Remedy.OTHER_NODE)
-        return {node: trial for trial in trials for node in trial.nodes}
-
-    @property
-    def findings(self) -> Mapping[str, Finding]:
-        """The finding against each suspect and each excluded node."""
-        suspects = {node: trial.finding for node, trial in self.suspects.items()}
-        return {**suspects, **self.records.exclusions}
-
-    @property
-    def exchange(self) -> Trial | None:
-        """The trial in which ranks change their places within the job."""
-        return next((trial for trial in self.trials if trial.moves), None)
-
-    @property
-    def renewal(self) -> Trial | None:
-        """The trial in which ranks have got new processes because of a symptom."""
-        trials = (trial for trial in self.trials if trial.remedy is Remedy.RENEWAL)
-        return next((trial for trial in trials if trial.finding.ground is Ground.SYMPTOM), None)
-
-    @property
-    def probation(self) -> Probation | None:
-        """The probation of the plan, unless its code has passed it."""
-        if self.plan is None or self.plan.code == self.code:
-            return None
-        return self.plan.resume_point.probation
+    def is_provisional(self) -> bool:
+        """Whether the steps of the generation do not count yet; see `GenerationState`."""
+        return self.generation.provisional_until > 0
 
     @property
     def doubts_disk(self) -> bool:
@@ -764,8 +629,22 @@ class JobState(Durable, frozen=True):
 
     @property
     def barred_nodes(self) -> frozenset[str]:
-        """The nodes that get no rank, but keep their workers: leaving nodes and suspects."""
-        return self.records.leaving.union(self.suspects) if self.trials else self.records.leaving
+        """The nodes that get no rank, but keep their workers: because they leave, or by policy."""
+        nodes = self.records.leaving
+        for part in self._durable_parts:
+            if barred := part.barred_nodes:
+                nodes = nodes.union(barred)
+        return nodes
+
+    @property
+    def fitness(self) -> Mapping[str, bool]:
+        """The standby nodes that get ranks before the others (True), or after them (False)."""
+        parts = cast("tuple[GenerationPart, ...]", self.generation.extras)
+        return {node: is_fit for part in parts for node, is_fit in part.fitness.items()}
+
+    def reorder(self, slots: Sequence[Slot], tp: int = 1) -> list[int] | None:
+        """Return the old index for each new one, if a policy lets slots change their places."""
+        return next(filter(None, (part.reorder(slots, tp) for part in self._durable_parts)), None)
 
     @property
     def may_grow(self) -> bool:
@@ -785,18 +664,17 @@ class JobState(Durable, frozen=True):
         return 1 if mesh_has_minimum or not self.config.replace else self.num_asked_ranks
 
     @property
-    def recomputation(self) -> Recomputation | None:
-        """The recomputation for which the job has gone back; see job/evidence.py."""
-        return self.precautions.running_recomputation
-
-    @property
     def return_step(self) -> int | None:
         """The newest step from which the job may continue; None unless it is going back."""
-        steps = [self.roll_back.spike.target] if self.roll_back else []
-        steps += [self.recomputation.step - 1] if self.recomputation else []
-        return min(steps, default=None)
+        steps = (part.return_step for part in self._durable_parts)
+        return min((step for step in steps if step is not None), default=None)
 
-    def is_rolled_back(self, step: int) -> bool:
+    @property
+    def discards_steps(self) -> bool:
+        """Whether the job may begin again if no checkpoint is left, although it has trained."""
+        return any(part.discards_steps for part in self._durable_parts)
+
+    def is_too_new(self, step: int) -> bool:
         """Return whether a checkpoint of this step is too new for the return in progress."""
         return (last_step := self.return_step) is not None and step > last_step
 
@@ -805,25 +683,25 @@ class JobState(Durable, frozen=True):
 
         A later generation may have resumed from an older version. Then the copy is of a branch that
         the job has given up, and mixing both would corrupt the parameters. The job also gives up
-        each copy that may have an anomaly, or whose step some rank has not finished.
+        each copy that may be wrong, or whose step some rank has not finished.
         """
         complete_step = self.generation.complete_step
         is_ahead = complete_step is not None and state_copy.step > complete_step
         if is_ahead and self.is_current(state_copy.generation):
             return False
-        if self.update is not None and self._has_not_passed(self.update, state_copy):
+        if self.generation.provisional_until and self._is_void(state_copy):
             return False
-        is_suspect = not state_copy.distance or self.is_rolled_back(state_copy.step)
-        if is_suspect and 0 <= state_copy.generation <= self.distrusted_generation:
+        is_distrusted = 0 <= state_copy.generation <= self.distrusted_generation
+        if is_distrusted and (not state_copy.distance or self.is_too_new(state_copy.step)):
             return False
         return state_copy.generation >= self.first_generation_of(state_copy.version)
 
-    def _has_not_passed(self, update: Update, state_copy: StateCopy) -> bool:
-        """Return whether this copy is from a probation that has ended too early."""
-        if self.probation is None or not self.is_current(state_copy.generation):
+    def _is_void(self, state_copy: StateCopy) -> bool:
+        """Return whether this copy is from a provisional generation that has ended too early."""
+        if not self.is_current(state_copy.generation):
             return False
-        is_early = self.phase is Phase.COLLECTING and state_copy.step < self.probation.end_step
-        return is_early or update.stage is UpdateStage.FAILED
+        is_early = state_copy.step < self.generation.provisional_until
+        return (is_early and self.phase is Phase.COLLECTING) or self.generation.is_rejected
 
     def first_generation_of(self, version: Version) -> int:
         """Return the last generation that has begun before this version, or -1."""

@@ -6,6 +6,9 @@ On a terminal, there is also a progress line. After a failure, the report has th
 
 from __future__ import annotations
 
+from resilient_run.ext.storage.last_write import LastWrite
+from resilient_run.ext.outages.messages import OutageState
+
 import os
 import sys
 from collections import deque
@@ -35,13 +38,13 @@ from resilient.protocol.resume_point import lost_text
 from resilient.stderr import one_line, printable
 from resilient_run.decisions.cluster.parts import NodePlan
 from resilient_run.decisions.faults.verdict import CONFIG_ERRORS, explain, root_cause
-from resilient_run.decisions.job.coordinator import UNVERIFIED
 from resilient_run.decisions.members.placement import advice
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.ext.machines.blame import RENEWED
 from resilient_run.ext.machines.standing import NODE_EXCLUDED
 from resilient_run.ext.outages.origin import SCOUTED
 from resilient_run.ext.updates.policy import OTHER_CODE
+from resilient_run.ext.verify.policy import UNVERIFIED
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.nonblocking_stderr import NonblockingStream
 from resilient_run.report.history import History
@@ -153,7 +156,7 @@ class Console:
         for effect in decision.effects:
             if isinstance(effect, ev.PublishPlan):
                 self._tell_published(effect.plan, before, after.committed_step)
-            elif not (isinstance(effect, ev.Persist) and after.ending and after.ending.problem):
+            elif not (isinstance(effect, ev.Persist) and after[LastWrite].problem):
                 self._tell_effect(before.plan, effect, decision.reason.removeprefix(told))
 
     def _tell_start(self, state: JobState, restored: ev.WorkerRestored) -> None:
@@ -163,7 +166,7 @@ class Console:
 
     def _tell_outage(self, state: JobState) -> None:
         """Print what the job waits for. Further attempts get no line unless the error changes."""
-        if (outage := state.outage) is None:
+        if (outage := state[OutageState].outage) is None:
             self._awaited_outage = ""
             return
         kind = outage.text.partition(": ")[0]  # the rest may name another file each time
@@ -189,14 +192,14 @@ class Console:
 
     def _tell_failed_write(self, before: JobState, after: JobState, now_s: float) -> None:
         """Print why the last step is not written, while a person can still do something."""
-        old, new = before.ending, after.ending
-        if old is not None and new is not None and new.problem not in ("", old.problem):
+        old, new = before[LastWrite], after[LastWrite]
+        if before.ending is not None and new.problem not in ("", old.problem):
             by_s = min(new.by_s, after.drain.by_s) if after.drain else new.by_s
             self.say(
                 f"the last step cannot be written to disk: {new.problem}. The job keeps it in "
                 f"memory, and tries again for {by_s - now_s:.0f} s"
             )
-        elif old is not None and old.is_precaution and new is None and now_s >= old.by_s:
+        elif before.ending and before.ending.is_precaution and not after.ending and now_s >= old.by_s:
             self.say("the write has not ended within --last-write-timeout, so the job continues")
 
     def _tell_faults(self, before: JobState, decision: Decision, step: int) -> None:
@@ -239,11 +242,11 @@ class Console:
 
     def _tell_data(self, before: JobState, event: ev.Event, decision: Decision) -> None:
         """Print what a rank has found about its loader, unless this is the reason of an abort."""
-        old, new = before.precautions, decision.state.precautions
+        old, new = before, decision.state
         if isinstance(event, ev.SizeFixed) and event.why and new.keeps_size > old.keeps_size:
             self.say(decision.reason)
         is_abort = before.phase is not Phase.STOPPING and decision.state.phase is Phase.STOPPING
-        if isinstance(event, ev.WorkerFailed) and new.way > old.way and not is_abort:
+        if isinstance(event, ev.WorkerFailed) and new.rereading_way > old.rereading_way and not is_abort:
             self.say(f"step {event.step}: {event.error.rereading}")
 
     def _tell_hang(self, before: JobState, decision: Decision) -> None:

@@ -36,6 +36,8 @@ time begins with the first call of the train function. The time before it is the
 
 from __future__ import annotations
 
+from resilient_run.ext.updates.messages import CodeHistory
+
 import copy
 import itertools
 import math
@@ -723,7 +725,7 @@ class Summarizer:
             self._enter(plan, now_s)
         self.present = set()
         archive = inputs.published.archive if inputs.published else None
-        known = filter(None, [*inputs.announced, archive.update if archive else None])
+        known = filter(None, [*inputs.announced, CodeHistory.of(archive).newest if archive else None])
         for update in sorted(known, key=lambda update: update.revision):
             self.updates[update.token] = update
         for joined in inputs.inventories:

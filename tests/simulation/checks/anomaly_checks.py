@@ -9,6 +9,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.anomalies import Anomaly, WrongStep
 from resilient.protocol.model import Outcome, Plan
 from resilient_run.decisions.state import Decision
+from resilient_run.ext.machines.messages import OpenTrials
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks
@@ -55,7 +56,9 @@ class AnomalyChecks:
         self._heard[term] = heard
         self.doubted_generation = max(self.doubted_generation, heard)
         self._blamed.update(slot.node for slot in state.excluded)
-        self._blamed.update(node for node, its in state.suspects.items() if its.is_proven)
+        self._blamed.update(
+            node for node, its in state[OpenTrials].suspects.items() if its.is_proven
+        )
         for effect in decision.effects:
             if isinstance(effect, ev.PublishPlan):
                 self._heard_at_plan[term, effect.plan.generation] = heard

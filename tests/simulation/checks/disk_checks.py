@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 from resilient.protocol import events as ev
 from resilient.protocol.model import INSIDE, Outcome, Phase, ResumeKind, Worker
 from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.job.ending import MAX_BACK_OFF_S
 from resilient_run.decisions.state import Decision, JobState
+from resilient_run.ext.storage.last_write import MAX_BACK_OFF_S
+from resilient_run.ext.storage.messages import DamagedCheckpoints
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks
@@ -147,7 +148,7 @@ class DiskChecks:
         if not self.cluster.settings.config.persists:
             return
         its, now_s = self._terms.setdefault(term, _Term()), self.cluster.timeline.now_s
-        its.damaged = set(decision.state.damaged_steps)
+        its.damaged = set(decision.state[DamagedCheckpoints].steps)
         if isinstance(event, ev.Persisted) and event.note and event.attempt == its.attempt:
             its.attempt, its.failed_s = None, now_s
         if isinstance(event, ev.Persisted) and not event.attempt and event.worker == its.scanner:
@@ -189,8 +190,8 @@ class DiskChecks:
         """Complain if the job hides that the disk lacks a reported step of the last generation."""
         assert state.ending is not None
         num_lost = self._newest_complete(state) - on_disk
-        is_given_up = state.has_anomaly or state.doubts_disk
-        has_code = state.outcome is Outcome.NOT_SAVED or state.probation is not None
+        is_given_up = state.is_distrusted or state.doubts_disk
+        has_code = state.outcome is Outcome.NOT_SAVED or state.is_provisional
         is_repeated = "because the last one was not finished" in state.ending.reason
         is_given_up |= is_repeated and self._newest_complete(state) < state.generation.step
         if num_lost <= 0 or is_given_up or (has_code and " lost, because" in state.ending.reason):

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from resilient.protocol.model import Ground, Outcome, Phase
 from resilient_run.decisions.state import JobState
+from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks
@@ -43,20 +44,22 @@ class MachineChecks:
         if self._first_failed is None and state.errors_seen and state.root_cause is not None:
             self._first_failed = state.root_cause.generation
         self.cut_nodes = {
-            node for node, its in state.records.exclusions.items() if not its.is_of_training
+            node for node, its in state[NodeEvidence].exclusions.items() if not its.is_of_training
         }
-        self.suspected_nodes.update(state.suspects)
-        if state.exchange is not None and state.exchange.is_proven:
-            self.proven_nodes.update(slot.node for slot in state.exchange.sources)
+        self.suspected_nodes.update(state[OpenTrials].suspects)
+        if (exchange := state[OpenTrials].exchange) and exchange.is_proven:
+            self.proven_nodes.update(slot.node for slot in exchange.sources)
         self._excluded = {slot.node for slot in state.excluded}
-        self._excluded |= {node for node, its in state.suspects.items() if its.is_proven}
+        self._excluded |= {
+            node for node, its in state[OpenTrials].suspects.items() if its.is_proven
+        }
         if self._cluster.settings.has_devices and state.phase is Phase.RUNNING:
             # Only a test on the devices can show that their link is repaired. It would stop the
             # training, so it waits until the job can use the node.
             is_full = len(state.nodes.keys() - self._excluded) >= state.config.max_nodes
             self._not_due = {
                 n
-                for n, its in state.records.exclusions.items()
+                for n, its in state[NodeEvidence].exclusions.items()
                 if is_full and its.ground is not Ground.STANDBY_TEST
             }
         if state.phase is Phase.RUNNING and not state.roster.finished:

@@ -10,10 +10,12 @@ from typing import TYPE_CHECKING
 
 from resilient.protocol import events as ev
 from resilient.protocol.anomalies import Poison
-from resilient.protocol.model import ErrorInfo, Plan, Remedy, Update, UpdateStage
+from resilient.protocol.model import ErrorInfo, Plan, Update, UpdateStage
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.faults.verdict import CONFIG_ERROR
+from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials
+from resilient_run.ext.updates.messages import CodeHistory
 from resilient_run.ext.updates.node_policy import KnownCode
 
 if TYPE_CHECKING:
@@ -139,14 +141,14 @@ class Updates:
                 if isinstance(effect, ev.AnnounceUpdate):
                     self._on_announced(effect.update)
         elif isinstance(change, ch.Published) and change.archive is not None:
-            if change.archive.update is not None:
-                self._on_announced(change.archive.update)
-            revision = change.archive.update.revision if change.archive.update else 0
+            if (update := CodeHistory.of(change.archive).newest) is not None:
+                self._on_announced(update)
+            revision = update.revision if update else 0
             self._ensure(revision == self._revision, "result of an update", "a plan forgets it")
             if self._newest and self._cluster.settings.is_calm:
                 past = change.archive
-                faulty = past.records.where(lambda record: record.num_faults)
-                suspects = [trial for trial in past.trials if trial.remedy is Remedy.OTHER_NODE]
+                faulty = any(NodeEvidence.of(past).num_faults.values())
+                suspects = OpenTrials.of(past).suspects
                 blame = past.records.excluded_slots, suspects, faulty, past.deaths, past.errors_seen
                 self._ensure(not any(blame), "new code blames nobody", f"{blame}")
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from resilient.protocol import events as ev
 from resilient.protocol.model import ErrorInfo, NodeStanding, Outcome, Phase, Worker
 from resilient_run.decisions.state import Decision, JobState
+from resilient_run.ext.machines.messages import NodeEvidence
 from tests.simulation.faults.kinds import FOR_EVER_S, InjectedFault
 from tests.simulation.faults.outages import IN_PREAMBLE, IN_SET_UP
 
@@ -127,7 +128,7 @@ class SimulatedOutage:
         healthy = self._excluded - ({self._node} if self._fault.kind == "stale" else set())
         ensure(not healthy, "an outage blames nobody", f"{sorted(healthy)} is excluded")
         if len(self._kinds) == 1:
-            faulty = state.records.where(lambda record: record.num_faults)
+            faulty = any(state[NodeEvidence].num_faults.values())
             counts = state.num_without_progress, state.deaths, state.errors_seen, faulty
             ensure(not any(counts), "an outage blames nobody", f"the job has counted {counts}")
             number = len(self._cluster.checks.plans)

@@ -31,6 +31,7 @@ from resilient.protocol.model import (
 from resilient.protocol.resume_point import alone
 from resilient_run.decisions.faults import verdict as policy
 from resilient_run.decisions.job import coordinator
+from resilient_run.decisions.policy import installed_policies
 from resilient_run.decisions.state import Decision, JobState
 from tests.scenarios.scenario import Scenario
 
@@ -112,7 +113,9 @@ def in_phase(phase: Phase, config: Config) -> Scenario:
 
 def test_every_cell_of_the_table_is_there() -> None:
     events = set(installed.Event.__args__)
-    assert set(coordinator.TABLE) == events == set(EXAMPLES)
+    of_policies = installed_policies(Config(persists=True)).events
+    assert len(coordinator.TABLE) + len(of_policies) == len(events)
+    assert {*coordinator.TABLE, *of_policies} == events == set(EXAMPLES)
     for row in coordinator.TABLE.values():
         assert set(row) == set(Phase)
 

@@ -31,6 +31,7 @@ from resilient.protocol.setbacks import Setbacks
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.job import coordinator, failover
 from resilient_run.decisions.members.placement import show
+from resilient_run.ext.machines.messages import OpenTrials
 from resilient_run.rendezvous import codec
 from tests.scenarios.scenario import Scenario, show_effect, show_slot
 
@@ -433,7 +434,7 @@ def test_a_standby_node_replaces_a_node_with_one_bad_device(is_dead: bool) -> No
     assert world.slots == "a/0 a/1 c/0 c/1"
     assert world.plan.resume_point.step == (36 if is_dead else 40)
     world.begin(41)
-    assert world.state.excluded == {Slot("b", 1)} and not world.state.suspects
+    assert world.state.excluded == {Slot("b", 1)} and not world.state[OpenTrials].suspects
 
 
 def test_an_equally_fast_mesh_does_not_drop_a_node_below_the_minimum() -> None:

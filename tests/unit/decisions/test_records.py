@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from resilient.protocol.model import Finding, Ground, Slot
-from resilient_run.decisions.records import Departure, NodeRecords, SlotDefect
+from resilient.protocol.model import Slot
+from resilient_run.decisions.records import Departure, Exclusion, NodeRecords, SlotDefect
 
-FINDING = Finding("it has failed the node test", 7, Ground.NODE_TEST)
+EXCLUSION = Exclusion("it has failed the node test")
 
 
 def test_a_bad_slot_stays_excluded_when_its_node_returns() -> None:
-    records = NodeRecords().with_faulty([Slot("a", 0)]).with_exclusion("a", FINDING, 3)
+    records = NodeRecords().with_faulty([Slot("a", 0)]).with_exclusion("a", EXCLUSION, 3)
     records = records.with_defect([Slot("a", 2)], SlotDefect.UNHEALTHY)
     assert records.excluded_slots == {Slot("a", 0), Slot("a", 1), Slot("a", 2)}
     assert records.without_exclusion(["a"]).excluded_slots == {Slot("a", 0), Slot("a", 2)}
@@ -17,7 +17,7 @@ def test_a_bad_slot_stays_excluded_when_its_node_returns() -> None:
 
 def test_a_healthy_slot_stays_excluded_with_its_node() -> None:
     records = NodeRecords().with_defect([Slot("a", 0)], SlotDefect.UNHEALTHY)
-    records = records.with_exclusion("a", FINDING, 1).with_defect([Slot("a", 0)], None)
+    records = records.with_exclusion("a", EXCLUSION, 1).with_defect([Slot("a", 0)], None)
     assert records.excluded_slots == {Slot("a", 0)}
 
 

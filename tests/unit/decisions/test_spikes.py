@@ -17,6 +17,8 @@ from resilient.protocol.model import (
     Worker,
     WorkerReport,
 )
+from resilient_run.ext.nan.messages import NanHistory
+from resilient_run.ext.storage.last_write import LastWrite
 from tests.unit.decisions.job import CONFIG, Job, training
 
 WORKERS = Worker("n0", 0), Worker("n1", 1)
@@ -64,7 +66,7 @@ def test_requests_of_one_generation_make_one_roll_back_up_to_the_limit(older, st
     job.enter()
     job.stepped("w0", start[1] + 1)
     assert (job.core.roll_back, job.core.num_skips, job.core.records.marked) == (None, 1, {})
-    assert job.core.precautions.skipped == BOTH
+    assert job.core[NanHistory].skipped == BOTH
     assert ask(job).core.outcome is Outcome.TRAIN_FUNCTION_FAILED
     assert job.core.wait.text == "step 50 to be on disk"
 
@@ -102,4 +104,4 @@ def test_a_new_leader_completes_the_roll_back(has_plan):
 def test_a_stop_does_not_write_what_the_job_is_to_take_back():
     job = ask(started(), 30, 48)
     job.report("n0", ev.DrainRequested(15))
-    assert job.core.outcome is Outcome.DRAINED and job.core.ending.publisher is None
+    assert job.core.outcome is Outcome.DRAINED and job.core[LastWrite].publisher is None

@@ -33,6 +33,7 @@ from resilient.protocol.model import (
 )
 from resilient_run.decisions.job import coordinator
 from resilient_run.decisions.state import Decision
+from resilient_run.ext.storage.last_write import LastWrite
 from tests.scenarios.scenario import show_effects
 
 NODE = "n0"
@@ -127,7 +128,7 @@ class Walk:
         end_s = HURT_S + BOUND_S
         while not self.state.finished:
             if self.now_s <= HURT_S and (ending := self.state.ending) and ending.is_precaution:
-                end_s = max(end_s, ending.by_s + BOUND_S)  # this write may hang, too
+                end_s = max(end_s, self.state[LastWrite].by_s + BOUND_S)  # this write may hang, too
             assert self.now_s < end_s, f"not over: {self.state.phase} {self.state}"
             time_s, _, event = self.told[0] if self.told else (float("inf"), 0, None)
             if self.wake_s is not None and self.wake_s <= time_s:

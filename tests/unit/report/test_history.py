@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from resilient_run.ext.storage.last_write import LastWrite
+
 import os
 from pathlib import Path
 
@@ -55,7 +57,7 @@ def start(logs: Path, run: str, unix_s: float, step: int, checkpoints: str = "c"
 def stop(job: Job, now_s: float, step: int) -> None:
     job.feed(now_s, ev.DrainRequested(15))
     job.interrupt(now_s, 0, step)
-    job.feed(now_s + 1, ev.Persisted(job.worker(0), step, attempt=job.state.ending.attempt))
+    job.feed(now_s + 1, ev.Persisted(job.worker(0), step, attempt=job.state[LastWrite].attempt))
     job.end(now_s + 2, status=75)
     assert job.state.outcome is Outcome.DRAINED
 

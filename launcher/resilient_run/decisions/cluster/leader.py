@@ -50,7 +50,6 @@ LISTEN_S = 10.0
 by then as cut off. They join again when they report."""
 
 _WITH_COPIES = (ev.WorkerInterrupted, ev.WorkerFinished)
-_COME_FIRST = (*coordinator.FACTS, ev.NodeJoined)
 _ANY_WORKER = Worker("", -1)
 
 
@@ -293,8 +292,10 @@ class _Turn:
         if self.state.job is None or not pending_events:
             return
         # The facts come first, because a node sends them before the last of its ranks has left.
-        facts = [event for event in pending_events if isinstance(event, _COME_FIRST)]
-        others = [event for event in pending_events if not isinstance(event, _COME_FIRST)]
+        come_first: tuple[type[ev.Event], ...]
+        come_first = (*coordinator.facts(self.state.config), ev.NodeJoined)
+        facts = [event for event in pending_events if isinstance(event, come_first)]
+        others = [event for event in pending_events if not isinstance(event, come_first)]
         earlier = deque([*facts, *merged(others, self.state.job.plan, self.state.job.unranked)])
         last = earlier.pop()
         while earlier:

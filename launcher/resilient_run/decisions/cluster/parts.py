@@ -27,6 +27,7 @@ from resilient.protocol.model import Member, Plan, ResumePoint, Worker, workers_
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.liveness import MAX_SMALL_JOB, neighbours
 from resilient_run.decisions.members.placement import is_chosen, show
+from resilient_run.ext.updates.messages import CodeHistory
 
 NUM_SOURCES = 8
 """A node of a large job knows so many nodes that are spread over the ranks. It asks them for code
@@ -197,7 +198,8 @@ def _contacts(names: Iterable[str], nodes: _Nodes) -> tuple[ch.NodeArrived, ...]
 def _divide_plan(record: ch.Published, nodes: _Nodes) -> Parts:
     views, archive = NodePlans(record.plan, nodes), record.archive
     doubted_step = archive.doubted_step if archive else 0
-    announcements = (ev.AnnounceUpdate(archive.update),) if archive and archive.update else ()
+    update = CodeHistory.of(archive).newest if archive else None
+    announcements = (ev.AnnounceUpdate(update),) if update else ()
     needed = [name for effect in announcements for name in effect.contacts()]
 
     def part(node: str | None) -> PlanPart:

@@ -15,9 +15,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from resilient.protocol.anomalies import Spike
 from resilient.protocol.model import FaultKind, ResumeKind, ResumePoint
 from resilient.protocol.setbacks import Setbacks
+from resilient_run.decisions import news
+from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.policy import (
+    policies,
+    tell,
+)
 from resilient_run.decisions.state import JobState
 
 MAX_TOTAL_LOSSES = 10
@@ -26,6 +31,19 @@ MAX_TOTAL_LOSSES = 10
 def has_new_step(state: JobState) -> bool:
     """Return whether the highest step of the job has risen since the plan was published."""
     return state.committed_step > state.generation.reached_step
+
+
+def count_step(draft: DecisionDraft, step: int) -> None:
+    """Note a step of the current generation, and reset what is counted until its first one."""
+    generation = draft.state.generation
+    draft.set_generation(step=max(generation.step, step))
+    if not generation.stepped:
+        # Another rank may still fail in the step that this one has committed.
+        newer = frozenset(key for key in draft.state.errors_seen if key[0] >= step - 1)
+        draft.set_generation(stepped=True, entry_s=draft.now_s - generation.began_s)
+        draft.set(deaths={}, errors_seen=newer, rereading_way=0)
+        draft.why(f"step {step - 1} is committed in this generation")
+        tell(draft, news.FirstStep())
 
 
 def count_attempt(state: JobState, *, is_excused: bool) -> JobState:
@@ -56,7 +74,7 @@ def setbacks(state: JobState, point: ResumePoint) -> Setbacks:
     """Return the setbacks for a plan that continues from this point.
 
     A return counts only if more frequent copies would have shortened it. So a return to the disk
-    does not count, and neither does one that the user has caused, or a fault in repeated steps.
+    does not count, and neither does a fault in repeated steps. A policy takes back its own returns.
     """
     assert state.plan is not None
     last = state.plan.resume_point
@@ -64,7 +82,7 @@ def setbacks(state: JobState, point: ResumePoint) -> Setbacks:
         return Setbacks((), point.step, state.config.time_between_faults_s)
     # A dead rank may have been one step ahead of its replicas.
     repeats = point.kind is ResumeKind.MEMORY and point.step < state.committed_step - 1
-    if repeats and has_new_step(state) and state.roll_back is None and last.probation is None:
+    if repeats and has_new_step(state):
         return last.setbacks.with_one_at(state.committed_step)
     return last.setbacks
 
@@ -84,12 +102,9 @@ def _may_be_ahead(state: JobState) -> bool:
 def _has_ended_on_request(state: JobState) -> bool:
     """Return whether the job itself has ended the generation. Each reason has its own limit."""
     assert state.plan is not None
-    cause, now, planned = state.root_cause, state.precautions, state.plan.resume_point.precautions
     return (
-        (cause is not None and isinstance(cause.anomaly, Spike))  # up to `--max-skips`
-        or state.has_anomaly  # a step is wrong only twice before the job draws a conclusion
-        or now.first_result not in (None, planned.first_result)  # the second run is the attempt
-        or now.recomputation not in (None, planned.recomputation)  # it has only a few stages
-        or now.way > planned.way  # a loader has only a few ways
+        state.is_distrusted  # a step is wrong only twice before the job draws a conclusion
+        or state.rereading_way > state.plan.resume_point.precautions.way  # there are only a few
         or bool(state.records.leaving & state.plan.nodes)
+        or any(policy.has_requested_end(state) for policy in policies(state))
     )

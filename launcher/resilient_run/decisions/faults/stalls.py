@@ -31,12 +31,6 @@ def note(draft: DecisionDraft, event: ev.WorkersStill) -> ev.WorkersHung | None:
     return ev.WorkersHung(event.generation, event.waiting, event.step, event.age_s, text)
 
 
-def excuse(draft: DecisionDraft, event: ev.ServiceAwaited) -> None:
-    """Tell all nodes that a rank has waited for a service."""
-    if draft.state.is_current(event.generation):
-        draft.do(ev.ExcuseRanks(event.generation))
-
-
 def note_debugger(draft: DecisionDraft) -> None:
     """Note that a worker is in a debugger now."""
     draft.set_generation(debugged_until_s=draft.now_s + VALID_S)

@@ -4,8 +4,8 @@ These functions turn the faults of one generation into one root cause and one ve
 exclude a slot, or end the job. The coordinator calls them only when every rank has reported or is
 dead. With half of the reports, an error that is only a consequence would look like the cause.
 
-**The same failure of the script at the same place twice ends the job,** unless a new process or
-other hardware cures it (hardware/machines.py). The job always repeats the code that has failed
+**The same failure of the script at the same place twice ends the job,** unless a policy cures it
+with a new process or with other hardware. The job always repeats the code that has failed
 (job/completion.py), so both failures have the same step.
 """
 
@@ -16,25 +16,28 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from resilient.protocol.anomalies import Poison, WrongStep
 from resilient.protocol.model import (
     DEVICE_LOST_EXIT_CODE,
     SIGKILL_STATUS,
     ErrorInfo,
     Fault,
     FaultKind,
-    Finding,
-    Ground,
     Harm,
     Outcome,
     Slot,
     Symptom,
     WaitKind,
 )
-from resilient.protocol.ranks import from_spans, full, iterate
 from resilient_run.decisions.draft import describe_status
 from resilient_run.decisions.faults import hangs, progress
 from resilient_run.decisions.members.waits import describe_nodes
+from resilient_run.decisions.news import Repetition
+from resilient_run.decisions.policy import (
+    Diagnosis,
+    FaultVerdict,
+    first_answer,
+    policies,
+)
 from resilient_run.decisions.state import JobState
 
 CONFIG_ERROR = "resilient.errors.ConfigError"
@@ -72,35 +75,13 @@ def root_cause(faults: Sequence[Fault]) -> Fault | None:
     return min(enumerate(faults), key=order)[1] if faults else None
 
 
-class FaultVerdict(NamedTuple):
-    """What follows from the faults of one generation.
-
-    Attributes:
-        state: the new state. Deaths, errors, generations without progress and exclusions are
-            counted.
-        outcome: how the job ends; None if it continues.
-        excluded: the slots that this verdict excludes, ascending.
-        repeated: the symptom that ends the job because it has come twice, if one does.
-        ranks: the ranks that have shown this symptom.
-        has_followed: a rank has moved to other hardware, and has shown the symptom there, too.
-    """
-
-    state: JobState
-    outcome: Outcome | None
-    reason: str
-    excluded: tuple[Slot, ...] = ()
-    repeated: Finding | None = None
-    ranks: frozenset[int] = frozenset()
-    has_followed: bool = False
-
-
 def judge(state: JobState) -> FaultVerdict:
     """Return what follows from the faults of the generation that has just ended."""
     cause = _cause_of(state)
     state = replace(state, root_cause=cause)
     if state.drain is not None:
         return FaultVerdict(state, Outcome.DRAINED, state.drain.reason)
-    if (verdict := _judge_outage(state) or _judge_checkpoint(state)) is not None:
+    if verdict := first_answer(policy.judge(state) for policy in policies(state)):
         return verdict
     error = cause.error if cause is not None and cause.kind in _RAISED else None
     if error is not None and error.type_name in CONFIG_ERRORS:
@@ -121,7 +102,7 @@ def judge(state: JobState) -> FaultVerdict:
                 state,
                 Outcome.TRAIN_FUNCTION_FAILED,
                 what + blame,
-                repeated=Finding(evidence, step, Ground.SYMPTOM, key, fault.rank),
+                repeated=Repetition(evidence, step, key, fault.rank),
                 ranks=_ranks_with(state, fault),
             )
         seen.add(key)
@@ -135,7 +116,8 @@ def judge(state: JobState) -> FaultVerdict:
             "this. So the cause is not the hardware, but for example too little memory",
         )
     state = progress.count_attempt(counted, is_excused=needs_new_process)
-    if excluded or _has_wrong_ranks(cause):  # the next generation has other slots, and may succeed
+    diagnosis = cause and diagnose(state, cause)
+    if excluded or (diagnosis and diagnosis.is_cured):  # the next generation may succeed
         state = replace(state, num_without_progress=0)
     if state.num_without_progress >= state.config.max_generations_without_progress:
         return _without_progress(state)
@@ -144,37 +126,19 @@ def judge(state: JobState) -> FaultVerdict:
     return FaultVerdict(state, None, f"continuing after: {what}", excluded)
 
 
-def _has_wrong_ranks(cause: Fault | None) -> bool:
-    """Return whether the root cause is a mismatch for which slots were excluded."""
-    mismatch = cause.error.mismatch if cause and cause.error else None
-    return mismatch is not None and bool(mismatch.wrong_ranks)
-
-
-def _without_excuse(state: JobState, fault: Fault) -> Fault:
-    """Return the fault, but not as one of a second call if its error has caused the exchange.
-
-    The error has then come in a first call, too. So a new process would not help.
-    """
-    error, symptom = fault.error, state.exchange and state.exchange.finding.symptom
-    if error and error.harm is Harm.NONE and _key(fault.step, error) == symptom:
-        return replace(fault, error=replace(error, reentered=False))
-    return fault
-
-
 def _without_progress(state: JobState) -> FaultVerdict:
     """Return the verdict after the last attempt. Different faults on one node count as one symptom,
     so that its ranks can still move. After a move, each fault counts as this symptom."""
     reason = f"no new step was completed in {state.num_without_progress} attempts in a row"
     verdict, cause = FaultVerdict(state, Outcome.UNRECOVERABLE, reason), state.root_cause
     places = _places_of_cause(state)
-    symptoms = (trial.finding.symptom for trial in state.suspects.values())
-    has_moved = state.exchange is not None or any(symptoms)
+    has_moved = any(policy.has_moved_ranks(state) for policy in policies(state))
     if cause is None or len(places) != 1 or not (has_moved or places <= state.errors_seen):
         return verdict
     step = state.committed_step
     evidence = f"faults of different kinds came at step {step} (the last one: {_details(cause)})"
-    finding = Finding(evidence, step, Ground.SYMPTOM, min(places))
-    return verdict._replace(repeated=finding, ranks=_ranks_with(state, cause))
+    repeated = Repetition(evidence, step, min(places))
+    return verdict._replace(repeated=repeated, ranks=_ranks_with(state, cause))
 
 
 def _places_of_cause(state: JobState) -> set[Symptom]:
@@ -183,69 +147,41 @@ def _places_of_cause(state: JobState) -> set[Symptom]:
 
 def _cause_of(state: JobState) -> Fault | None:
     """Return the root cause of the generation, with all that the job knows about it."""
-    cause = outage_among(state.recovery.faults) or root_cause(state.recovery.faults)
-    if cause is not None:
-        cause = _without_excuse(state, explain(state, cause))
-        cause = replace(cause, is_late=True) if _is_late(state, cause) else cause
-    return cause
+    cause = explained_cause(state)
+    return replace(cause, is_late=True) if cause and _is_late(state, cause) else cause
 
 
-def outage_among(faults: Sequence[Fault]) -> Fault | None:
-    """Return the first fault of an outage, if all other faults may have followed from it."""
+def explained_cause(state: JobState) -> Fault | None:
+    """Return the root cause of the generation, with what the stacks say about it."""
+    cause = _excused_cause(state) or root_cause(state.recovery.faults)
+    return cause and explain(state, cause)
+
+
+def is_excused(state: JobState, fault: Fault) -> bool:
+    """Return whether the fault comes from outside of the job, and so counts against nothing."""
+    return fault.error is not None and any(policy.excuses(fault) for policy in policies(state))
+
+
+def diagnose(state: JobState, fault: Fault) -> Diagnosis | None:
+    """Return what a policy knows about the error of this fault."""
+    if fault.error is None:
+        return None
+    return first_answer(policy.diagnose(state, fault) for policy in policies(state))
+
+
+def _excused_cause(state: JobState) -> Fault | None:
+    """Return the first excused fault, if all other faults may have followed from it."""
     first = None
-    for fault in faults:
-        if fault.is_outage:
+    for fault in state.recovery.faults:
+        if is_excused(state, fault):
             first = first or fault
         elif first is not None and fault.kind is FaultKind.HUNG:
-            continue  # a rank that is killed after the error may have waited for the same storage
+            continue  # a rank that is killed after the error may have waited for the same server
         elif first is None and fault.kind is FaultKind.RAISED:
             return None  # this error may have ended a server that the other ranks use
         elif fault.kind not in (FaultKind.RAISED, FaultKind.COLLECTIVE, FaultKind.VICTIM):
             return None
     return first
-
-
-def _judge_outage(state: JobState) -> FaultVerdict | None:
-    """Return the verdict after an outage, which counts against nothing; see outages/back_off.py."""
-    is_outage = state.root_cause is not None and state.root_cause.is_outage
-    return FaultVerdict(state, None, "trying again after an outage") if is_outage else None
-
-
-def _judge_checkpoint(state: JobState) -> FaultVerdict | None:
-    """Return the verdict if a rank could not read the checkpoint of the generation.
-
-    This says nothing about the script or the slots, so nothing is counted against them. The job
-    tries each checkpoint before a damaged one. After an error that is no outage, such as a missing
-    permission, it tries once more.
-    """
-    for fault in state.recovery.faults:
-        if fault.error is None or (bad := fault.error.checkpoint) is None or fault.is_outage:
-            continue
-        state, key = replace(state, root_cause=fault), (bad.step, "storage", "")
-        if bad.is_damaged:
-            return FaultVerdict(state, None, f"continuing after: {bad.problem}")
-        if key in state.errors_seen:
-            failed = (its for its in state.recovery.faults if its.error and its.error.checkpoint)
-            return FaultVerdict(
-                state,
-                Outcome.UNREADABLE,
-                unreadable_text(bad.problem),
-                repeated=Finding(
-                    f"it has failed twice to read: {bad.problem}", bad.step, Ground.SYMPTOM, key
-                ),
-                ranks=frozenset(its.rank for its in failed if its.rank is not None),
-            )
-        state = replace(state, errors_seen=state.errors_seen | {key})
-        return FaultVerdict(state, None, f"trying again after: {bad.problem}")
-    return None
-
-
-def unreadable_text(problem: str) -> str:
-    """Return why a job ends whose storage has failed."""
-    return (
-        f"{problem}. An error of the storage is not damage, so the job takes no older "
-        "checkpoint and changes no file. Start it again when the storage works"
-    )
 
 
 def _symptoms(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
@@ -258,56 +194,26 @@ def _symptoms(state: JobState) -> Iterator[tuple[Symptom, Fault, str, str]]:
     cause = state.root_cause
     if cause is None:
         return
-    if cause.kind in _RAISED and cause.error is not None and (key := _key(cause.step, cause.error)):
+    if (
+        cause.kind in _RAISED
+        and cause.error is not None
+        and (key := error_key(cause.step, cause.error))
+    ):
         what = f"the same error came again at step {cause.step}"
         yield key, cause, what, ", so the cause is in the script"
-    if isinstance(cause.anomaly, Poison | WrongStep) and (key := anomaly_key(cause)):
-        _, what, blame = _symptom_of(cause.anomaly)
-        yield key, cause, what, blame
+    if (diagnosis := diagnose(state, cause)) and diagnosis.symptom:
+        yield diagnosis.symptom, cause, diagnosis.what, diagnosis.blame
     has_mesh = state.plan is not None and state.plan.mesh is not None
     if cause.hang and (origin := hangs.origin(state.recovery.stacks, has_mesh=has_mesh)):
         what = f"the job hung twice at the same place in step {cause.step}"
         blame = ": the cause is in the script, or in something that the script waits for"
         yield (cause.step, HANG, origin), cause, what, blame
     # A crash is not always the root cause, because several ranks may crash in any order.
-    crashes = {
-        _crash_key(fault): fault for fault in reversed(state.recovery.faults) if _is_crash(fault)
-    }
+    faults = reversed(state.recovery.faults)
+    crashes = {_crash_key(fault): fault for fault in faults if _is_crash(state, fault)}
     for key, crash in sorted(crashes.items()):
         what = f"the same crash came again at step {crash.step}"
         yield key, crash, what, ", so the cause is in the script, or in a library that it calls"
-
-
-def _symptom_of(anomaly: Poison | WrongStep) -> tuple[str, str, str]:
-    """Return the kind of an anomaly, and the two parts of its reason; see `_symptoms`."""
-    if isinstance(anomaly, Poison):  # the second time, the ranks have watched the steps before it
-        what = f"the state after {anomaly.step} steps was not finite again"
-        return "poison", what, ", so the cause is in code between the steps"
-    if anomaly.is_outvoted:
-        what = (
-            f"the devices got different gradients for the same batch in step {anomaly.step} again"
-        )
-        return (
-            "outvoted",
-            what,
-            ", so one computes wrongly, or the gradients of the script depend on the rank",
-        )
-    if anomaly.is_finite:
-        what = f"two runs of step {anomaly.step} gave different gradients again"
-        return (
-            "other bits",
-            what,
-            ", so a device computes wrongly, or a kernel is not deterministic",
-        )
-    what = f"the result of step {anomaly.step} was not finite again"
-    return "not finite", what, ", so the cause is in its batch or in the model"
-
-
-def anomaly_key(fault: Fault) -> Symptom | None:
-    """Return the key in `errors_seen` of the anomaly of this fault, if it has one."""
-    if not isinstance(fault.anomaly, Poison | WrongStep):
-        return None
-    return fault.step, _symptom_of(fault.anomaly)[0], ""
 
 
 def _is_late(state: JobState, fault: Fault) -> bool:
@@ -315,34 +221,23 @@ def _is_late(state: JobState, fault: Fault) -> bool:
     return state.generation.complete_step == fault.step < state.generation.step
 
 
-def next_due_step(state: JobState, fault: Fault) -> int:
-    """Return the step by which a periodic fault would come again. Its last one has usually ended
-    the generation before this one, and the job waits for twice this distance."""
-    assert state.plan is not None
-    return fault.step + 2 * max(fault.step - state.plan.resume_point.step, 1)
-
-
 def _details(fault: Fault) -> str:
     """Return what a person needs to recognize a symptom."""
-    if fault.anomaly is not None:
-        return str(fault.anomaly)
+    if fault.error is not None and fault.error.finding is not None:
+        return str(fault.error.finding)
     if fault.kind in _RAISED and fault.error is not None:
         return f"{fault.error.type_name.removeprefix('builtins.')} at {fault.error.frame}"
     return fault.hang or f"rank {fault.rank} {describe_status(fault.status or 0)}"
 
 
 def _ranks_with(state: JobState, fault: Fault) -> frozenset[int]:
-    """Return the ranks on which a hang or an anomaly began, or that have a fault of this kind."""
-    if fault.error is not None and fault.error.service:  # it says nothing about any machine
-        return frozenset()
-    if fault.anomaly is not None:
-        assert state.plan is not None
-        began = fault.anomaly.ranks if isinstance(fault.anomaly, WrongStep) else ()
-        return frozenset(iterate(from_spans(began) & full(state.plan.world_size)))
+    """Return the ranks on which a fault began, or that have a fault of this kind."""
+    if diagnosis := diagnose(state, fault):
+        return diagnosis.ranks
     if fault.kind is FaultKind.HUNG:
         return frozenset(hangs.began(state.recovery.stacks))
-    alike = (its for its in state.recovery.faults if its.kind is fault.kind)
-    return frozenset(its.rank for its in alike if its.rank is not None)
+    alike = (other for other in state.recovery.faults if other.kind is fault.kind)
+    return frozenset(other.rank for other in alike if other.rank is not None)
 
 
 def nodes_of_cause(state: JobState) -> frozenset[str]:
@@ -351,7 +246,7 @@ def nodes_of_cause(state: JobState) -> frozenset[str]:
     kinds = *_RAISED, FaultKind.DIED, FaultKind.HUNG, FaultKind.ANOMALY
     if cause is None or cause.kind not in kinds:
         return frozenset()
-    if cause.error is not None and (cause.error.reentered or cause.error.checkpoint):
+    if cause.error is not None and cause.error.reentered:
         return frozenset()
     assert state.plan is not None
     return frozenset(state.plan.members[rank].slot.node for rank in _ranks_with(state, cause))
@@ -361,10 +256,10 @@ def has_other_cause(state: JobState) -> bool:
     """Return whether the generation ends for a reason that no rank which is still in it has given.
 
     Such a rank may only be busy, for example with a compilation. But after a hang or a failed
-    collective, it is probably the one for which the others have waited. In an outage, it may
-    wait for the same storage, which outages/origin.py must know.
+    collective, it is probably the one for which the others have waited. After an excused fault, it
+    may wait for the same server, so its fault is evidence for the policy.
     """
-    if any(fault.is_outage for fault in state.recovery.faults):
+    if any(is_excused(state, fault) for fault in state.recovery.faults):
         return False
     kinds = {fault.kind for fault in state.recovery.faults}
     return FaultKind.HUNG not in kinds and bool(kinds - {FaultKind.COLLECTIVE, FaultKind.SLOW})
@@ -397,20 +292,13 @@ def with_victims(state: JobState, observed: Iterable[Observed]) -> list[Fault]:
     return faults
 
 
-def is_unexplained(state: JobState) -> bool:
-    """Return whether the generation has ended in its collectives, without a fault of any rank."""
-    cause = state.root_cause
-    kinds = FaultKind.HUNG, FaultKind.COLLECTIVE
-    return cause is not None and cause.kind in kinds and not hangs.began(state.recovery.stacks)
-
-
-def _is_crash(fault: Fault) -> bool:
+def _is_crash(state: JobState, fault: Fault) -> bool:
     """Return whether a process has ended itself, by a signal such as SIGSEGV or with an exit code.
 
     SIGKILL comes from outside, and the loss of a device only counts against its slot.
     """
     is_own = fault.status not in (SIGKILL_STATUS, DEVICE_LOST_EXIT_CODE)
-    return fault.kind is FaultKind.DIED and is_own and not fault.is_outage
+    return fault.kind is FaultKind.DIED and is_own and not is_excused(state, fault)
 
 
 def _crash_key(fault: Fault) -> Symptom:
@@ -425,7 +313,7 @@ def _have_deaths_moved(state: JobState, suspects: Sequence[Slot]) -> bool:
     """
     assert state.plan is not None
     limit = state.config.max_deaths_per_slot
-    before = [its for its in state.excluded if state.deaths.get(its, 0) >= limit]
+    before = [slot for slot in state.excluded if state.deaths.get(slot, 0) >= limit]
     nodes = {slot.node for slot in (*before, *suspects)}
     return bool(before and suspects) and (len(nodes) > 1 or state.plan.num_nodes == 1)
 
@@ -469,7 +357,7 @@ def config_error_text(error: ErrorInfo) -> str:
     return f"{error.frame}: {message}" if error.frame else message
 
 
-def _key(step: int, error: ErrorInfo) -> Symptom | None:
+def error_key(step: int, error: ErrorInfo) -> Symptom | None:
     """Return what identifies an error. None for an error of the hardware, which only counts against
     its slot.
 
@@ -496,7 +384,7 @@ def count_deaths(state: JobState, faults: Sequence[Fault]) -> tuple[JobState, tu
         died = fault.kind in (FaultKind.DIED, FaultKind.DEVICE) or (
             fault.kind is FaultKind.HUNG and fault.status is not None
         )
-        if slot is None or not died or fault.is_outage:
+        if slot is None or not died or is_excused(state, fault):
             continue
         deaths[slot] = deaths.get(slot, 0) + 1
         if deaths[slot] >= state.config.max_deaths_per_slot and slot not in state.excluded:

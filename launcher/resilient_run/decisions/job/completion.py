@@ -14,13 +14,11 @@ with its own random number generators.
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
-from resilient.protocol.anomalies import LostRecords, Spike
+from resilient.protocol.anomalies import LostRecords
 from resilient.protocol.model import ResumeKind, ResumePoint, Version
 from resilient.protocol.ranks import Ranks, Spans, full, spans
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.state import JobState, RollBack
+from resilient_run.decisions.state import JobState
 
 
 def note_finished(draft: DecisionDraft, ranks: Ranks, step: int | None) -> None:
@@ -58,29 +56,8 @@ def unreported_ranks(state: JobState, point: ResumePoint) -> Spans:
 def has_only_unfinished(state: JobState) -> bool:
     """Return whether the job has only one checkpoint, in memory and of an unfinished step."""
     step = state.generation.complete_step
-    steps = {its.step for held in state.in_memory.values() for its in held if its.distance}
+    steps = {copy.step for held in state.in_memory.values() for copy in held if copy.distance}
     return step is not None and steps == {step + 1} and not state.doubts_disk
-
-
-def hide_newer_disk(draft: DecisionDraft) -> None:
-    """Roll back if the disk has a step that is not complete.
-
-    `job.commit()` may write a checkpoint, although the body of the loop goes on after this call. No
-    rank may have reported this checkpoint, so the job can learn of it at any time of a recovery.
-    """
-    state, generation = draft.state, draft.state.generation
-    step = generation.complete_step
-    if step is None or state.roll_back is not None or generation.has_hidden_disk:
-        return
-    if state.plan and (state.persisted_step or 0) < state.plan.resume_point.probation_end:
-        return  # the generation has only repeated this step, and has not written it
-    # If the generation has not committed a later step, the checkpoint is not from it.
-    if state.persisted_step == step + 1 <= generation.step:
-        spike = Spike(step + 1, step, (), state.precautions.skipped, is_new=False)
-        draft.set(roll_back=RollBack(spike, state.resumed_from, has_disk=True))
-        draft.set(persisted_step=None, doubted_step=max(state.doubted_step, state.committed_step))
-        draft.set_generation(has_hidden_disk=True)
-        draft.set_recovery(scan_needed=True, scan_done=False)
 
 
 def give_up_step(draft: DecisionDraft, lost: LostRecords) -> None:
@@ -90,5 +67,4 @@ def give_up_step(draft: DecisionDraft, lost: LostRecords) -> None:
     before = Version.last_of(lost.step - 1)
     kept = [pair for pair in state.resumed_from if pair[1] < before]
     draft.set(resumed_from=(*kept, (state.plan.generation + 1, before)))
-    draft.set(precautions=replace(state.precautions, first_result=None))
     draft.keep_only_checkpoints()

@@ -21,6 +21,9 @@ ranks come as one event (`events.Alike`). Most other reports of many nodes are *
 handlers only record a fact (`is_note`). If another event follows at once, `note` records all of
 them in one draft, and leaves the transitions to that event.
 
+The extensions take part through their *policies* (policy.py). These are pure, too. They handle
+their own events, keep their own state, and are asked at fixed points of a decision.
+
 The job has at most one *wait* at a time: a value with a name and a time limit (`model.Wait`). When
 this limit has passed, the agent feeds `TimePassed`. There is no other timer.
 
@@ -40,11 +43,11 @@ RUNNING: The ranks train, and need no decision for a step. The phase ends with a
 planned change such as a scale-up or a drain, or when the train function has returned on every rank.
 
 STOPPING: The generation is aborted. Each rank leaves the train function, and reports which copies
-of the state it has. A rank that does not leave in time is killed. Then policy.py chooses the root
+of the state it has. A rank that does not leave in time is killed. Then verdict.py chooses the root
 cause, and decides whether the job continues.
 
 COLLECTING: The coordinator waits for replacements, and chooses the next members and the resume
-point (recovery.py). If the job ends instead, a worker may first write the newest step to disk
+point (recovery.py). If the job ends instead, a policy may first save the newest step
 (ending.py).
 
 CLOSED: The outcome is decided. The job waits for its processes to end, and kills the late ones.
@@ -70,27 +73,20 @@ The decisions keep the following promises, and the simulator checks their conseq
 8. Every wait in a recovery has a time limit, so a stuck process cannot block the job. Only a
    debugger can.
 9. A job that makes no progress ends. The coordinator counts repeated errors, crashes and hangs, the
-   deaths in each slot, and the generations without progress. An outage counts for none of these,
-   and has a time limit instead (outages/back_off.py).
+   deaths in each slot, and the generations without progress. A fault that a policy excuses counts
+   for none of these, so this policy must set a limit of its own.
 10. No plan has fewer ranks than the user allows (`JobState.min_world_size`). After `SizeFixed`,
     no plan has another size or another mesh.
-11. A job with a checkpoint directory is done or stopped only if the newest step that any memory
-    holds is on disk.
-12. A job never begins again at step 0 if it has had a checkpoint, even a damaged one. The only
-    exception is an anomaly, an unfinished step or the loss of a rank's record, if its checkpoints
-    were only in memory and no usable one is left.
-13. A node is excluded only after a comparison with other nodes (trials.py, inspection.py).
-14. After an anomaly, the job continues or ends only with a checkpoint, or with its first state. It
-    skips a step only if the user allows it, and if no machine is to blame (anomalies.py).
-15. The job keeps no step of new code that has not passed its probation (ext/updates/policy.py).
-16. Steps that are repeated for a comparison leave no copy. A job with a checkpoint directory tries
-    to write the step with which they are compared before it goes back (evidence.py).
+11. A job never begins again at step 0 if it has had a checkpoint, even a damaged one. The only
+    exception is a wrong state, an unfinished step or the loss of a rank's record, if its
+    checkpoints were only in memory and no usable one is left.
+
+Each policy states its further promises at the top of its module.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from itertools import takewhile
 from typing import Any, NamedTuple
 
@@ -103,7 +99,6 @@ from resilient.protocol.model import (
     INSIDE,
     NEEDS_RANK,
     SIGKILL_STATUS,
-    BadCheckpoint,
     Config,
     FaultKind,
     Group,
@@ -111,43 +106,44 @@ from resilient.protocol.model import (
     Outcome,
     Phase,
     Status,
-    Version,
     Worker,
 )
 from resilient.protocol.ranks import Ranks, bit, from_ranks, from_spans, full, iterate, spans, union
 from resilient.protocol.resume_point import groups_of
+from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft, describe_status, without
-from resilient_run.decisions.faults import hand_overs, stalls
+from resilient_run.decisions.faults import stalls
+from resilient_run.decisions.faults.progress import count_step
 from resilient_run.decisions.faults.verdict import (
-    MISSING_COPY,
     Observed,
     explain,
     root_cause,
     with_victims,
 )
 from resilient_run.decisions.job import completion, invariants, late_workers
-from resilient_run.decisions.job.ending import (
-    is_of_shard,
-    note_shards,
-    note_successes,
-    note_written,
-)
+from resilient_run.decisions.job.ending import note_successes
 from resilient_run.decisions.job.orders import (
     SIGTERM,
     abort,
     count,
+    end_without_fault,
     exclude,
     kill_hung,
     kill_late,
-    pause_soon,
     staff,
     terminate_all,
 )
-from resilient_run.decisions.job.recovery import continue_from
 from resilient_run.decisions.job.script import avoid_node, stop_script
 from resilient_run.decisions.job.stop_requests import handle_command, handle_requests, release_asked
 from resilient_run.decisions.job.transitions import advance, is_held_outside
-from resilient_run.decisions.records import Departure, SlotDefect
+from resilient_run.decisions.policy import (
+    AtOnce,
+    Handler,
+    installed_policies,
+    policies,
+    tell,
+)
+from resilient_run.decisions.records import Departure
 from resilient_run.decisions.state import (
     Decision,
     JobState,
@@ -155,29 +151,11 @@ from resilient_run.decisions.state import (
     has_checkpoint,
     unranked_state_of,
 )
-from resilient_run.ext.machines import (
-    inspection,
-    machine_records,
-    slow_links,
-    slow_remedies,
-    standing,
-)
-from resilient_run.ext.nan import policy as anomalies
-from resilient_run.ext.nan import roll_backs as spikes
-from resilient_run.ext.outages import policy as back_off
-from resilient_run.ext.script_checks import policy as evidence
-from resilient_run.ext.trainings import policy as sequel
-from resilient_run.ext.updates import policy as updates
 
 LOST_DEVICE = "it can no longer use its device"
-UNVERIFIED = "its state may be corrupted"
 ENDS_WITHIN_S = 1.0  # the time that such a process has to write its last messages
 
-FACTS = (
-    *(ev.WorkerReady, ev.CheckpointsInMemory, ev.StacksRead, ev.NodeTested, ev.CodeObtained),
-    *(ev.PaceMeasured, ev.ServicesUsed, ev.HealthNoted, ev.Warned),
-)
-"""The events that all nodes may report at the same moment, and that are notes in every phase."""
+_FACTS = (ev.WorkerReady, ev.CheckpointsInMemory, ev.StacksRead, ev.PaceMeasured, ev.Warned)
 _OUT = (ev.WorkerFailed, ev.WorkerExited)
 
 
@@ -204,10 +182,15 @@ def step(state: JobState, event: Event, now_s: float) -> Decision:
     if state.finished:
         return Decision(state, reason="the job has ended")
     draft = DecisionDraft(state, now_s)
-    TABLE[type(event)][state.phase](draft, event)
+    _handler_of(state, event)(draft, event)
     advance(draft)
     release_asked(draft)
     return _conclude(draft, state, event, has_more=False)
+
+
+def facts(config: Config) -> tuple[type[Event], ...]:
+    """Return the events that all nodes may report at once, and that are notes in every phase."""
+    return _FACTS + installed_policies(config).facts
 
 
 def is_note(state: JobState, event: Event, now_s: float) -> bool:
@@ -215,7 +198,7 @@ def is_note(state: JobState, event: Event, now_s: float) -> bool:
 
     The first fault and the first request to stop are no notes, because they end the generation.
     """
-    if isinstance(event, FACTS):
+    if isinstance(event, facts(state.config)):
         return True
     if state.deadline_s is not None and now_s >= state.deadline_s:
         return False
@@ -223,16 +206,15 @@ def is_note(state: JobState, event: Event, now_s: float) -> bool:
         case ev.NodeJoined():
             return state.plan is None
         case ev.WorkerFailed(error=error):
-            is_news = error.rereading is not None and error.rereading.way > state.precautions.way
+            is_news = error.rereading is not None and error.rereading.way > state.rereading_way
             return state.phase is Phase.STOPPING and not is_news  # people get a line about it
         case ev.WorkerExited():
             return state.phase in (Phase.STOPPING, Phase.CLOSED)
-        case ev.Persisted():
-            return is_of_shard(state, event)
         case ev.DrainRequested(force=False, evidence=""):
             is_pausing = state.phase is Phase.RUNNING and bool(state.generation.pause_reason)
             return is_pausing or state.phase is Phase.STOPPING or state.drain is not None
-    return False
+    handling = installed_policies(state.config).events.get(type(event))
+    return bool(handling and handling.is_note and handling.is_note(state, event))
 
 
 def first_notes(state: JobState, events: Iterable[Event], now_s: float) -> list[Event]:
@@ -265,10 +247,10 @@ def note(state: JobState, events: Sequence[Event], now_s: float) -> list[Decisio
     if state.finished:
         return [Decision(state, reason="the job has ended", has_more=True)] * len(events)
     draft = DecisionDraft(state, now_s)
-    gathered: dict[_AtOnce, list[Event]] = {}
+    gathered: dict[AtOnce, list[Event]] = {}
     for event in events:
-        handler = TABLE[type(event)][state.phase]
-        if isinstance(handler, _AtOnce):
+        handler = _handler_of(state, event)
+        if isinstance(handler, AtOnce):
             gathered.setdefault(handler, []).append(event)
         else:
             handler(draft, event)
@@ -281,7 +263,7 @@ def note(state: JobState, events: Sequence[Event], now_s: float) -> list[Decisio
 
 def _conclude(draft: DecisionDraft, before: JobState, event: Event, *, has_more: bool) -> Decision:
     """Check the draft, and return its decision."""
-    machine_records.note_decision(draft, before, event)
+    tell(draft, news.Decided(before, event))
     after = draft.state
     invariants.check(before, after, draft.now_s, is_settled=not has_more)
     return Decision(
@@ -296,20 +278,12 @@ def _conclude(draft: DecisionDraft, before: JobState, event: Event, *, has_more:
     )
 
 
-Handler = Callable[[DecisionDraft, Any], None]
-
-
-@dataclass(eq=False)
-class _AtOnce:
-    """A handler that `note` calls once with all its events, after the handlers of single events.
-
-    A handler needs this if it changes a set of ranks or a long tuple, as each change is a copy.
-    """
-
-    handle_all: Callable[[DecisionDraft, Sequence[Any]], None]
-
-    def __call__(self, draft: DecisionDraft, event: Event) -> None:
-        self.handle_all(draft, (event,))
+def _handler_of(state: JobState, event: Event) -> Handler:
+    """Return the handler of an event in the phase of the job."""
+    if (row := TABLE.get(type(event))) is not None:
+        return row[state.phase]
+    handling = installed_policies(state.config).events.get(type(event))
+    return handling.handler if handling and state.phase in handling.phases else _ignore
 
 
 def _ignore(draft: DecisionDraft, event: Event) -> None:
@@ -368,10 +342,9 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
             if known.status in INSIDE:
                 inside |= _rank_bit(draft, report.worker)
             if _is_beyond_resume_point(draft, report.step):
-                draft.count_step(report.step)
+                count_step(draft, report.step)
             completion.note_finished(draft, _rank_bit(draft, report.worker), report.finished_step)
     draft.know_progress(event)
-    draft.know_code(node, event.code)
     draft.set(managed=draft.state.managed or event.managed)
     draft.set(is_young=draft.state.is_young and not has_checkpoint(event.in_memory))
     _ask_for_mesh(draft, event.parallel)
@@ -382,8 +355,7 @@ def _node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     draft.set(roster=replace(roster, lost=roster.lost & ~ranks))
     draft.mark([node], is_unreachable=False)
     draft.why(f"node {node} joined with {event.num_slots} slots")
-    machine_records.note_joined(draft, event)
-    standing.note_joined(draft, node)
+    tell(draft, event)
     if draft.state.phase is Phase.FORMING and draft.state.plan is None:
         if first and not draft.state.stores:
             draft.do(ev.OpenStore(draft.state.num_restarts))
@@ -433,7 +405,7 @@ def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
         full_nodes=state.full_nodes - {node},
         node_drains=without(state.node_drains, [node]),
     )
-    inspection.forget_test(draft, node)
+    tell(draft, event)
     record = state.records[node]
     num_losses = record.num_losses + (record.departure is not Departure.RELEASED)
     draft.mark([node], departure=Departure.NONE, commands=(), num_losses=num_losses)
@@ -463,7 +435,7 @@ def _lose_ranks(draft: DecisionDraft, node: str) -> None:
     """End the generation, because ranks have gone with this node."""
     state = draft.state
     # The lost ranks may have written a checkpoint that no remaining rank knows of.
-    draft.set_recovery(scan_needed=True)
+    tell(draft, news.CheckpointsInDoubt())
     if state.phase in (Phase.RUNNING, Phase.RESTORING):
         abort(draft, f"node {node} is lost")
     elif state.phase is Phase.FORMING and not state.managed:
@@ -511,32 +483,6 @@ def _delayed(draft: DecisionDraft, event: ev.OrdersDelayed) -> None:
         draft.why(f"the rendezvous took {event.delay_s:.1f} s to store the orders")
 
 
-@_AtOnce
-def _persisted(draft: DecisionDraft, events: Sequence[ev.Persisted]) -> None:
-    """Handle the answers of the many writers of further shards, or any other single answer."""
-    if is_of_shard(draft.state, events[0]):
-        note_shards(draft, events)
-    else:
-        _note_disk(draft, *events)
-
-
-def _note_disk(draft: DecisionDraft, event: ev.Persisted) -> None:
-    """Note what is on disk. This may end the search for a checkpoint, or the job itself."""
-    if event.attempt:
-        draft.see_on_disk(event.step)
-        note_written(draft, event)
-        return
-    if event.step in draft.state.damaged_steps or draft.state.is_rolled_back(event.step or 0):
-        return  # this look began before the damage was found, or before the roll-back
-    draft.see_on_disk(event.step)
-    recovery = draft.state.recovery
-    if recovery.scan_worker == event.worker and event.note:
-        draft.set_recovery(scan_worker=None, scan_problems=(*recovery.scan_problems, event.note))
-        draft.set_recovery(scan_outage=(event.worker.node, event.outage) if event.outage else None)
-    elif recovery.scan_worker == event.worker:
-        draft.set_recovery(scan_worker=None, scan_needed=False, scan_done=True)
-
-
 def _in_memory(draft: DecisionDraft, event: ev.CheckpointsInMemory) -> None:
     """Note which checkpoints the memory of a node has."""
     draft.own("in_memory")[event.node] = event.state_copies
@@ -550,36 +496,10 @@ def _room_for_spares(draft: DecisionDraft, event: ev.RoomForSpares) -> None:
         staff(draft, event.node)
 
 
-def _health(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
-    """Exclude a slot that has failed a health check, and end the generation if the slot has a
-    rank."""
-    records = draft.state.records
-    if records.defect_of(event.slot) is None:  # it may outlast the exclusion of the whole node
-        draft.set(records=records.with_defect([event.slot], SlotDefect.UNHEALTHY))
-    if event.slot in records.excluded_slots:
-        return
-    draft.do(ev.ExcludeSlot(event.slot, event.note))
-    hand_overs.dismiss_excluded(draft)
-    plan = draft.state.plan
-    has_rank = plan is not None and plan.has_slot(event.slot)
-    if has_rank and draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
-        # A bad device may never reach the safe point, so the pause has a time limit.
-        leave = pause_soon if draft.state.phase is Phase.RUNNING else abort
-        leave(draft, f"slot {event.slot} is excluded: {event.note}")
-
-
-def _healthy(draft: DecisionDraft, event: ev.HealthRestored) -> None:
-    """Let the slot have a rank again, unless it was excluded for another reason."""
-    if draft.state.records.defect_of(event.slot) is SlotDefect.UNHEALTHY:
-        draft.set(records=draft.state.records.with_defect([event.slot], None))
-        if event.slot not in draft.state.excluded:
-            draft.why(f"slot {event.slot} passes its health check again")
-
-
 # ---------------------------------------------------------------- workers that are well
 
 
-@_AtOnce
+@AtOnce
 def _ready(draft: DecisionDraft, events: Sequence[ev.WorkerReady]) -> None:
     """Note that workers have reached the train function. The first one shows that the script has
     one."""
@@ -591,7 +511,7 @@ def _ready(draft: DecisionDraft, events: Sequence[ev.WorkerReady]) -> None:
         draft.know(persisted_step=event.persisted_step)
         _ask_for_mesh(draft, event.parallel)
         _note_timeout(draft, event.timeout_s)
-        draft.know_code(event.worker.node, event.code)
+        tell(draft, event)
         if event.worker in draft.state.unranked:
             draft.change(event.worker, status=Status.READY)
         ready.append(event.worker)
@@ -619,11 +539,10 @@ def _ask_for_mesh(draft: DecisionDraft, parallel: Parallel | None) -> None:
 def _size_fixed(draft: DecisionDraft, event: ev.SizeFixed) -> None:
     """Continue as a job of a fixed size, whatever the options allow."""
     state = draft.state
-    if state.plan is None or state.precautions.keeps_size or not state.is_current(event.generation):
+    if state.plan is None or state.keeps_size or not state.is_current(event.generation):
         return
-    precautions = replace(state.precautions, keeps_size=True)
-    draft.set(precautions=precautions, config=state.config.fixed_to(state.plan))
-    draft.set_generation(free_config=state.config)
+    tell(draft, event)
+    draft.set(keeps_size=True, config=state.config.fixed_to(state.plan))
     what = "mesh" if state.plan.mesh else "size"
     draft.why(f"the job keeps its {what}" + (event.why and f", because {event.why}"))
     if state.phase is Phase.RUNNING:
@@ -689,8 +608,8 @@ def _unranked_left(draft: DecisionDraft, reported: ev.MemberEvent | ev.WorkerFai
     if draft.state.is_current(reported.generation):
         draft.cannot_train(_rank_bit(draft, reported.worker))
         draft.set_generation(is_step_known=True)
-        if draft.state.probation is not None and _is_beyond_resume_point(draft, reported.step):
-            draft.count_step(reported.step)  # it may have passed while it was cut off
+        if draft.state.is_provisional and _is_beyond_resume_point(draft, reported.step):
+            count_step(draft, reported.step)  # it may have passed while it was cut off
 
 
 @_of_ranks
@@ -711,7 +630,7 @@ def _restored(draft: DecisionDraft, event: ev.WorkerRestored, who: _Reporters) -
 def _stepped(draft: DecisionDraft, event: ev.WorkerStepped, who: _Reporters) -> None:
     """Note a step that the generation has committed."""
     draft.know(event.step)
-    draft.count_step(event.step)
+    count_step(draft, event.step)
     draft.set(footprint=draft.state.footprint.with_state(event.state_bytes))
 
 
@@ -736,7 +655,7 @@ def _leave(draft: DecisionDraft, event: Leaving, who: _Reporters, status: Status
         draft.know(event.step, event.persisted_step)
         draft.set_generation(is_step_known=True)
         if ranks & roster.restored and _is_beyond_resume_point(draft, event.step):
-            draft.count_step(event.step)
+            count_step(draft, event.step)
         completion.note_finished(draft, ranks, event.finished_step)
         groups = who.groups
         if groups is None:
@@ -772,7 +691,7 @@ def _failed(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
         abort(draft, f"rank {draft.state.rank_of(event.worker)}: {what}")
 
 
-@_AtOnce
+@AtOnce
 def _out_stopping(
     draft: DecisionDraft, events: Sequence[ev.WorkerFailed | ev.WorkerExited]
 ) -> None:
@@ -807,11 +726,8 @@ def _note_failures(draft: DecisionDraft, events: Sequence[ev.WorkerFailed]) -> l
         in_abort = error.harm is Harm.CONTEXT and state.phase is Phase.STOPPING
         fault = draft.new_fault(event.kind, event.worker, step, error=error)
         observed.append(Observed(fault, in_abort))
-        if error.checkpoint is not None:
-            _doubt_disk(draft, error.checkpoint)
+        tell(draft, event)
     errors = {fault.worker: fault.error for fault, _ in observed if fault.error is not None}
-    if any(error.type_name == MISSING_COPY for error in errors.values()):
-        _doubt_arenas(draft)
     draft.kill([w for w, error in errors.items() if error.ends_process], LOST_DEVICE, ENDS_WITHIN_S)
     return observed
 
@@ -849,8 +765,7 @@ def _note_findings(
     is_finding: dict[object, bool] = {}
     others = []
     for event in events:
-        error = event.error
-        key = event.step, error.finding, error.empty_pass, error.type_name, error.frame
+        key = event.step, replace(event.error, text="")
         if key not in is_finding:
             is_finding[key] = _note_finding(draft, event)
         if not is_finding[key]:
@@ -860,70 +775,20 @@ def _note_findings(
 
 def _note_finding(draft: DecisionDraft, event: ev.WorkerFailed) -> bool:
     """Handle a rank that has left because of its numbers or its data. Return whether it has."""
-    error = event.error
-    if event.kind is FaultKind.CORRUPTED:
-        _discard_state(draft, event)
-    elif error.first_result is not None:
-        anomalies.note_first_result(draft, error.first_result)
-    elif error.rereading is not None:
-        anomalies.note_rereading(draft, error.rereading)
-    elif error.recomputation is not None:
-        evidence.note_finding(draft, error.recomputation)
+    state, error = draft.state, event.error
+    if any(policy.note_finding(draft, event) for policy in policies(state)):
+        return True
+    if (
+        error.rereading is not None
+    ):  # all ranks take the longer way, as a loader may use collectives
+        draft.set(rereading_way=max(state.rereading_way, error.rereading.way))
+        end_without_fault(draft, str(error.rereading))
     elif error.lost_records is not None:
-        anomalies.note_lost_records(draft, error.lost_records)
-    elif error.empty_pass and spikes.note_empty_pass(draft, event, error.empty_pass):
-        pass
-    elif error.anomaly is not None:
-        anomalies.note_anomaly(draft, event)
+        completion.give_up_step(draft, error.lost_records)
+        end_without_fault(draft, str(error.lost_records))
     else:
         return False
     return True
-
-
-def _doubt_arenas(draft: DecisionDraft) -> None:
-    """Forget the arenas that donors were to read, because a rank has not got its state.
-
-    A donor leaves out an arena with wrong checksums. A node with ranks reports this before they
-    leave. The report of another node may come after the next plan, which would then fail again.
-    """
-    plan, in_memory = draft.state.plan, dict(draft.state.in_memory)
-    assert plan is not None
-    for node in ({worker.node for worker, _ in plan.donors} & in_memory.keys()) - plan.nodes:
-        in_memory[node] = tuple(copy for copy in in_memory[node] if copy.distance)
-    draft.set(in_memory=in_memory)
-
-
-def _doubt_disk(draft: DecisionDraft, bad: BadCheckpoint) -> None:
-    """Forget what is known of the disk, so that a worker has to look at it again."""
-    damaged = {*draft.state.damaged_steps, *[bad.step] * bad.is_damaged}
-    draft.set(persisted_step=None, damaged_steps=tuple(sorted(damaged)))
-    draft.set(doubted_step=max(draft.state.doubted_step, bad.step))
-    draft.set_recovery(scan_needed=True)
-
-
-def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
-    """Exclude the ranks with a wrong state, and let the job return to the last verified step.
-
-    The gradients of these ranks have reached all other ranks, and any variable of the script may
-    depend on them. So all ranks get new processes, which continue from a checkpoint.
-    """
-    state, mismatch = draft.state, event.error.mismatch
-    assert state.plan is not None and mismatch is not None
-    if any(fault.kind is FaultKind.CORRUPTED for fault in state.recovery.faults):
-        return  # every rank reports the same mismatch
-    wrong = [member for member in state.plan.members if member.rank in mismatch.wrong_ranks]
-    worker = wrong[0].worker if wrong else event.worker
-    draft.fault(FaultKind.CORRUPTED, worker, event.step, error=event.error)
-    for member in wrong:
-        draft.do(ev.ExcludeSlot(member.slot, f"its state was corrupted at step {event.step}"))
-    slots = {member.slot for member in wrong}
-    draft.set(mismatch=mismatch, records=state.records.with_defect(slots, SlotDefect.FAULTY))
-    draft.set(precautions=state.precautions.without_check())
-    # A node that is unreachable now may return later with a copy of an unverified step.
-    continue_from(draft, state.plan.generation + 1, Version.last_of(mismatch.verified_step))
-    draft.kill_ranks(draft.state.roster.alive, UNVERIFIED)
-    if state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(draft, f"{mismatch}, so the job returns to the last verified checkpoint")
 
 
 def _exited(draft: DecisionDraft, event: ev.WorkerExited) -> None:
@@ -956,7 +821,7 @@ def _note_exits(draft: DecisionDraft, events: Sequence[ev.WorkerExited]) -> list
         by_step.setdefault(event.finished_step, []).append(event.worker)
         draft.set_generation(is_step_known=True)
         if known.status is Status.RESTORED and _is_beyond_resume_point(draft, event.step):
-            draft.count_step(event.step)
+            count_step(draft, event.step)
         # If the coordinator has killed the process, its end is the consequence of a fault, and no
         # new fault.
         if not known.killed:
@@ -987,13 +852,9 @@ def _lose_unranked(draft: DecisionDraft, event: ev.WorkerExited, known: WorkerSt
     if known.killed:
         return
     draft.why(f"worker {event.worker}, which has no rank, {describe_status(event.status)}")
-    if event.error is not None and event.error.is_outage and not event.in_rehearsal:
-        if known.slot is not None or draft.state.phase is Phase.RUNNING:
-            back_off.note_failed_start(draft, event.worker.node, event.error)
+    if any(policy.excuse_exit(draft, event, known) for policy in policies(draft.state)):
         return
-    if event.in_rehearsal:
-        pass  # this says nothing about the machine, and the next worker does not rehearse
-    elif known.slot is None and event.status == NEEDS_RANK:
+    if known.slot is None and event.status == NEEDS_RANK:
         # Every other spare would end at the same line of the script.
         draft.set(can_have_spares=False)
     elif known.slot is None:
@@ -1053,7 +914,7 @@ def _exited_forming(draft: DecisionDraft, event: ev.WorkerExited) -> None:
             avoid_node(draft, event.worker.node)
 
 
-@_AtOnce
+@AtOnce
 def _exited_closed(draft: DecisionDraft, events: Sequence[ev.WorkerExited]) -> None:
     """Handle the ends of processes after the outcome of the job was decided."""
     state, workers = draft.state, [event.worker for event in events]
@@ -1080,7 +941,7 @@ def _fail_closed(draft: DecisionDraft) -> None:
     """End all processes, because one script has failed after the training. Any launcher does
     this."""
     draft.set(root_cause=(cause := draft.state.recovery.faults[-1]))
-    sequel.repeat_the_rest(draft, cause)
+    tell(draft, news.ScriptFailed(cause))
     draft.set_ending(outcome=Outcome.SCRIPT_FAILED, scripts_go_on=False)
     terminate_all(draft, SIGTERM)
 
@@ -1109,7 +970,7 @@ def _hung(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     roster = draft.state.roster
     draft.know(event.step)
     if _is_beyond_resume_point(draft, event.step):
-        draft.count_step(event.step)
+        count_step(draft, event.step)
     began_s = draft.time_ago(event.age_s)
     draft.fault(FaultKind.HUNG, event.workers[0], event.step, began_s=began_s, note=event.note)
     draft.do(ev.DumpStacks(tuple(draft.state.workers_of(roster.alive & ~roster.killed))))
@@ -1159,7 +1020,7 @@ def _hung_forming(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     kill_late(draft, living, "hung before it reached the train function")
 
 
-@_AtOnce
+@AtOnce
 def _stacks_read(draft: DecisionDraft, events: Sequence[ev.StacksRead]) -> None:
     """Keep the stacks until the cause of the fault is decided."""
     if not (current := [event for event in events if draft.state.is_current(event.generation)]):
@@ -1218,37 +1079,18 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
         _failed,      _failed,      _out_stopping, _failed,     _failed,      _left_closed),
     ev.WorkerExited: _row(
         _exited_forming, _exited,   _out_stopping, _exited,     _exited,      _exited_closed),
-    ev.TrainingAsked: _always(sequel.handle_request),
     ev.WorkersHung: _row(
         _hung_forming, _hung,       _hung_stopping, _no,        _hung,        _hung_closed),
     ev.WorkersStill: _row(
         late_workers.note_still, _still, _still,  late_workers.note_still, _still, _no),
-    ev.ServiceAwaited: _row(
-        _no,          stalls.excuse, _no,         _no,          stalls.excuse, _no),
-    ev.ServicesUsed: _always(_no),
     ev.CheckpointsInMemory: _always(_in_memory),
     ev.StacksRead: _always(_stacks_read),
-    ev.WorkMeasured: _always(_no),
     ev.NodesSilent: _always(_no),
-    ev.WorkerSlow: _row(
-        _no, slow_remedies.begin,   _no,          _no,          _no,          _no),
-    ev.PaceChanged: _always(_no),
-    ev.LinksDoubted: _row(
-        _no, slow_links.begin,      _no,          _no,          _no,          _no),
     ev.PaceMeasured: _always(_pace),
     ev.RoomForSpares: _always(_room_for_spares),
-    ev.HealthCheckFailed: _row(
-        _health,      _health,      _health,      _health,      _health,      _no),
-    ev.HealthRestored: _always(_healthy),
-    ev.HealthNoted: _always(_no),
     ev.Warned: _always(_no),
-    ev.NodeTested: _always(_AtOnce(inspection.note_results)),
-    ev.Persisted: _row(
-        _persisted,   _no,          _no,          _persisted,   _no,          _no),
-    ev.DrainRequested: _always(_AtOnce(handle_requests)),
+    ev.DrainRequested: _always(AtOnce(handle_requests)),
     ev.ReleaseRequested: _always(handle_command),
-    ev.UpdateRequested: _row(_no, *[updates.handle_request] * 4, _no),
-    ev.CodeObtained: _always(updates.note_obtained),
     ev.OrdersDelayed: _always(_delayed),
     ev.TimePassed: _always(_no),
     ev.Alike: _always(_alike),

@@ -11,7 +11,6 @@ same generation has no effect.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from functools import reduce
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -32,10 +31,15 @@ from resilient.protocol.model import (
     WorkerReport,
 )
 from resilient.protocol.ranks import from_ranks
+from resilient_run.decisions import news
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.faults.progress import count_step
 from resilient_run.decisions.job.ending import close
 from resilient_run.decisions.job.stop_requests import forget_unsent_releases, note_answer
+from resilient_run.decisions.policy import (
+    tell,
+)
 from resilient_run.decisions.state import (
     Durable,
     GenerationState,
@@ -44,7 +48,6 @@ from resilient_run.decisions.state import (
     WorkerState,
     unranked_state_of,
 )
-from resilient_run.ext.updates import policy as updates
 
 _LEAVING = (ev.WorkerInterrupted, ev.WorkerFailed, ev.WorkerFinished)
 _WAS_GONE = "it was gone before this leader took over"
@@ -129,7 +132,6 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
     inventories, backlog = inputs.inventories, inputs.backlog
     ended, dead = inputs.ended, inputs.dead
     state = _inherited(config, inputs.published, now_s, inputs.managed)
-    state = reduce(updates.adopt, inputs.announced, state)
     plan = state.plan
     here = {joined.node: joined for joined in inventories}
     # A node that the last leader believed to be cut off may have kept its lease. It is not among
@@ -137,6 +139,7 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
     same = {n for n in state.nodes if n in here and state.incarnations[n] == here[n].incarnation}
     reports = {report.worker: report for node in same for report in here[node].workers}
     draft = DecisionDraft(state, now_s)
+    tell(draft, inputs)
     draft.set(next_number=_next_number(state, inputs))
     forget_unsent_releases(draft, same)
     for answer in inputs.answers:
@@ -148,8 +151,8 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
         if not same & plan.nodes:
             # No remaining rank knows whether the last generation has committed a step. If it has,
             # the earlier faults must not count any more.
-            draft.set(deaths={}, errors_seen=frozenset(), damaged_steps=())
-            draft.end_roll_back()  # the ranks ask again if it is not complete
+            draft.set(deaths={}, errors_seen=frozenset())
+            tell(draft, news.FirstStep(is_assumed=True))
             draft.set_generation(stepped=True, commit_status_unknown=True)
     draft.mark(state.records.unreachable, is_unreachable=False)
     if unreachable := _unreachable(state, here, dead):
@@ -184,7 +187,7 @@ def _inherited(
     if published is None:
         return JobState(config, managed=managed)
     durable, plan = published.archive or Durable(managed=managed), published.plan
-    config = config.fixed_to(plan) if durable.precautions.keeps_size else config
+    config = config.fixed_to(plan) if durable.keeps_size else config
     generation = GenerationState(now_s, durable.committed_step)
     return JobState(
         config, plan=plan, parallel=plan.parallel, generation=generation, **asdict(durable)
@@ -209,7 +212,7 @@ def _see_workers(
     }
     draft.set(roster=roster, unranked=unranked)
     if any(_has_stepped(plan, report) for report in reports.values()):
-        draft.count_step(plan.resume_point.step + 1)
+        count_step(draft, plan.resume_point.step + 1)
     draft.enter(Phase.RESTORING if roster.entered | roster.joined else Phase.RUNNING)
 
 
@@ -278,7 +281,8 @@ def _changes_of_nodes(
         key=lambda joined: (joined.node in state.nodes, -_newest_held(joined), joined.node),
     )
     gone = [(node, state.incarnations.get(node, 0)) for node in sorted(state.nodes.keys() - here)]
-    return [*came, *(ev.NodeLeft(n, _WAS_GONE, its, (n, its) in dead) for n, its in gone)]
+    left = (ev.NodeLeft(node, _WAS_GONE, number, (node, number) in dead) for node, number in gone)
+    return [*came, *left]
 
 
 def _newest_held(joined: ev.NodeJoined) -> int:

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 from resilient.protocol.model import Phase, Status, WaitKind
 from resilient.protocol.ranks import full
+from resilient_run.decisions.policy import (
+    policies,
+)
 from resilient_run.decisions.state import JobState, Roster
 
 _FOR_PLAN = {
     WaitKind.NODES,
     WaitKind.NEWER_STEP,
     WaitKind.ORPHANS,
-    WaitKind.OUTAGE,
     WaitKind.WORKERS,
     WaitKind.READERS,
     WaitKind.RETURNED,
@@ -23,14 +25,11 @@ _FOR_PLAN = {
 }
 WAITS: dict[Phase, set[WaitKind | None]] = {
     Phase.FORMING: {None, WaitKind.LAST_CALL, WaitKind.SCALE_UP, *_FOR_PLAN},
-    Phase.RESTORING: {WaitKind.RESTORE, WaitKind.PROBATION},
+    Phase.RESTORING: {WaitKind.RESTORE},
     Phase.RUNNING: {
         None,
         WaitKind.SCALE_UP,
-        WaitKind.NEXT_TEST,
-        WaitKind.NEXT_START,
         WaitKind.PAUSE,
-        WaitKind.PROBATION,
     },
     Phase.STOPPING: {
         WaitKind.SAME_FAULT,
@@ -39,10 +38,10 @@ WAITS: dict[Phase, set[WaitKind | None]] = {
         WaitKind.EXIT,
         WaitKind.KILL,
     },
-    Phase.COLLECTING: {WaitKind.LAST_WRITE, WaitKind.NODE_TEST, WaitKind.NETWORK, *_FOR_PLAN},
+    Phase.COLLECTING: {WaitKind.LAST_WRITE, *_FOR_PLAN},
     Phase.CLOSED: {WaitKind.EXIT, WaitKind.KILL, WaitKind.ORPHANS},
 }
-"""The waits that each phase may have."""
+"""The waits that each phase may have, besides those of the policies."""
 
 
 def check(before: JobState, state: JobState, now_s: float, *, is_settled: bool = True) -> None:
@@ -57,7 +56,6 @@ def check(before: JobState, state: JobState, now_s: float, *, is_settled: bool =
     if before.plan is not None and state.plan is not None:
         assert state.plan.generation >= before.plan.generation, "the generation went back"
     _check_roster(state.roster, state.plan.world_size if state.plan else 0)
-    assert state.records.exclusions.keys().isdisjoint(state.suspects), "a suspect is excluded"
     if state.phase is Phase.COLLECTING:
         assert not state.roster.inside & ~state.roster.killed, "a rank has not reported yet"
     is_ending = state.phase is Phase.CLOSED or state.waits_for(WaitKind.LAST_WRITE)
@@ -76,7 +74,9 @@ def _check_roster(roster: Roster, world_size: int) -> None:
 
 def _check_wait(before: JobState, state: JobState, now_s: float) -> None:
     kind = None if state.wait is None else state.wait.kind
-    assert kind in WAITS[state.phase], f"{kind} is no wait of {state.phase}"
+    of_policies = (policy.waits.get(state.phase, ()) for policy in policies(state))
+    is_known = kind in WAITS[state.phase] or any(kind in kinds for kinds in of_policies)
+    assert is_known, f"{kind} is no wait of {state.phase}"
     if state.deadline_s is not None:
         is_new = state.deadline_s != before.deadline_s
         assert is_new or state.deadline_s > now_s, f"the time limit of {kind} had no effect"

@@ -34,7 +34,7 @@ def worker_timeout_s(state: JobState) -> float:
     if state.phase is Phase.FORMING:
         return start_s
     is_single = state.plan.first_world_size == 1 and not state.may_grow
-    if is_single or state.probation or state.min_world_size >= max(state.plan.world_size, 2):
+    if is_single or state.is_provisional or state.min_world_size >= max(state.plan.world_size, 2):
         return max(start_s, config.rendezvous_timeout_s)
     return config.rendezvous_timeout_s
 

@@ -20,8 +20,12 @@ from resilient.protocol.model import (
 from resilient.protocol.ranks import Ranks
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.verdict import count_deaths
+from resilient_run.decisions.members.donors import slot_for_reader, starting_on
 from resilient_run.decisions.members.standby import slots_of
-from resilient_run.decisions.state import PAUSE_SHARE, JobState
+from resilient_run.decisions.policy import (
+    policies,
+)
+from resilient_run.decisions.state import PAUSE_SHARE, JobState, WorkerState
 
 MAX_SPARE_DEATHS = 3
 _OWN_FAULTS = (FaultKind.RAISED, FaultKind.DEVICE, FaultKind.DIED, FaultKind.COLLECTIVE)
@@ -85,13 +89,24 @@ def _compares_ranks(state: JobState) -> bool:
     """Return whether an abort must wait, because it matters which ranks fail by themselves.
 
     An error of all ranks comes first on the fastest machine. If the others were interrupted before
-    they reach it, it would seem to stay with this machine in an exchange.
+    they reach it, it would seem to belong to this machine.
     """
-    is_exchanged = state.exchange is not None and not state.exchange.is_proven
-    is_outage = state.outage is not None and any(fault.is_outage for fault in state.recovery.faults)
-    if not (is_exchanged or is_outage) or state.phase is Phase.STOPPING:
+    if state.phase is Phase.STOPPING or state.drain is not None:
         return False
-    return state.drain is None and any(its.kind in _OWN_FAULTS for its in state.recovery.faults)
+    if not any(policy.compares_ranks(state) for policy in policies(state)):
+        return False
+    return any(fault.kind in _OWN_FAULTS for fault in state.recovery.faults)
+
+
+def end_without_fault(draft: DecisionDraft, reason: str) -> None:
+    """End the generation as a pause does, because its ranks have asked for this."""
+    state = draft.state
+    draft.set_generation(pause_reason=state.generation.pause_reason or reason)
+    # A rank on another node may have seen the closed connections before this report has come.
+    faults = (fault for fault in state.recovery.faults if fault.kind is not FaultKind.COLLECTIVE)
+    draft.set_recovery(faults=tuple(faults))
+    if state.phase in (Phase.RUNNING, Phase.RESTORING):
+        abort(draft, reason)
 
 
 def terminate_all(draft: DecisionDraft, signum: int) -> None:
@@ -160,6 +175,26 @@ def exclude(draft: DecisionDraft, slots: Iterable[Slot]) -> None:
         draft.do(ev.ExcludeSlot(slot, f"{died} deaths without a committed step"))
 
 
+def launch(draft: DecisionDraft, slot: Slot | None, node: str) -> None:
+    """Start a worker for this slot; None: start a spare."""
+    worker = Worker(node, draft.state.next_number)
+    draft.own_unranked()[worker] = WorkerState(slot=slot)
+    draft.set(next_number=worker.number + 1)
+    order = ev.StartWorker(worker, slot, draft.state.num_restarts)
+    for policy in policies(draft.state):
+        order = policy.annotate_start(draft.state, order)
+    draft.do(order)
+
+
+def start_reader(draft: DecisionDraft, node: str) -> bool:
+    """Start a worker on this node, unless one is starting. Return False if no slot is left."""
+    if starting_on(draft.state, node):
+        return True
+    if (slot := slot_for_reader(draft.state, node)) is not None:
+        launch(draft, slot, node)
+    return slot is not None
+
+
 def staff(draft: DecisionDraft, only: str | None = None, *, needed: bool = False) -> None:
     """Start the missing workers that should wait for a rank.
 
@@ -177,7 +212,7 @@ def staff(draft: DecisionDraft, only: str | None = None, *, needed: bool = False
     needed = needed or state.config.replace or state.waits_for(WaitKind.NODES)
     if needed and state.managed and state.drain is None:
         for slot, node in _missing_workers(state, only):
-            draft.launch(slot, node)
+            launch(draft, slot, node)
 
 
 def _spares_without_room(state: JobState) -> list[Worker]:

@@ -3,13 +3,12 @@
 `next_actions` finds out what the job needs now, and changes nothing. It checks these
 conditions in their order, and the first one that does not hold is the wait of the job:
 
-1. There are enough nodes and ranks. A node test that is due comes before that (inspection.py), and
-   so does the back-off in an outage (outages/back_off.py).
+1. There are enough nodes and ranks. The wait of a policy, such as a back-off, comes before that.
 2. No newer step can appear any more: on disk, on a node that was cut off, or from a reader.
 3. Every slot has a ready worker.
 4. The last generation cannot be training elsewhere.
 5. The store of the next generation is open.
-6. The nodes that are new in the plan have been tested.
+6. No policy has anything to do before this plan.
 
 `advance` calls it after every event, and carries out the actions. The first generation
 begins in the same way.
@@ -21,14 +20,13 @@ whole time again.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import Spike, joined_steps
+from resilient.protocol.anomalies import Precautions
 from resilient.protocol.mesh.parallel import FULLY_SHARDED
 from resilient.protocol.model import (
     INSIDE,
@@ -47,26 +45,39 @@ from resilient.protocol.model import (
     Worker,
     runs_of,
 )
-from resilient.protocol.ranks import Spans, from_ranks, from_spans, full, has, spans
+from resilient.protocol.ranks import from_ranks, from_spans, full, has, spans
 from resilient.protocol.resume_point import lost_shards, lost_text
+from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import hand_overs, progress
 from resilient_run.decisions.faults.verdict import (
     MISSING_COPY,
     is_too_full_to_recover,
     root_cause,
-    unreadable_text,
     why_no_start,
 )
 from resilient_run.decisions.job import completion
-from resilient_run.decisions.job.ending import end, end_drain, start_reader
+from resilient_run.decisions.job.ending import end, end_drain
 from resilient_run.decisions.job.late_workers import extend_wait, worker_timeout_s
-from resilient_run.decisions.job.orders import SIGTERM, TOO_LATE, kill_late, staff
+from resilient_run.decisions.job.orders import (
+    SIGTERM,
+    TOO_LATE,
+    kill_late,
+    launch,
+    staff,
+    start_reader,
+)
 from resilient_run.decisions.job.stop_requests import keep_drained
 from resilient_run.decisions.members import waits
 from resilient_run.decisions.members.donors import resume_point_with_donors, starting_on
 from resilient_run.decisions.members.membership import Membership, choose_members, members_of
-from resilient_run.decisions.members.next_members import Found, best_members, find_state, too_few
+from resilient_run.decisions.members.next_members import (
+    Found,
+    best_members,
+    find_state,
+    next_step,
+    too_few,
+)
 from resilient_run.decisions.members.placement import (
     PlacedMesh,
     lay_out,
@@ -76,6 +87,15 @@ from resilient_run.decisions.members.placement import (
     without_waiting,
 )
 from resilient_run.decisions.members.standby import slots_of
+from resilient_run.decisions.policy import (
+    Act,
+    BeginAgain,
+    Lookup,
+    Search,
+    first_answer,
+    policies,
+    tell,
+)
 from resilient_run.decisions.records import Departure
 from resilient_run.decisions.state import (
     Drain,
@@ -83,21 +103,11 @@ from resilient_run.decisions.state import (
     GenerationState,
     JobState,
     RecoveryState,
-    RollBack,
     Roster,
-    Trial,
     WorkerState,
 )
-from resilient_run.ext.machines import blame as machines
-from resilient_run.ext.machines import exchange, inspection, machine_records, standing, trials
-from resilient_run.ext.nan import roll_backs as spikes
-from resilient_run.ext.outages import policy as back_off
-from resilient_run.ext.script_checks import policy as evidence
-from resilient_run.ext.trainings import policy as sequel
-from resilient_run.ext.updates import policy as updates
 
 MAX_RESUME_POINTS = 1000
-MAX_FAILED_SCANS = 2
 FOR_WORKERS = (WaitKind.WORKERS, WaitKind.RETURNED, WaitKind.SCAN, WaitKind.STORE)
 FOR_CUT_OFF = (WaitKind.NEWER_STEP, WaitKind.ORPHANS)
 
@@ -131,49 +141,15 @@ class GiveUpReaders(NamedTuple):
     nodes: list[str]
 
 
-class ForgetDamage(NamedTuple):
-    """Look at the disk again, because the damaged checkpoints may have been written anew."""
-
-
 class KeepNodes(NamedTuple):
     """Let these leaving nodes have ranks again. They leave when the next generation trains."""
 
     nodes: frozenset[str]
 
 
-class Readmit(NamedTuple):
-    """Let these suspects or excluded nodes have ranks again."""
-
-    nodes: frozenset[str]
-    reason: str
-
-
-class HandOver(NamedTuple):
-    """Let standby nodes take over from these nodes, which have too few slots left."""
-
-    suspects: tuple[Trial, ...]
-
-
-class RetestNodes(NamedTuple):
-    """Test the nodes, because the job could use those that it has excluded."""
-
-
-class GiveUp(NamedTuple):
-    """Give up this roll-back, or else the recomputation, because no checkpoint is old enough."""
-
-    roll_back: RollBack | None
-
-
-class ScanLater(NamedTuple):
-    """Look at the disk again after a back-off, because this node has met this outage."""
-
-    node: str
-    text: str
-
-
-Action = (
-    StartWorkers | KillLate | KeepNodes | Readmit | RetestNodes | ev.ScanCheckpoints | Wait | Plan
-) | (StartReaders | GiveUpReaders | ForgetDamage | HandOver | GiveUp | ScanLater | Drain | Ending)
+Action = (StartWorkers | KillLate | StartReaders | GiveUpReaders | KeepNodes | Act) | (
+    Wait | Plan | Drain | Ending
+)
 
 
 def notice_shards(draft: DecisionDraft) -> None:
@@ -184,9 +160,13 @@ def notice_shards(draft: DecisionDraft) -> None:
 
 def advance(draft: DecisionDraft) -> None:
     """Publish the next plan, or do what it needs."""
+    installed = policies(draft.state)
+    for policy in installed:
+        policy.prepare_recovery(draft)
+        if draft.state.ending is not None:
+            return  # the policy saves the state first
     notice_shards(draft)
-    completion.hide_newer_disk(draft)
-    if inspection.advance_test(draft):
+    if any(policy.delays_recovery(draft) for policy in installed):
         return
     extend_wait(draft)
     excluded = draft.state.excluded
@@ -194,13 +174,6 @@ def advance(draft: DecisionDraft) -> None:
         carry_out(draft, action)
     if draft.state.excluded != excluded and draft.state.waits_for(WaitKind.WORKERS):
         advance(draft)  # the death of a late worker has excluded its slot, which changes the answer
-
-
-def _begin(draft: DecisionDraft, plan: Plan) -> None:
-    if asked := sequel.asked_in(draft.state, plan):
-        sequel.go_back(draft, asked)
-    elif not inspection.begin_with_newcomers(draft, plan):
-        _publish(draft, _with_racks(draft.state, plan))
 
 
 def carry_out(draft: DecisionDraft, action: Action) -> None:
@@ -212,10 +185,6 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
                 start_reader(draft, node)
         case GiveUpReaders(nodes):
             _give_up_readers(draft, nodes)
-        case ForgetDamage():
-            draft.set(damaged_steps=())
-            draft.set_recovery(scan_needed=True, scan_worker=None)
-            advance(draft)
         case KillLate(workers, counts=True):
             kill_late(draft, workers)
         case KillLate(workers):
@@ -224,30 +193,15 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
             draft.set(records=draft.state.records.at_most(nodes, Departure.ASKED))
             draft.why(f"node {', '.join(sorted(nodes))} must first hand over the last copy")
             advance(draft)
-        case Readmit(nodes, reason):
-            standing.readmit(draft, nodes, reason, is_needed=True)
-            draft.set(wait=None)
-            advance(draft)
-        case HandOver(suspects):
-            trials.begin(draft, suspects)
-            draft.set(wait=None)
-            advance(draft)
-        case GiveUp(roll_back):
-            _give_up_return(draft, roll_back)
-        case ScanLater(node, text):
-            draft.set_recovery(scan_problems=(), scan_outage=None)
-            back_off.note_failed_node(draft, node, text)
-            advance(draft)
-        case RetestNodes():
-            draft.set_recovery(needs_test=True)
-            advance(draft)
-        case ev.ScanCheckpoints(worker):
-            draft.set_recovery(scan_worker=worker, scan_needed=True)
-            draft.do(action)
+        case Act(function, asks_again):
+            function(draft)
+            if asks_again:
+                advance(draft)
         case Wait():
             _begin_wait(draft, action)
         case Plan():
-            _begin(draft, action)
+            if not any(policy.before_plan(draft, action) for policy in policies(draft.state)):
+                _publish(draft, _with_racks(draft.state, action))
         case Drain():
             _stop_unless_nodes_stay(draft, action)
         case Ending(outcome, reason):
@@ -257,19 +211,11 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
 def _start_workers(draft: DecisionDraft, slots: tuple[Slot, ...], *, standby: bool) -> None:
     for slot in slots:
         if slot not in draft.state.excluded:  # KillLate may just have excluded it
-            draft.launch(slot, slot.node)
+            launch(draft, slot, slot.node)
     if slots:
         draft.why(f"starting workers for {len(slots)} slots")
     if standby:
         staff(draft, needed=True)
-
-
-def _give_up_return(draft: DecisionDraft, roll_back: RollBack | None) -> None:
-    if roll_back is None:
-        evidence.give_up(draft)
-    else:
-        spikes.give_up(draft, roll_back)
-    advance(draft)
 
 
 def _give_up_readers(draft: DecisionDraft, nodes: list[str]) -> None:
@@ -290,7 +236,7 @@ def _stop_unless_nodes_stay(draft: DecisionDraft, drain: Drain) -> None:
 def _begin_wait(draft: DecisionDraft, wait: Wait) -> None:
     is_new = not draft.state.waits_for(wait.kind)
     if draft.state.waits_for(*FOR_CUT_OFF) and wait.kind not in FOR_CUT_OFF:
-        draft.set_recovery(scan_needed=True)  # no worker may be ready to look now
+        tell(draft, news.CheckpointsInDoubt())  # no worker may be ready to look now
     draft.set(wait=wait)
     if is_new and wait.kind is WaitKind.NODES:
         staff(draft)
@@ -308,21 +254,23 @@ def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
     if is_leaving and not state.plan.nodes & (state.nodes.keys() - state.records.leaving):
         yield _stop(state, now_s)
         return
-    if (action := back_off.before_attempt(state, now_s)) is not None:
+    actions = (policy.delay_attempt(state, now_s) for policy in policies(state))
+    action: Wait | Act | None = first_answer(actions)
+    if action is not None:
         yield action
     else:
         yield from _get_members(state, now_s)
 
 
-def _can_shrink_in_outage(state: JobState) -> bool:
-    """Return whether the job goes on without the workers that an outage keeps from starting."""
-    if not back_off.has_waited_for_workers(state):
+def _can_do_without_late(state: JobState) -> bool:
+    """Return whether the workers have had their time, and the job loses no step without them."""
+    if not state.recovery.are_workers_late:
         return False
     chosen = choose_members(state, give_up_waiting=True)
     if chosen.late_sources or too_few(state, chosen):
         return False
     point = find_state(state, chosen).resume_point
-    return point is not None and point.step >= (standing.next_step(state) or 0)
+    return point is not None and point.step >= (next_step(state) or 0)
 
 
 def _get_members(state: JobState, now_s: float) -> Iterator[Action]:
@@ -331,7 +279,7 @@ def _get_members(state: JobState, now_s: float) -> Iterator[Action]:
     if by_s is None:
         by_s = now_s + worker_timeout_s(state)
     late = now_s >= by_s
-    chosen = best_members(state, give_up_waiting=late or _can_shrink_in_outage(state))
+    chosen = best_members(state, give_up_waiting=late or _can_do_without_late(state))
     if late:
         # A spare that is still starting after this time is stuck. If it stayed, every later
         # recovery would wait for it again.
@@ -392,21 +340,18 @@ def _get_more(
         yield StartWorkers(chosen.to_start, standby=True)
         yield _for_workers(by_s)
         return
-    if damaged := machines.replaceable_nodes(state):
-        yield HandOver(damaged)
-        return
-    if readmit := _readmit_at_once(state):
-        yield readmit
-        return
-    suspects = state.nodes.keys() & state.suspects
-    if state.records.leaving - state.records.released:
+    if act := find_nodes(state):
+        yield act
+    elif state.records.leaving - state.records.released:
         yield _stop(state, now_s)
-        return
-    broken = frozenset(state.nodes.keys() & state.records.exclusions)
-    if broken and state.recovery.tests_until_s is None and not state.recovery.needs_test:
-        yield RetestNodes()
-        return
-    yield _for_more_nodes(state, now_s, shortage, broken | suspects)
+    else:
+        yield _for_more_nodes(state, now_s, shortage)
+
+
+def find_nodes(state: JobState, *, is_last_chance: bool = False) -> Act | None:
+    """Return what a policy can do for a job with too few nodes; see `Policy.find_nodes`."""
+    acts = (policy.find_nodes(state, is_last_chance=is_last_chance) for policy in policies(state))
+    return first_answer(acts)
 
 
 def _unstarted(state: JobState) -> tuple[Slot, ...]:
@@ -415,8 +360,8 @@ def _unstarted(state: JobState) -> tuple[Slot, ...]:
     return best_members(state).to_start
 
 
-def _for_more_nodes(state: JobState, now_s: float, shortage: str, bad: frozenset[str]) -> Action:
-    """Return the wait for nodes, or what follows after it. bad: the suspects and excluded nodes."""
+def _for_more_nodes(state: JobState, now_s: float, shortage: str) -> Action:
+    """Return the wait for nodes, or what follows after it."""
     if reason := why_no_start(state):
         return Ending(Outcome.TRAIN_FUNCTION_FAILED, reason)
     # If no node can join later and the job has never trained, the options ask for more ranks than
@@ -425,22 +370,9 @@ def _for_more_nodes(state: JobState, now_s: float, shortage: str, bad: frozenset
     is_mistake = state.parallel is not None and never_began and not state.may_grow
     outcome = Outcome.MISCONFIGURED if is_mistake else Outcome.UNRECOVERABLE
     action = waits.for_nodes(state, now_s, shortage, outcome)
-    is_last_chance = bad and isinstance(action, Ending)
-    return Readmit(bad, "no other node has come") if is_last_chance else action
-
-
-def _readmit_at_once(state: JobState) -> Readmit | None:
-    """Return the nodes against which this job has no proof, so that it waits for no other ones."""
-    if listed := machine_records.needed(state):
-        return Readmit(listed, machine_records.NEEDED)
-    unproven = _unproven_suspects(state)
-    return Readmit(unproven, "no other node can take its ranks") if unproven else None
-
-
-def _unproven_suspects(state: JobState) -> frozenset[str]:
-    """Return the suspects that are there, except those with which a fault has stayed."""
-    proven = {node for trial in state.trials if trial.is_proven for node in trial.nodes}
-    return frozenset((state.nodes.keys() & state.suspects) - proven)
+    if isinstance(action, Ending):
+        return find_nodes(state, is_last_chance=True) or action
+    return action
 
 
 def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -> Iterator[Action]:
@@ -452,19 +384,21 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
     # Two generations that train at the same time would write different states for the same step.
     for_orphans = waits.for_orphans(state, now_s)
     is_settled = not (wait or for_orphans)
-    if is_settled and _may_be_rewritten(state, found):
-        yield ForgetDamage()
-        return
     has_waited = state.waits_for(*FOR_CUT_OFF) and is_settled
-    needs_scan = _needs_scan(state, found.resume_point, has_waited)
-    is_blind = needs_scan and _may_discard(state, found.resume_point)
-    if needs_scan and (scanner := _scanner(state, chosen)) is not None:
-        wait = (yield from _scan(state, now_s, scanner, by_s, is_blind)) or wait
+    search = Search(chosen, found, by_s, is_settled=is_settled, has_waited=has_waited)
+    lookups = (policy.look_up(state, search, now_s) for policy in policies(state))
+    lookup = first_answer(lookups) or Lookup()
+    if lookup.act is not None:
+        yield lookup.act
+        if lookup.act.asks_again:
+            return
+    wait = lookup.wait or wait
     if wait is None and (actions := list(_get_readers(state, now_s, chosen, found, by_s))):
         yield from actions
         return
-    if (found.resume_point is None or is_blind) and not _may_appear(state, chosen, wait):
-        if (action := _without_resume_point(state, found, is_blind)) is not None:
+    may_appear = wait is not None or lookup.may_appear
+    if (found.resume_point is None or lookup.failure) and not may_appear:
+        if (action := lookup.failure or _without_resume_point(state, found, lookup)) is not None:
             yield action
             return
         found = found._replace(resume_point=ResumePoint(ResumeKind.INITIAL, 0))
@@ -472,12 +406,6 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
     if wait is None and chosen.waiting:
         wait = _for_workers(by_s)
     yield wait or for_orphans or _next_plan(state, now_s, chosen, found, by_s)
-
-
-def _may_appear(state: JobState, chosen: Membership, wait: Wait | None) -> bool:
-    """Return whether a copy of the state can still appear. A worker that is still starting may find
-    a checkpoint on disk."""
-    return wait is not None or bool(chosen.waiting and state.config.persists)
 
 
 # ---------------------------------------------------------------- the newest step
@@ -523,71 +451,8 @@ def _replace_late_readers(
     yield _for_workers(now_s + worker_timeout_s(state))
 
 
-def _may_be_rewritten(state: JobState, found: Found) -> bool:
-    """Return whether the job needs a checkpoint, and nobody can tell how far the last generation
-    has come. It may have replaced the damaged checkpoints. If it has not, a rank finds out."""
-    return bool(state.damaged_steps) and found.is_checkpoint and not state.generation.is_step_known
-
-
-def _needs_scan(state: JobState, resume_point: ResumePoint | None, has_waited: bool) -> bool:
-    """Return whether a worker must find the newest checkpoint on disk before the job continues.
-
-    Ranks that were lost with their nodes may have written a newer step than anybody has reported.
-
-    Args:
-        has_waited: the wait for nodes that are cut off has just ended. They may have completed a
-            checkpoint during this wait, so an earlier search does not count.
-    """
-    recovery = state.recovery
-    is_doubted = state.doubts_disk and not recovery.scan_done
-    may_be_newer = recovery.scan_needed or has_waited or is_doubted
-    if resume_point is None:
-        needed = may_be_newer or not recovery.scan_done
-    else:
-        in_memory = resume_point.kind is ResumeKind.MEMORY
-        is_newest = in_memory and resume_point.step >= state.newest_usable_step
-        needed = may_be_newer and not is_newest
-    return needed and state.config.persists
-
-
-def _scan(
-    state: JobState, now_s: float, scanner: Worker, by_s: float, is_blind: bool
-) -> Generator[Action, None, Wait | None]:
-    """Ask this worker to look at the disk, unless it does so already. Return the wait for its
-    answer, or None if the time for it is over.
-
-    Args:
-        is_blind: the job would end without an answer. So a worker that is asked late gets the whole
-            time.
-    """
-    is_new = scanner != state.recovery.scan_worker
-    if now_s >= by_s:
-        if not (is_blind and is_new):
-            return None
-        by_s = now_s + worker_timeout_s(state)
-    if is_new:
-        yield ev.ScanCheckpoints(scanner, state.damaged_steps, state.return_step)
-    return Wait(WaitKind.SCAN, "a worker to find the latest checkpoint on disk", by_s)
-
-
-def _may_discard(state: JobState, resume_point: ResumePoint | None) -> bool:
-    """Return whether the job must rather end than go on without a look at the disk."""
-    return resume_point is None or resume_point.kind is ResumeKind.INITIAL or state.doubts_disk
-
-
-def _scanner(state: JobState, chosen: Membership) -> Worker | None:
-    """Return the worker that looks at the disk; None if none is ready, or if the storage fails."""
-    recovery = state.recovery
-    if len(recovery.scan_problems) >= MAX_FAILED_SCANS:
-        return None
-    if recovery.scan_worker is not None and state.worker(recovery.scan_worker) is not None:
-        return recovery.scan_worker
-    ready = [chosen.substitutes[rank] for rank in sorted(chosen.substitutes)]
-    return next(iter(ready or state.workers_of(chosen.filled) or chosen.idle.values()), None)
-
-
 def _for_newer_step(state: JobState, now_s: float, found: Found, by_s: float) -> Wait | None:
-    if evidence.needs_no_lost_node(state, found.resume_point):
+    if any(policy.needs_no_newer_step(state, found.resume_point) for policy in policies(state)):
         return None
     return _for_lost_nodes(state, now_s, found, by_s)
 
@@ -620,45 +485,31 @@ def _for_lost_nodes(state: JobState, now_s: float, found: Found, by_s: float) ->
     return waits.for_newer_step(state, now_s, step, state.cut_off_s + timeout_s)
 
 
-def _without_resume_point(
-    state: JobState, found: Found, is_blind: bool
-) -> KeepNodes | GiveUp | ScanLater | Ending | None:
-    """Return what a job does that has nothing to continue from. None: it begins again.
-
-    Args:
-        is_blind: no worker could tell which checkpoints the disk has.
-    """
-    if is_blind and state.recovery.scan_outage is not None:
-        return ScanLater(*state.recovery.scan_outage)
-    if is_blind:
-        problem = (*state.recovery.scan_problems[-1:], "no worker has answered in time")[0]
-        text = unreadable_text(f"the checkpoint directory cannot be listed: {problem}")
-        return Ending(Outcome.UNREADABLE, text)
+def _without_resume_point(state: JobState, found: Found, lookup: Lookup) -> Action | None:
+    """Return what a job does that has nothing to continue from. None: it begins again."""
     # A node that leaves may still be there with a copy, even if it was released: the order may be
     # on its way, or lost with its leader.
     if holders := frozenset(filter(state.may_hold, state.records.leaving)):
         return KeepNodes(holders)
-    if state.recomputation is not None:
-        return None if state.recomputation.may_begin_again else GiveUp(None)
+    installed = policies(state)
+    answers = (policy.without_resume_point(state) for policy in installed)
+    answer: Act | BeginAgain | None = first_answer(answers)
+    if answer is not None:
+        return None if isinstance(answer, BeginAgain) else answer
     may_begin_again = _has_had_no_copy(state) or completion.has_only_unfinished(state)
-    if state.roll_back is not None:
-        # A request that is repeated before the first step discards nothing.
-        assert state.plan is not None
-        has_begun = state.plan.resume_point.step or state.generation.stepped
-        return GiveUp(state.roll_back) if has_begun else None
-    if not any(isinstance(fault.anomaly, Spike) for fault in state.recovery.faults):
-        may_begin_again |= _has_no_good_step(state) and evidence.may_discard(state)
+    if not any(policy.trusts_old_steps(state) for policy in installed):
+        may_begin_again |= _has_no_good_step(state)
     may_begin_again |= state.has_own_checkpoints and not state.doubts_disk
-    return None if may_begin_again else _without_state(state, found.held)
+    return None if may_begin_again else lookup.loss or _without_state(state, found.held)
 
 
 def _has_no_good_step(state: JobState) -> bool:
     """Return whether a job without a checkpoint discards nothing if it begins again. This is so
-    after an anomaly, and until the job has made its first step once more."""
+    after a wrong state, and until the job has made its first step once more."""
     assert state.plan is not None
     is_at_start = not state.plan.resume_point.step and not state.generation.stepped
     has_returned = state.distrusted_generation >= 0 and is_at_start
-    return (state.has_anomaly or has_returned) and not state.doubts_disk
+    return (state.is_distrusted or has_returned) and not state.doubts_disk
 
 
 def _has_had_no_copy(state: JobState) -> bool:
@@ -669,7 +520,8 @@ def _has_had_no_copy(state: JobState) -> bool:
     the job must confirm that there were none.
     """
     assert state.plan is not None
-    lost = {its.worker.node for its in state.recovery.faults if its.kind is FaultKind.NODE_LOST}
+    faults = state.recovery.faults
+    lost = {fault.worker.node for fault in faults if fault.kind is FaultKind.NODE_LOST}
     has_witness = bool(state.plan.nodes & (state.nodes.keys() - lost))
     has_had_copy = state.doubts_disk or state.has_memory_checkpoint
     return state.config.makes_copies and state.is_young and has_witness and not has_had_copy
@@ -678,18 +530,6 @@ def _has_had_no_copy(state: JobState) -> bool:
 def _without_state(state: JobState, held: list[Group]) -> Ending:
     """Return the end of a job of which no whole step is left."""
     assert state.plan is not None
-    for fault in state.recovery.faults:
-        bad = fault.error.checkpoint if fault.error else None
-        if bad is not None and bad.step not in state.damaged_steps:
-            return Ending(Outcome.UNREADABLE, unreadable_text(bad.problem))
-    if state.damaged_steps:
-        steps = ", ".join(map(str, state.damaged_steps))
-        return Ending(
-            Outcome.MISCONFIGURED,
-            f"no checkpoint can be used (tried: step {steps}). The job does not begin again by "
-            "itself, and has changed none of them. Restore one from a copy, or choose another "
-            "--checkpoint-dir for a new training",
-        )
     # Ranks may have died since the verdict. Then their deaths have lost the state, and not an error
     # of the script. A copy that was missing in the restore is no such error either.
     cause = root_cause(state.recovery.faults)
@@ -757,15 +597,10 @@ def _next_plan(
     if store is None:
         return Ending(Outcome.UNRECOVERABLE, "no store could be opened for the ranks to meet at")
     # Nothing overwrites the wrong weights of a model outside of the train function.
-    begins_again = state.has_anomaly and resume_point.kind is ResumeKind.INITIAL
-    renews = (
-        begins_again
-        or is_too_full_to_recover(state.root_cause)
-        or evidence.renews(state, resume_point)
-    )
+    begins_again = state.is_distrusted and resume_point.kind is ResumeKind.INITIAL
+    renews = begins_again or is_too_full_to_recover(state.root_cause)
     seed = last.seed or round(1e9 * now_s)  # the nanoseconds of a clock are random enough for this
     plan = Plan(generation, (), store, resume_point, in_new_processes=renews, seed=seed)
-    plan = replace(plan, renewed=tuple(filter(state.worker, state.recovery.renewed)))
     if state.parallel is not None:
         return _with_mesh(state, chosen, plan)
     return _without_mesh(state, chosen, found, plan)
@@ -776,8 +611,8 @@ def _without_mesh(state: JobState, chosen: Membership, found: Found, plan: Plan)
     last, resume_point = state.plan, _with_history(state, plan.resume_point)
     assert last is not None
     members = members_of(state, chosen)
-    if pairs := exchange.swaps(state.exchange, [member.slot for member in members]):
-        order, sources = exchange.swapped(pairs, len(members)), from_spans(resume_point.sources)
+    if order := state.reorder([member.slot for member in members]):
+        sources = from_spans(resume_point.sources)
         members = tuple(replace(members[old], rank=new) for new, old in enumerate(order))
         sources = from_ranks(new for new, old in enumerate(order) if has(sources, old))
         resume_point = replace(resume_point, sources=spans(sources))
@@ -789,10 +624,6 @@ def _without_mesh(state: JobState, chosen: Membership, found: Found, plan: Plan)
         assert given is not None
         resume_point = _with_history(state, given)
         plan = replace(plan, donors=donors)
-    if (mismatch := state.mismatch) is not None:
-        if [member.slot for member in members] != [member.slot for member in last.members]:
-            mismatch = replace(mismatch, checksums=())  # they would accuse the wrong slots
-        resume_point = replace(resume_point, mismatch=mismatch)
     size = last.first_world_size or len(members)
     return replace(plan, resume_point=resume_point, first_world_size=size)
 
@@ -800,20 +631,13 @@ def _without_mesh(state: JobState, chosen: Membership, found: Found, plan: Plan)
 def _with_history(state: JobState, point: ResumePoint) -> ResumePoint:
     """Return the resume point with what the job knows about the origin of its step."""
     first_step = state.resumed_from[0][1].step if state.resumed_from else point.step
-    skipped = joined_steps(state.precautions.skipped, state.config.skipped_steps)
-    spike = state.roll_back.spike if state.roll_back else None
-    is_at_limit = state.num_skips + bool(spike and spike.is_new) >= state.config.max_skips
     return replace(
         point,
         is_start=0 < point.step <= first_step,
-        damaged_steps=state.damaged_steps,
         setbacks=progress.setbacks(state, point),
-        report_step=trials.deciding_step(state),
         first_generation=state.first_generation_of(point.version),
         unreported=completion.unreported_ranks(state, point),
-        precautions=replace(
-            state.precautions, skipped=skipped, spike=spike, is_at_limit=is_at_limit
-        ),
+        precautions=Precautions(way=state.rereading_way, keeps_size=state.keeps_size),
     )
 
 
@@ -858,14 +682,6 @@ def _with_racks(state: JobState, plan: Plan) -> Plan:
     return replace(plan, racks=racks) if state.racks and len(numbers) > 1 else plan
 
 
-def _with_code(state: JobState, plan: Plan) -> Plan:
-    """Return the plan with the job's code version. The first one is that of most nodes, so that a
-    single odd node cannot keep all others out. In a tie, the lowest rank decides."""
-    digests = [state.first_code[node] for node in plan.nodes if node in state.first_code]
-    counts = Counter(state.first_code.values())
-    return replace(plan, code=state.code or max(digests, key=counts.__getitem__, default=""))
-
-
 def _publish(draft: DecisionDraft, plan: Plan) -> None:
     """Publish the plan, and enter RESTORING."""
     state, point = draft.state, plan.resume_point
@@ -873,9 +689,8 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
     if plan.mesh is not None and not state.plan.first_world_size:
         # The job does not need the slots that its first mesh leaves idle.
         draft.set(num_asked_ranks=min(state.num_asked_ranks, plan.world_size))
-    plan = _with_code(state, plan)
-    draft.set(code=plan.code, first_code={})
-    plan, update = updates.adapt(draft.state, plan)
+    for policy in policies(state):
+        plan = policy.annotate_plan(draft, plan)
     _hand_over(draft, plan)
     _make_spares(draft, plan)
     continue_from(draft, plan.generation, point.version)
@@ -886,28 +701,16 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
         is_young=point.kind is ResumeKind.INITIAL
         or (was_young and not state.has_memory_checkpoint),
         stores={g: s for g, s in state.stores.items() if g > plan.generation},
-        mismatch=point.mismatch or state.mismatch,
         generation=GenerationState(draft.now_s, draft.state.committed_step),
         recovery=RecoveryState(),
-        outage=back_off.with_time(state, draft.now_s),
-        new_ranks=_new_ranks(state.plan, plan),
         num_total_losses=progress.num_total_losses(state, point.step),
     )
     draft.enter(Phase.RESTORING)
     hand_overs.dismiss_excluded(draft)
     draft.do(ev.PublishPlan(plan), ev.OpenStore(plan.generation + 1))
-    if update is not None:
-        updates.announce(draft, update)
-    draft.set(updated_step=min(draft.state.updated_step, point.step))
+    tell(draft, news.PlanPublished(plan, last=state.plan))
     mesh = f" ({show(plan)})" if plan.mesh is not None else ""
     draft.why(f"generation {plan.generation}: {plan.world_size} ranks{mesh} from step {point.step}")
-
-
-def _new_ranks(last: Plan, plan: Plan) -> Spans:
-    """Return the ranks of a plan that do not continue in a process of the last one."""
-    old = set() if plan.in_new_processes else {member.worker for member in last.members}
-    old.difference_update(plan.renewed)
-    return spans(from_ranks(member.rank for member in plan.members if member.worker not in old))
 
 
 def _hand_over(draft: DecisionDraft, plan: Plan) -> None:

@@ -28,13 +28,18 @@ from msgspec.structs import replace
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Outcome, Phase, Plan
+from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job.ending import cut_short, end
+from resilient_run.decisions.job.ending import end
 from resilient_run.decisions.job.orders import pause, pause_soon, terminate_all, wait_for_killed
 from resilient_run.decisions.job.script import stop_script
 from resilient_run.decisions.members.membership import choose_members
 from resilient_run.decisions.members.next_members import too_few
 from resilient_run.decisions.members.waits import describe_nodes
+from resilient_run.decisions.policy import (
+    policies,
+    tell,
+)
 from resilient_run.decisions.records import Departure
 from resilient_run.decisions.state import Drain, Ending, JobState
 
@@ -105,7 +110,7 @@ def handle_command(draft: DecisionDraft, event: ev.ReleaseRequested) -> None:
     if given := [answer for answer in state.answers if answer.command == event.command]:
         draft.do(given[0])
         return
-    on_machine = [node for node, its in state.machines.items() if its.name == name]
+    on_machine = [node for policy in policies(state) for node in policy.nodes_named(state, name)]
     nodes = [name] if name in state.nodes else sorted(state.nodes.keys() & on_machine)
     if not nodes:
         refusal = f"the job has no node {name}. It has {describe_nodes(state.nodes)}"
@@ -218,7 +223,7 @@ def _kill_everything(draft: DecisionDraft, drain: Drain) -> None:
     if state.outcome is None:
         draft.set(ending=Ending(Outcome.DRAINED if state.managed else Outcome.SIGNALLED))
     if state.phase is not Phase.CLOSED:
-        cut_short(draft, "asked to stop twice")
+        tell(draft, news.CutShort("asked to stop twice"))
     draft.kill(draft.living(), "asked to stop twice")
     draft.enter(Phase.CLOSED)
     wait_for_killed(draft)

@@ -28,6 +28,7 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Ranks, from_ranks, from_spans, full
 from resilient.protocol.ranks import count as count_ranks
+from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import hand_overs, stalls
 from resilient_run.decisions.faults.verdict import has_other_cause, judge
@@ -42,40 +43,32 @@ from resilient_run.decisions.job.orders import (
     wait_for_killed,
 )
 from resilient_run.decisions.members import waits
+from resilient_run.decisions.members.holders import newest_held
 from resilient_run.decisions.members.membership import excluded_ranks, leaving_ranks
 from resilient_run.decisions.members.scale_up import scale_up_due_s
 from resilient_run.decisions.members.standby import slots_of, usable_nodes
-from resilient_run.decisions.state import GenerationState, JobState, Roster
-from resilient_run.ext.machines import blame as machines
-from resilient_run.ext.machines import (
-    inspection,
-    machine_records,
-    slow_links,
-    slow_remedies,
-    standing,
-    trials,
+from resilient_run.decisions.policy import (
+    first_answer,
+    policies,
+    tell,
 )
-from resilient_run.ext.nan import policy as anomalies
-from resilient_run.ext.nan import roll_backs as spikes
-from resilient_run.ext.outages import origin
-from resilient_run.ext.outages import policy as back_off
-from resilient_run.ext.script_checks import policy as evidence
-from resilient_run.ext.updates import policy as updates
+from resilient_run.decisions.state import GenerationState, JobState, Roster
 
 
 def advance(draft: DecisionDraft) -> None:
     """Take every transition whose condition holds now."""
-    back_off.end_if_passed(draft)
-    evidence.end_if_passed(draft)
-    trials.judge(draft)
+    installed = policies(draft.state)
+    for policy in installed:
+        policy.after_event(draft)
     while True:
-        updates.advance(draft)
-        before = draft.state
-        _ADVANCE[draft.state.phase](draft)
-        if draft.state.phase is before.phase or draft.state.finished:
-            back_off.restart_workers(draft)
-            updates.limit_generation(draft)
-            return
+        for policy in installed:
+            policy.before_transition(draft)
+        phase = draft.state.phase
+        _ADVANCE[phase](draft)
+        if draft.state.phase is phase or draft.state.finished:
+            break
+    for policy in installed:
+        policy.after_transitions(draft)
 
 
 # ---------------------------------------------------------------- the start
@@ -121,13 +114,13 @@ def _start_if_due(draft: DecisionDraft) -> None:
 
     It starts at once when the maximum number of nodes has joined. When only the minimum has joined,
     it waits for further nodes until the last call is over. A later scale-up would interrupt every
-    rank. A later training of the script waits in the same way for the nodes of the one before.
+    rank. If a policy expects certain nodes, the job waits for these in the same way.
     """
     _note_asked_ranks(draft, draft.state.nodes.values())
     if draft.state.waits_for(WaitKind.LAST_CALL) and draft.expired:
         draft.set(last_call_over=True)
     state, config = draft.state, draft.state.config
-    if shortage := _too_few_to_start(machine_records.with_listed(state)):
+    if shortage := _admit_nodes(DecisionDraft(state, draft.now_s)):  # this only tries it
         draft.set(last_call_over=False)
         if state.nodes or state.waits_for(WaitKind.NODES):
             recovery.carry_out(draft, waits.for_nodes(state, draft.now_s, shortage))
@@ -139,15 +132,27 @@ def _start_if_due(draft: DecisionDraft) -> None:
     elif (store := state.stores.get(state.num_restarts)) is None:
         draft.wait(WaitKind.STORE, "the store of the first generation", None)
     else:
-        while _too_few_to_start(draft.state):
-            listed = machine_records.needed(draft.state)
-            standing.readmit(draft, listed, machine_records.NEEDED, is_needed=True)
+        _admit_nodes(draft)
         _form(draft, store)
 
 
+def _admit_nodes(draft: DecisionDraft) -> str:
+    """Take the nodes that policies hold back, as far as the start needs them. Say why there are
+    still too few; "" if there are enough."""
+    while shortage := _too_few_to_start(draft.state):
+        if (act := recovery.find_nodes(draft.state)) is None:
+            break
+        act.function(draft)
+    return shortage
+
+
+def _expected_nodes(state: JobState) -> list[str]:
+    return [node for policy in policies(state) for node in policy.expected_nodes(state)]
+
+
 def _expects_nodes(state: JobState) -> bool:
-    if former := state.config.training.nodes:
-        return not state.nodes.keys() >= set(former)
+    if expected := _expected_nodes(state):
+        return not state.nodes.keys() >= set(expected)
     return len(usable_nodes(state)) < state.config.max_nodes
 
 
@@ -171,13 +176,14 @@ def _note_asked_ranks(draft: DecisionDraft, sizes: Iterable[int]) -> None:
 def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
     """Make the first plan: one worker in every slot, with ranks in the order of nodes and slots.
 
-    The nodes of the previous training come first, so that their processes keep their ranks. The
-    others are ordered by --node-rank, as under torchrun, and then by their names.
+    The expected nodes come first, so that the processes which they bring along keep their ranks.
+    The others are ordered by --node-rank, as under torchrun, and then by their names.
     """
-    former = {node: index for index, node in enumerate(draft.state.config.training.nodes)}
+    places = {node: index for index, node in enumerate(_expected_nodes(draft.state))}
+    node_ranks = draft.state.node_ranks
     order = sorted(
         usable_nodes(draft.state),
-        key=lambda its: (former.get(its, len(former)), draft.state.node_ranks.get(its, 0), its),
+        key=lambda node: (places.get(node, len(places)), node_ranks.get(node, 0), node),
     )
     damaged = {slot.node for slot in draft.state.excluded} | {draft.state.avoided_node}
     best = set(sorted(order, key=damaged.__contains__)[: draft.state.config.max_nodes])
@@ -229,8 +235,7 @@ def _advance_stopping(draft: DecisionDraft) -> None:
     if inside and wait and wait.until_s is not None and draft.now_s < by_s < wait.until_s:
         draft.set(wait=replace(wait, until_s=by_s))
     if not inside and not draft.state.roster.killed:
-        if not slow_remedies.replace_process(draft):
-            _decide(draft)
+        _decide(draft)
     elif draft.expired and inside:
         _enforce(draft, inside)
     elif draft.expired:
@@ -280,17 +285,17 @@ def _give_up_killed(draft: DecisionDraft) -> None:
         draft.do(ev.ExcludeSlot(slot, "its process does not end after SIGKILL"))
     draft.set(records=draft.state.records.with_faulty(slots))
     # These ranks cannot report any more, but may have written a newer checkpoint.
-    draft.set_recovery(scan_needed=True)
+    tell(draft, news.CheckpointsInDoubt())
     draft.drop(killed)
     _decide(draft)
 
 
 def is_held_outside(state: JobState) -> bool:
     """Return whether the ranks that have left the generation have copies of its newest step."""
-    if state.probation is not None:
-        return True  # the job would continue from the state of the update
+    if state.is_provisional:
+        return True  # the job would return to the resume point anyway
     resumed = state.plan.resume_point.step if state.plan else 0
-    return ending.newest_held(state) >= max(state.newest_usable_step, resumed)
+    return newest_held(state) >= max(state.newest_usable_step, resumed)
 
 
 def _has_unreported_source(state: JobState) -> bool:
@@ -314,40 +319,22 @@ def _has_unreported_source(state: JobState) -> bool:
 def _decide(draft: DecisionDraft) -> None:
     """Find the root cause, and begin to form the next generation. Call this when every rank has
     reported or is dead."""
-    if updates.conclude(draft):
-        return
-    if draft.state.recovery.renewed:  # the job has decided, and has waited for the old processes
-        draft.enter(Phase.COLLECTING)
+    if any(policy.before_verdict(draft) for policy in policies(draft.state)):
         return
     hand_overs.note_end_of_generation(draft)
     verdict = judge(draft.state)
     draft.state = verdict.state
     exclude(draft, verdict.excluded)
     draft.enter(Phase.COLLECTING)
-    cause = draft.state.root_cause
-    if verdict.outcome is None and cause is not None and cause.is_outage:
-        back_off.note_failed_generation(draft, cause)
-        return
-    origin.interrupt(draft)
-    verdict = anomalies.review(draft, machines.review(draft, verdict))
-    verdict = spikes.review(draft, verdict)
-    if verdict.outcome is None and _renews_last_copy(draft):
-        ending.save_first(draft, "the new processes might fail to start")
-    elif verdict.outcome is None:
-        if not evidence.is_requested(draft.state):
+    for policy in policies(draft.state):
+        if not verdict.is_final:
+            verdict = policy.review(draft, verdict)
+    if verdict.outcome is None:
+        if verdict.reason:
             draft.why(verdict.reason)
-        slow_remedies.replace_node(draft)
-        slow_links.order_test(draft)
     elif verdict.outcome is not Outcome.DRAINED:
         # A drain may have to wait for a newer step. _advance_collecting ends the job then.
         ending.end(draft, verdict.outcome, verdict.reason)
-
-
-def _renews_last_copy(draft: DecisionDraft) -> bool:
-    """Return whether ranks get new processes, and no other rank has their newest step."""
-    state = draft.state
-    ranks = draft.bits(state.recovery.renewed) & ~state.roster.killed
-    return bool(ranks) and not state.has_anomaly and not trials.have_replicas(state, ranks)
 
 
 def _advance_collecting(draft: DecisionDraft) -> None:
@@ -360,9 +347,7 @@ def _advance_collecting(draft: DecisionDraft) -> None:
     if draft.state.phase is not Phase.COLLECTING:
         return
     if draft.state.ending is not None:
-        ending.advance_last_write(draft, draft.state.ending)
-    if draft.state.ending is None:
-        evidence.prepare_return(draft)
+        ending.advance_ending(draft)
     if draft.state.ending is not None:  # otherwise the write was only a precaution
         return
     if draft.state.drain is not None:
@@ -406,17 +391,19 @@ def _advance_running(draft: DecisionDraft) -> None:
     if ending.has_finished(draft.state):
         ending.end(draft, Outcome.DONE, "every rank has finished")
         return
-    withholds = draft.state.probation is not None or draft.state.recomputation is not None
+    installed = policies(draft.state)
+    withholds = any(policy.withholds_steps(draft.state) for policy in installed)
     if withholds and not draft.state.generation.pause_reason:
         draft.set(wait=None)  # `resilient drain` and a scale-up wait, or its steps would be lost
         return
     if reason := stop_requests.begin_hand_over(draft) or draft.state.generation.pause_reason:
         pause(draft, reason)
         return
-    for_test = inspection.watch_standby(draft)
-    due_s = None if inspection.is_testing_newcomers(draft.state) else scale_up_due_s(draft.state)
-    if due_s is None or (for_test is not None and (for_test.until_s or 0) < due_s):
-        draft.set(wait=for_test)
+    wait = first_answer(policy.watch_standby(draft) for policy in installed)
+    is_delayed = any(policy.delays_scale_up(draft.state) for policy in installed)
+    due_s = None if is_delayed else scale_up_due_s(draft.state)
+    if due_s is None or (wait is not None and (wait.until_s or 0) < due_s):
+        draft.set(wait=wait)
     elif draft.now_s < due_s:
         draft.set(wait=Wait(WaitKind.SCALE_UP, "the time to add the standby nodes", due_s))
     else:

@@ -1,7 +1,7 @@
 """The copies of the state that are outside of the next generation, and the workers that give them.
 
 **An exclusion takes ranks away, but no state.** A copy counts wherever it is: in an excluded slot,
-on a suspect, on a node that leaves, or on a standby node. If no member has it, its worker becomes a
+on a barred node, on a node that leaves, or on a standby node. If no member has it, its worker becomes a
 *donor*, which sends it to a rank before the generation begins. A donor trains no step, and compares
 its copy with the checksums of the commit. If only the memory of a node has a copy, the job starts a
 *reader* there, which is a worker that gets no rank.
@@ -79,9 +79,9 @@ def outside_of(state: JobState, chosen: Membership) -> Outside:
 
 
 def _giving_nodes(state: JobState) -> set[str]:
-    """Return all nodes, except those that may end now, and those that have failed the node test."""
+    """Return all nodes, except those that may end now, and those whose links are broken."""
     exclusions = state.records.exclusions
-    cut_off = {node for node, finding in exclusions.items() if not finding.is_of_training}
+    cut_off = {node for node, exclusion in exclusions.items() if not exclusion.may_give}
     return state.nodes.keys() - state.records.released - cut_off
 
 

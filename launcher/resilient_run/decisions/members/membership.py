@@ -144,7 +144,7 @@ class _Draft:
 
     def _free_ranks(self) -> Iterator[int]:
         """Return the ranks of dropped slots, and then ranks beyond those of the last plan."""
-        if self.state.precautions.keeps_size and self.state.parallel is None:
+        if self.state.keeps_size and self.state.parallel is None:
             return iterate(self.dropped)  # a new node may have more slots than the lost one
         first = max(self.last.world_size, (self.filled | self.waiting).bit_length())
         return itertools.chain(iterate(self.dropped), itertools.count(first))
@@ -258,7 +258,7 @@ def choose_members(
 def _last_slots(state: JobState, give_up_waiting: bool) -> tuple[_Draft, bool]:
     """Return the membership with only the slots of the last plan, and whether dead ranks are
     replaced."""
-    replaces = state.config.replace or state.phase is Phase.FORMING or state.probation is not None
+    replaces = state.config.replace or state.phase is Phase.FORMING or state.is_provisional
     chosen = _Draft(state, give_up_waiting, replaces)
     if chosen.is_few() and not replaces and state.may_grow:
         # There are too few ranks or nodes, so dead ranks are replaced although the options say
@@ -376,7 +376,7 @@ def excluded_ranks(excluded: frozenset[Slot], plan: Plan) -> Ranks:
 
 
 def leaving_ranks(state: JobState) -> Ranks:
-    """Return the ranks of the plan on the nodes that leave or are suspects."""
+    """Return the ranks of the plan on the nodes that leave, or that a policy has barred."""
     plan = state.plan
     assert plan is not None
     return from_ranks([rank for node in state.barred_nodes for rank in plan.ranks_on(node)])

@@ -45,7 +45,7 @@ def too_few(state: JobState, chosen: Membership, coming: Iterable[Standby] = ())
     size = chosen.world_size + sum(node.num_slots for node in coming)
     if 0 < num_nodes < config.min_nodes:
         hint = " (--nnodes MIN:MAX with a lower MIN would allow fewer nodes)"
-        hint = waits.KEEPS_SIZE if state.precautions.keeps_size else hint
+        hint = waits.KEEPS_SIZE if state.keeps_size else hint
         return f"{num_nodes} nodes can continue, but the minimum is {config.min_nodes}{hint}"
     if size < state.min_world_size:
         minimum = f"{state.min_world_size}{waits.hint(state)}"
@@ -123,8 +123,9 @@ def find_state(state: JobState, chosen: Membership) -> Found:
         is_checkpoint |= whole.step < last.resume_point.step
     resume_point = newest_resume_point(
         held,
-        # If the state was corrupted before the first checkpoint, the job begins again.
-        committed_step=0 if state.mismatch and not state.doubts_disk else state.committed_step,
+        committed_step=0
+        if state.discards_steps and not state.doubts_disk
+        else state.committed_step,
         persisted_step=state.persisted_step,
     )
     return Found(held, resume_point, is_checkpoint, offers, unread)
@@ -140,3 +141,13 @@ def _needed(state: JobState, held: list[Group], unread: dict[str, Copies]) -> di
         return {}
     needed = {index for holders in whole.holders(unless_up_to=0).values() for index in holders}
     return {node: whole.step for index, node in enumerate(unread, 1) if index in needed}
+
+
+def next_step(state: JobState) -> int | None:
+    """Return the step from which the job would continue, or None if it lacks nodes or a state."""
+    chosen = best_members(state)
+    if too_few(state, chosen, chosen.coming):
+        return None
+    found = find_state(state, chosen)
+    point = found.resume_point
+    return max(found.unread.values(), default=None if point is None else point.step)

@@ -43,7 +43,6 @@ from resilient.protocol.resume_point import alone, newest_step, only_ranks, renu
 from resilient_run.decisions.members.donors import as_groups, outside_of
 from resilient_run.decisions.members.membership import Membership
 from resilient_run.decisions.state import JobState
-from resilient_run.ext.machines import exchange
 
 
 @dataclass(frozen=True)
@@ -79,7 +78,7 @@ def needs_mesh(state: JobState) -> bool:
 def allowed(state: JobState) -> Parallel | Refusal | None:
     """Return what the train function and the options allow together; None if there is no mesh."""
     parallel, config = state.parallel, state.config
-    if parallel is not None and state.plan is not None and state.precautions.keeps_size:
+    if parallel is not None and state.plan is not None and state.keeps_size:
         pp, dp, tp = state.plan.mesh or (1, state.plan.world_size, 1)
         return Parallel((tp,), (pp,), parallel.shard_data, pp * dp * tp, max_replicas=dp)
     least = config.min_world_size or 1
@@ -107,7 +106,7 @@ def why_no_mesh(state: JobState, chosen: Membership, coming: Iterable[Slot] = ()
     if isinstance(parallel, Parallel):
         ready = (slot for slot, _ in _ready(state, chosen))
         found = fastest(parallel, _counts([*ready, *_waited_for(state, chosen), *coming]))
-        if isinstance(found, Refusal) and state.precautions.keeps_size:
+        if isinstance(found, Refusal) and state.keeps_size:
             return "the job must keep its mesh, which does not fit on the remaining slots"
         return found.reason if isinstance(found, Refusal) else ""
     return parallel.reason
@@ -149,8 +148,8 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
     if isinstance(layout, Refusal):
         return layout
     slots, size = (*layout.slots, *layout.idle), layout.world_size
-    if pairs := exchange.swaps(state.exchange, slots, layout.tp):
-        slots = tuple(slots[old] for old in exchange.swapped(pairs, len(slots)))
+    if order := state.reorder(slots, layout.tp):
+        slots = tuple(slots[old] for old in order)
         layout = dataclasses.replace(layout, slots=slots[:size], idle=tuple(sorted(slots[size:])))
     members = [Member(rank, slot, workers[slot]) for rank, slot in enumerate(layout.slots)]
     held, others = _held_by(state, chosen, workers, layout)

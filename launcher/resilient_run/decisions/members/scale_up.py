@@ -29,7 +29,7 @@ def scale_up_due_s(state: JobState) -> float | None:
         plan is None
         or not state.generation.stepped
         or not config.replace
-        or state.precautions.keeps_size
+        or state.keeps_size
         or state.drain is not None
     ):
         return None

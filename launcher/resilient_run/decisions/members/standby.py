@@ -50,7 +50,7 @@ def usable_nodes(state: JobState) -> Collection[str]:
 
 def standby_nodes(state: JobState) -> list[Standby]:
     """Return the nodes without a rank. Those without an excluded slot come first, then those with
-    the newest state, and then those that have passed the node test or may still pass it."""
+    the newest state, and then those that a policy has found fit, or has not found unfit."""
     plan = state.plan
     if plan is None:
         return []
@@ -75,33 +75,11 @@ def standby_nodes(state: JobState) -> list[Standby]:
             full = some if whole else ()
             num_excluded = state.nodes[node] - len(slots)
             found.append(Standby(node, full, len(slots), held.get(node, -1), num_excluded))
-    tested, order = state.generation.tested, (True, None, False)
+    fitness, order = state.fitness, (True, None, False)
     return sorted(
-        found, key=lambda one: (one.num_excluded, -one.held_step, order.index(tested.get(one.node)))
+        found,
+        key=lambda one: (one.num_excluded, -one.held_step, order.index(fitness.get(one.node))),
     )
-
-
-def readiness(state: JobState) -> dict[str, str]:
-    """Say for each node without a rank whether it could take over now."""
-    standby, found = {its.node: its for its in standby_nodes(state)}, {}
-    for node in sorted(state.nodes.keys() - state.plan.nodes) if state.plan else ():
-        exclusion, has_passed = state.records[node].exclusion, state.generation.tested.get(node)
-        if exclusion is not None:
-            found[node] = f"excluded: {exclusion.evidence}"
-        elif trial := state.suspects.get(node):
-            verdict = "excluded" if trial.is_proven else "a suspect"
-            found[node] = f"{verdict}: {trial.finding.evidence}"
-        elif node not in standby:
-            why = "it leaves" if node in state.records.leaving else "all its slots are excluded"
-            found[node] = f"not ready: {why}"
-        elif not standby[node].ready:
-            found[node] = "not ready: its workers are starting"
-        elif has_passed is None:
-            found[node] = "ready, but not tested yet"
-        else:
-            result = "has passed the node test" if has_passed else "the node test showed nothing"
-            found[node] = f"ready, {'and' if has_passed else 'but'} {result}"
-    return found
 
 
 def num_nodes_left(state: JobState, dropped: Ranks) -> int:

@@ -42,7 +42,7 @@ def for_nodes(
 
 def hint(state: JobState) -> str:
     """Name the options that allow fewer ranks, as the end of a sentence."""
-    if state.precautions.keeps_size:
+    if state.keeps_size:
         return KEEPS_SIZE
     if state.config.min_world_size is not None or not state.config.replace:
         return ""

@@ -7,8 +7,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from resilient.protocol.model import Config
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
+    from resilient_run.decisions.policy import Policy
     from resilient_run.options import Options
 
 
@@ -18,3 +20,9 @@ def agent_service(options: Options, agent: AgentContext) -> AgentService | None:
     from resilient_run.ext.arena.agent import ArenaService
 
     return ArenaService(options, agent)
+
+
+def create_policy(config: Config) -> Policy:
+    from resilient_run.ext.arena.policy import ArenaPolicy
+
+    return ArenaPolicy()

@@ -8,13 +8,12 @@ The slots of one node count as different hardware only if each has a device of i
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-
 from resilient.protocol.model import Harm, Move, Plan, Slot
 from resilient.protocol.ranks import describe, from_ranks
 from resilient_run.decisions.members.standby import idle_workers
 from resilient_run.decisions.members.waits import describe_nodes
-from resilient_run.decisions.state import JobState, Trial
+from resilient_run.decisions.state import JobState
+from resilient_run.ext.machines.messages import Trial
 
 
 def to_free_devices(state: JobState, ranks: frozenset[int]) -> tuple[Move, ...]:
@@ -64,70 +63,26 @@ def _within_nodes(state: JobState, ranks: frozenset[int], slots: list[Slot]) -> 
     for rank in sorted(ranks):
         source = state.plan.members[rank].slot
         target = next((slot for slot in slots if slot.node == source.node), None)
-        if target is None or (source.local_rank == 0 and not state.has_anomaly):
+        if target is None or (source.local_rank == 0 and not state.is_distrusted):
             return ()
         slots.remove(target)
         moves.append(Move(rank, source, target))
     return tuple(moves)
 
 
-def swaps(exchange: Trial | None, slots: Sequence[Slot], tp: int = 1) -> list[tuple[int, int]]:
-    """Return the pairs of indices whose slots change places in the next plan.
-
-    There are none if the exchange has happened, or if the plan no longer fits it.
-
-    Args:
-        slots: the slot of each rank, and then the idle slots.
-        tp: the size of a tensor-parallel group, which must stay on one node.
-    """
-    if exchange is None:
-        return []
-    indices: dict[Slot | str, list[int]] = {}
-    for i, slot in enumerate(slots):
-        indices.setdefault(_hardware(exchange, slot), []).append(i)
-    pairs = []
-    for rank, source, target in exchange.moves:
-        free = indices.get(_hardware(exchange, target))
-        if not free or rank not in indices.get(_hardware(exchange, source), ()):
-            return []
-        pairs.append((rank, free.pop(0)))
-    nodes = {i: slots[j].node for i, j in _both_ways(pairs) if slots[i].node != slots[j].node}
-    is_whole = all(nodes.get(i - i % tp + t) == nodes[i] for i in nodes for t in range(tp))
-    return pairs if is_whole else []
-
-
-def swapped(pairs: Sequence[tuple[int, int]], size: int) -> list[int]:
-    """Return the old index for each new one."""
-    order = list(range(size))
-    for new, old in _both_ways(pairs):
-        order[new] = old
-    return order
-
-
-def _both_ways(pairs: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-    for one, other in pairs:
-        yield from ((one, other), (other, one))
-
-
-def _hardware(exchange: Trial, slot: Slot) -> Slot | str:
-    """Return what the exchange compares: the slot, or its node. Within a node, a mesh may give a
-    rank another slot after each death."""
-    return slot if exchange.is_within_nodes else slot.node
-
-
 def has_happened(exchange: Trial, plan: Plan) -> bool:
     """Return whether the ranks have left their hardware in this plan."""
     return all(
         rank < plan.world_size
-        and _hardware(exchange, plan.members[rank].slot) != _hardware(exchange, source)
+        and exchange.hardware_of(plan.members[rank].slot) != exchange.hardware_of(source)
         for rank, source, _ in exchange.moves
     )
 
 
 def has_stayed(exchange: Trial, slots: frozenset[Slot]) -> bool:
     """Return whether these slots are all on the hardware that the ranks have left."""
-    left = {_hardware(exchange, slot) for slot in exchange.sources}
-    return all(_hardware(exchange, slot) in left for slot in slots)
+    left = {exchange.hardware_of(slot) for slot in exchange.sources}
+    return all(exchange.hardware_of(slot) in left for slot in slots)
 
 
 def in_words(exchange: Trial) -> str:

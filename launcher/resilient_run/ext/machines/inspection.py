@@ -17,13 +17,15 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import Finding, Ground, Phase, Plan, Wait, WaitKind
 from resilient_run.decisions.draft import DecisionDraft, without
 from resilient_run.decisions.faults.verdict import HANG
+from resilient_run.decisions.members.next_members import next_step
 from resilient_run.decisions.members.standby import usable_nodes
-from resilient_run.decisions.state import JobState, NodeTest
+from resilient_run.decisions.state import JobState
 from resilient_run.ext.machines import node_test, slow_links
+from resilient_run.ext.machines.inquiry import Inquiry, NodeTest, NodeTests
+from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials
 from resilient_run.ext.machines.standing import (
     can_do_without,
     exclude_node,
-    next_step,
     readmit,
 )
 
@@ -42,7 +44,7 @@ def advance_test(draft: DecisionDraft) -> bool:
         if not draft.expired and not _has_answers(state):
             return True
         draft.set(wait=None)
-        if state.recovery.needs_test:
+        if state[Inquiry].needs_test:
             return _conclude(draft)
         _conclude_about_standby(draft)
         return False
@@ -50,11 +52,11 @@ def advance_test(draft: DecisionDraft) -> bool:
         if not draft.expired:
             return True
         draft.set(wait=None)
-    ring = sorted({*usable_nodes(state), *(state.nodes.keys() & state.suspects)})
-    if not state.recovery.needs_test or not _begin_test(draft, ring):
+    ring = sorted({*usable_nodes(state), *(state.nodes.keys() & state[OpenTrials].suspects)})
+    if not state[Inquiry].needs_test or not _begin_test(draft, ring):
         return False
-    if state.recovery.tests_until_s is None:
-        draft.set_recovery(tests_until_s=draft.now_s + state.config.min_nodes_timeout_s)
+    if state[Inquiry].tests_until_s is None:
+        draft.update(Inquiry, tests_until_s=draft.now_s + state.config.min_nodes_timeout_s)
     return True
 
 
@@ -63,20 +65,20 @@ def begin_with_newcomers(draft: DecisionDraft, plan: Plan) -> bool:
     they waited. Return whether the job waits."""
     state, last = draft.state, draft.state.plan
     assert last is not None
-    tested, test = set(state.generation.tested), state.generation.test
+    tested, test = set(state[NodeTests].tested), state[NodeTests].test
     if state.footprint.has_device and test is not None and test.is_of_standby:
         # A node that was lost or excluded may have failed on a link that only devices use.
         tested -= state.records.where(lambda record: record.num_losses)
     new = sorted(plan.nodes - last.nodes - tested)
     if not new or state.phase is Phase.FORMING:
         return False
-    draft.set_recovery(needs_test=False)
+    draft.update(Inquiry, needs_test=False)
     return _begin_test(draft, [*_partners(state, plan.nodes - set(new)), *new])
 
 
 def watch_standby(draft: DecisionDraft) -> Wait | None:
     """Test the nodes without ranks while the job trains. Return the wait for the next test."""
-    plan, config, test = draft.state.plan, draft.state.config, draft.state.generation.test
+    plan, config, test = draft.state.plan, draft.state.config, draft.state[NodeTests].test
     assert plan is not None
     if not config.node_test_timeout_s or len(draft.state.nodes) <= plan.num_nodes:
         return None
@@ -92,19 +94,19 @@ def watch_standby(draft: DecisionDraft) -> Wait | None:
     waiting = waiting & {*usable_nodes(state), *_failed_in_a_test(state)}
     if not waiting or not state.generation.stepped:
         return None
-    if test and draft.now_s < test.began_s + every_s and waiting <= state.generation.tested.keys():
+    if test and draft.now_s < test.began_s + every_s and waiting <= state[NodeTests].tested.keys():
         return Wait(WaitKind.NEXT_TEST, "the next node test", test.began_s + every_s)
-    busy = _partners(state, plan.nodes, len(waiting & state.records.exclusions.keys()))
+    busy = _partners(state, plan.nodes, len(waiting & state[NodeEvidence].exclusions.keys()))
     has_begun = _begin_test(draft, [*busy, *sorted(waiting)], busy)
     return watch_standby(draft) if has_begun else None
 
 
 def is_testing_newcomers(state: JobState) -> bool:
     """Return whether a node without ranks is in its first test."""
-    test = state.generation.test
+    test = state[NodeTests].test
     if test is None or test.results is None or state.plan is None:
         return False
-    return bool(test.nodes - state.plan.nodes - state.generation.tested.keys())
+    return bool(test.nodes - state.plan.nodes - state[NodeTests].tested.keys())
 
 
 def _partners(state: JobState, nodes: Iterable[str], num_guests: int = 0) -> list[str]:
@@ -123,9 +125,9 @@ def _failed_in_a_test(state: JobState) -> list[str]:
     is_weak = is_weak and len(usable_nodes(state)) >= state.config.max_nodes
     return [
         node
-        for node, finding in state.records.exclusions.items()
+        for node, finding in state[NodeEvidence].exclusions.items()
         if not finding.is_of_training and (finding.ground is Ground.STANDBY_TEST or not is_weak)
-        if not (finding.ground is Ground.LISTED and state.machines[node].needs_repair)
+        if not (finding.ground is Ground.LISTED and state[NodeEvidence].machines[node].needs_repair)
     ]
 
 
@@ -135,17 +137,19 @@ def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] =
     Args:
         busy: see `events.RunNodeTest`. If there are none, the job waits for the test.
     """
-    state, config, last = draft.state, draft.state.config, draft.state.generation.test
+    state, config, last = draft.state, draft.state.config, draft.state[NodeTests].test
     assert state.plan is not None
     timeout_s, store = config.node_test_timeout_s, state.stores.get(state.plan.generation + 1)
-    guests = state.records.exclusions.keys() & (state.nodes if state.recovery.needs_test else ring)
+    guests = state[NodeEvidence].exclusions.keys() & (
+        state.nodes if state[Inquiry].needs_test else ring
+    )
     rounds = node_test.rounds([node for node in ring if node not in guests], sorted(guests))
     if not timeout_s or not rounds or store is None:
         return False
     # A new leader does not know the tests of the old one, but its clock has another value.
     number = max(last.number + 1 if last else 0, int(1000 * abs(draft.now_s)))
     order = ev.RunNodeTest(number, rounds, store, timeout_s, tuple(busy))
-    draft.set_generation(test=NodeTest(number, frozenset(order.nodes), draft.now_s, bool(busy)))
+    draft.update(NodeTests, test=NodeTest(number, frozenset(order.nodes), draft.now_s, bool(busy)))
     draft.do(order)
     draft.why(f"testing {len(order.nodes)} nodes")
     if not busy:  # the nodes answer within their own limit, unless they are lost
@@ -155,25 +159,26 @@ def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] =
 
 def note_results(draft: DecisionDraft, events: Sequence[ev.NodeTested]) -> None:
     """Keep the answers of the nodes until all have answered."""
-    test = draft.state.generation.test
+    test = draft.state[NodeTests].test
     if test is None or test.results is None:
         return
     answers = (event for event in events if event.number == test.number)
     if new := {answer.node: answer.result for answer in answers if answer.node in test.nodes}:
-        draft.set_generation(test=replace(test, results={**test.results, **new}))
+        draft.update(NodeTests, test=replace(test, results={**test.results, **new}))
 
 
-def forget_test(draft: DecisionDraft, node: str) -> None:
+def forget_test(draft: DecisionDraft, left: ev.NodeLeft) -> None:
     """Forget what is known of a node that has left. Another machine may return under its name."""
-    test, tested = draft.state.generation.test, draft.state.generation.tested
-    draft.set_generation(tested=without(tested, [node]))
+    node = left.node
+    test, tested = draft.state[NodeTests].test, draft.state[NodeTests].tested
+    draft.update(NodeTests, tested=without(tested, [node]))
     if test is not None and test.results is not None:
         results = without(test.results, [node])
-        draft.set_generation(test=replace(test, nodes=test.nodes - {node}, results=results))
+        draft.update(NodeTests, test=replace(test, nodes=test.nodes - {node}, results=results))
 
 
 def _has_answers(state: JobState) -> bool:
-    test = state.generation.test
+    test = state[NodeTests].test
     assert test is not None and test.results is not None
     return test.results.keys() >= test.nodes
 
@@ -184,13 +189,13 @@ def _judge(draft: DecisionDraft, *, is_short: bool = False) -> node_test.NodeFin
     Args:
         is_short: the job lacks nodes, so it also takes those back that have failed in the training.
     """
-    state, test = draft.state, draft.state.generation.test
+    state, test = draft.state, draft.state[NodeTests].test
     assert state.plan is not None and test is not None and test.results is not None
-    excluded = state.records.exclusions
+    excluded = state[NodeEvidence].exclusions
     found = node_test.judge(test.results, excluded)
     tested = {node: node in found.good for node in sorted(test.nodes - state.plan.nodes)}
-    draft.set_generation(
-        test=replace(test, results=None), tested={**state.generation.tested, **tested}
+    draft.update(
+        NodeTests, test=replace(test, results=None), tested={**state[NodeTests].tested, **tested}
     )
     back = found.good.intersection(excluded if is_short else _failed_in_a_test(state))
     readmit(draft, back, "it has passed the node test")
@@ -215,18 +220,18 @@ def _conclude_about_standby(draft: DecisionDraft) -> None:
 
 def _conclude(draft: DecisionDraft) -> bool:
     """Exclude the bad nodes after a test of all nodes. Return whether the job waits."""
-    test, is_search = draft.state.generation.test, draft.state.recovery.link_search is not None
+    test, is_search = draft.state[NodeTests].test, draft.state[Inquiry].link_search is not None
     assert test is not None and test.results is not None
     found = _judge(draft, is_short=next_step(draft.state) is None)
     # A device that computes wrongly is worse than any slow link.
     if is_search and not any(result.problem for result in test.results.values()):
-        excluded = draft.state.records.exclusions
+        excluded = draft.state[NodeEvidence].exclusions
         slow_links.conclude(draft, node_test.judge(test.results, excluded, slow_links.LIMIT))
         return advance_test(draft)
-    draft.set_recovery(link_search=None)
-    is_doubt_new = not found.doubtful & found.bad.keys() <= draft.state.recovery.doubted
-    draft.set_recovery(doubted=found.doubtful)
-    if is_doubt_new and draft.now_s < (draft.state.recovery.tests_until_s or 0.0):
+    draft.update(Inquiry, link_search=None)
+    is_doubt_new = not found.doubtful & found.bad.keys() <= draft.state[Inquiry].doubted
+    draft.update(Inquiry, doubted=found.doubtful)
+    if is_doubt_new and draft.now_s < (draft.state[Inquiry].tests_until_s or 0.0):
         return advance_test(draft)  # if the network has come back, the node passes now
     problem = f"the network, because many nodes fail the node test: {found.outage}"
     problem = problem if found.outage else ""
@@ -242,8 +247,8 @@ def _conclude(draft: DecisionDraft) -> bool:
         seen = frozenset(key for key in draft.state.errors_seen if key[1] != HANG)
         draft.set(errors_seen=seen)
     # In the end, the job tries to train anyway, because the test itself may be wrong.
-    if not problem or draft.now_s >= (draft.state.recovery.tests_until_s or 0.0):
-        draft.set_recovery(needs_test=False)
+    if not problem or draft.now_s >= (draft.state[Inquiry].tests_until_s or 0.0):
+        draft.update(Inquiry, needs_test=False)
         return False
     draft.wait(WaitKind.NETWORK, problem, TEST_PAUSE_S)
     return True

@@ -25,11 +25,13 @@ from msgspec.structs import replace
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import FaultKind, Finding, Ground, Machine, NodeStanding, Slot
-from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.draft import DecisionDraft, without
 from resilient_run.decisions.members.standby import usable_nodes
 from resilient_run.decisions.records import SlotDefect
 from resilient_run.decisions.state import JobState
 from resilient_run.ext.machines import standing
+from resilient_run.ext.machines.inquiry import Forgiven
+from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials
 
 NEEDED = "the job has too few nodes without it"
 
@@ -40,9 +42,13 @@ NEEDED = "the job has too few nodes without it"
 def note_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     """Keep the record of a machine, and exclude its node if the machine is listed."""
     state, node, machine = draft.state, event.node, event.machine
-    known = state.machines.get(node)
-    if (finding := state.records[node].to_list) and not finding.slots and not event.workers:
-        draft.mark([node], to_list=None)  # a new agent joins only when its health checks pass
+    known = state[NodeEvidence].machines.get(node)
+    if (
+        (finding := state[NodeEvidence].to_list.get(node))
+        and not finding.slots
+        and not event.workers
+    ):
+        _await_nothing(draft, [node])  # a new agent joins only when its health checks pass
     if known is not None and known.name == machine.name:
         if machine.evidence == known.evidence:
             return  # the job has dealt with this record
@@ -51,7 +57,7 @@ def note_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     elif known is not None:
         _forget(draft, node)
     if machine.name:
-        draft.own("machines")[node] = machine
+        draft.put_entry(NodeEvidence, "machines", node, machine)
     # A node with workers was admitted by an earlier leader.
     is_new = not event.workers and draft.state.records[node].exclusion is None
     if machine.evidence and state.may_grow and is_new:
@@ -62,22 +68,18 @@ def note_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
 def _forget(draft: DecisionDraft, node: str) -> None:
     """Drop what the job knows against a node, because it now runs on another machine. Kubernetes
     gives a new pod the name of the one that it replaces."""
-    draft.end_trials([draft.state.suspects.get(node)])
-    draft.set(records=draft.state.records.without_exclusion([node]))
-    draft.mark([node], defects={}, to_list=None)
-    draft.forgive([node])
+    standing.end_trials(draft, [draft.state[OpenTrials].suspects.get(node)])
+    standing.lift_exclusions(draft, [node])
+    draft.mark([node], defects={})
+    _await_nothing(draft, [node])
+    standing.forgive(draft, [node])
 
 
 def _listed(state: JobState) -> list[str]:
     """Return the nodes that are there, and that are excluded only because they are listed."""
-    exclusions = state.records.exclusions.items()
+    exclusions = state[NodeEvidence].exclusions.items()
     listed = (node for node, finding in exclusions if finding.ground is Ground.LISTED)
     return sorted(state.nodes.keys() & listed)
-
-
-def with_listed(state: JobState) -> JobState:
-    """Return the state in which no node is excluded for being listed."""
-    return replace(state, records=state.records.without_exclusion(_listed(state)))
 
 
 def needed(state: JobState) -> frozenset[str]:
@@ -90,14 +92,14 @@ def needed(state: JobState) -> frozenset[str]:
 
 def note_decision(draft: DecisionDraft, before: JobState, event: ev.Event) -> None:
     """Add the effects that write to the records what a decision has found out."""
-    if not before.machines:
+    if not before[NodeEvidence].machines:
         return
     verdicts = [effect for effect in draft.effects if isinstance(effect, ev.JudgeNode)]
     _note_faults(draft, before)
     _note_loss(draft, before)
     _note_returns(draft, before, {verdict.node for verdict in verdicts if verdict.is_needed})
     for verdict in verdicts:
-        finding = draft.state.records[verdict.node].exclusion
+        finding = draft.state[NodeEvidence].exclusions.get(verdict.node)
         is_listed = finding is not None and finding.ground is Ground.LISTED
         if verdict.standing is NodeStanding.EXCLUDED and not is_listed:
             _list(draft, verdict.node, verdict.evidence, finding is None or finding.is_of_training)
@@ -112,12 +114,13 @@ def note_decision(draft: DecisionDraft, before: JobState, event: ev.Event) -> No
 
 def _note_faults(draft: DecisionDraft, before: JobState) -> None:
     state = draft.state
-    if state.records is before.records:
+    new, old = state[NodeEvidence], before[NodeEvidence]
+    if new.num_faults is old.num_faults:
         return
-    for node in sorted({*state.records.marked, *before.records.marked} - draft.forgiven):
-        if number := state.records[node].num_faults - before.records[node].num_faults:
+    for node in sorted({*new.num_faults, *old.num_faults} - state[Forgiven].nodes):
+        if number := new.num_faults.get(node, 0) - old.num_faults.get(node, 0):
             faulty = _names(state, [node])
-            others = _names(state, (state if number > 0 else before).last_counted) - faulty
+            others = _names(state, (new if number > 0 else old).last_counted) - faulty
             # Without other machines, nothing says how many faults are usual.
             if faulty and others:
                 draft.do(ev.CountFault(faulty.pop(), tuple(sorted(others)), number))
@@ -141,17 +144,20 @@ def _note_returns(draft: DecisionDraft, before: JobState, needed: set[str]) -> N
         needed: nodes that have returned only because the job lacks others.
     """
     state = draft.state
-    if state.records is before.records:
+    forgiven = {node for node in state[Forgiven].nodes if before[NodeEvidence].num_faults.get(node)}
+    if state.records is before.records and not forgiven:
         return
-    forgiven = {node for node in draft.forgiven if before.records[node].num_faults}
     freed = forgiven | {slot.node for slot in before.excluded - state.excluded}
-    draft.mark(freed, to_list=None)
+    _await_nothing(draft, freed)
     bad = _names(state, {slot.node for slot in state.excluded})
-    for node in sorted((freed - needed) & before.machines.keys()):
-        name = before.machines[node].name
-        if name == state.machines[node].name and name not in bad:
+    for node in sorted((freed - needed) & before[NodeEvidence].machines.keys()):
+        name = before[NodeEvidence].machines[node].name
+        if name == state[NodeEvidence].machines[node].name and name not in bad:
             if node in forgiven:
-                draft.set(machines={**draft.state.machines, node: Machine(name)})
+                draft.update(
+                    NodeEvidence,
+                    machines={**draft.state[NodeEvidence].machines, node: Machine(name)},
+                )
             draft.do(ev.ClearMachine(name, with_faults=node in forgiven))
 
 
@@ -172,7 +178,11 @@ def _await_proof(draft: DecisionDraft, node: str, evidence: str, *slots: Slot) -
     if _trains_without(state, node, finding):
         _list(draft, node, evidence, bool(slots))
     else:
-        draft.mark([node], to_list=finding)
+        draft.update(NodeEvidence, to_list={**state[NodeEvidence].to_list, node: finding})
+
+
+def _await_nothing(draft: DecisionDraft, nodes: Iterable[str]) -> None:
+    draft.update(NodeEvidence, to_list=without(draft.state[NodeEvidence].to_list, nodes))
 
 
 def _trains_without(state: JobState, node: str, finding: Finding) -> bool:
@@ -186,11 +196,11 @@ def _trains_without(state: JobState, node: str, finding: Finding) -> bool:
 def _list_proven(draft: DecisionDraft, before: JobState) -> None:
     """List the machines without whose slot or node the job has committed a new step."""
     state = draft.state
-    for node, finding in sorted(state.records.to_list.items()):
+    for node, finding in sorted(state[NodeEvidence].to_list.items()):
         # The decision that learns of the step may already have begun the next generation.
-        has_trained = any(_trains_without(its, node, finding) for its in (before, state))
+        has_trained = any(_trains_without(known, node, finding) for known in (before, state))
         if has_trained and state.committed_step > finding.step:
-            draft.mark([node], to_list=None)
+            _await_nothing(draft, [node])
             _list(draft, node, finding.evidence, bool(finding.slots))
 
 
@@ -202,4 +212,8 @@ def _list(draft: DecisionDraft, node: str, evidence: str, needs_repair: bool = F
 
 def _names(state: JobState, nodes: Iterable[str]) -> set[str]:
     """Return the names of the machines of these nodes."""
-    return {state.machines[node].name for node in nodes if node in state.machines}
+    return {
+        state[NodeEvidence].machines[node].name
+        for node in nodes
+        if node in state[NodeEvidence].machines
+    }

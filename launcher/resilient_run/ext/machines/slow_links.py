@@ -19,8 +19,9 @@ from resilient.protocol.model import FaultKind, Finding, Ground
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.orders import pause
 from resilient_run.decisions.members.waits import describe_nodes
-from resilient_run.decisions.state import LinkSearch
 from resilient_run.ext.machines import node_test, standing, trials
+from resilient_run.ext.machines.inquiry import Inquiry, LinkSearch
+from resilient_run.ext.machines.messages import NodeEvidence
 
 LIMIT = node_test.Limit(factor=1.5, time_s=0.0)
 """A link with half of the usual speed exceeds this, for example if one of two ports is down."""
@@ -36,11 +37,11 @@ def begin(draft: DecisionDraft, event: ev.LinksDoubted) -> None:
         return
     if event.has_stayed:
         blamed = Ground.SLOW_LINK, state.plan.resume_point.step
-        findings = state.findings.items()
+        findings = standing.findings(state).items()
         former = [node for node, finding in findings if (finding.ground, finding.step) == blamed]
         standing.readmit(draft, former, "the job is no faster without it", forgives=False)
-    elif not state.generation.pause_reason and state.probation is None:
-        draft.set_recovery(link_search=LinkSearch(event.evidence))
+    elif not state.generation.pause_reason and not state.is_provisional:
+        draft.update(Inquiry, link_search=LinkSearch(event.evidence))
         pause(draft, "the training pauses to test the links")
 
 
@@ -48,26 +49,30 @@ def order_test(draft: DecisionDraft) -> None:
     """Let all nodes be tested before the next plan, unless a fault or a stop has come meanwhile.
     Call this when the generation has ended."""
     state = draft.state
-    if state.recovery.link_search is None:
+    if state[Inquiry].link_search is None:
         return
     has_fault = any(fault.kind is not FaultKind.COLLECTIVE for fault in state.recovery.faults)
     if has_fault or state.drain is not None or state.records.asked:
-        draft.set_recovery(link_search=None)
+        draft.update(Inquiry, link_search=None)
     else:
-        draft.set_recovery(needs_test=True)
+        draft.update(Inquiry, needs_test=True)
 
 
 def conclude(draft: DecisionDraft, found: node_test.NodeFindings) -> None:
     """Draw the conclusion from a test with `LIMIT`, or leave `needs_test` set for another one."""
-    state, search = draft.state, draft.state.recovery.link_search
+    state, search = draft.state, draft.state[Inquiry].link_search
     assert state.plan is not None and search is not None
     slow = frozenset(found.bad.keys() & (search.nodes if search.num_tests else state.plan.nodes))
     if slow and search.num_tests + 1 < NUM_TESTS:
-        draft.set_recovery(link_search=replace(search, num_tests=search.num_tests + 1, nodes=slow))
+        draft.update(
+            Inquiry, link_search=replace(search, num_tests=search.num_tests + 1, nodes=slow)
+        )
         return
-    draft.set_recovery(link_search=None, needs_test=False)
+    draft.update(Inquiry, link_search=None, needs_test=False)
     if not slow:
-        draft.do(ev.NameLinks(_why_nobody(state.nodes.keys() - state.records.exclusions.keys())))
+        draft.do(
+            ev.NameLinks(_why_nobody(state.nodes.keys() - state[NodeEvidence].exclusions.keys()))
+        )
     for node in sorted(slow):
         evidence = f"its link is slow, and {search.evidence}. Three times, {found.bad[node]}"
         finding = Finding(evidence, state.committed_step, Ground.SLOW_LINK)

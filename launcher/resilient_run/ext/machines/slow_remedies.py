@@ -18,6 +18,7 @@ from resilient_run.decisions.job import recovery
 from resilient_run.decisions.job.orders import pause
 from resilient_run.decisions.state import JobState
 from resilient_run.ext.machines import standing, trials
+from resilient_run.ext.machines.inquiry import Inquiry
 
 
 def begin(draft: DecisionDraft, event: ev.WorkerSlow) -> None:
@@ -28,9 +29,9 @@ def begin(draft: DecisionDraft, event: ev.WorkerSlow) -> None:
     if event.has_followed:
         reason = f"the slowness has followed rank {rank} to node {node}"
         standing.readmit(draft, _former_nodes(state, node), reason)
-    elif event.remedy and not state.generation.pause_reason and state.probation is None:
+    elif event.remedy and not state.generation.pause_reason and not state.is_provisional:
         draft.fault(FaultKind.SLOW, event.worker, state.committed_step, note=event.note)
-        draft.set_recovery(remedy=event.remedy)
+        draft.update(Inquiry, remedy=event.remedy)
         pause(draft, f"the training pauses to replace rank {rank}")
 
 
@@ -39,7 +40,7 @@ def _former_nodes(state: JobState, node: str) -> list[str]:
     assert state.plan is not None
     return [
         name
-        for name, finding in state.findings.items()
+        for name, finding in standing.findings(state).items()
         if finding.ground is Ground.SLOW_RANK and finding.rank in state.plan.ranks_on(node)
     ]
 
@@ -48,7 +49,7 @@ def replace_process(draft: DecisionDraft) -> bool:
     """Kill the slow process if it should be replaced, and if other ranks have its state. Return
     whether the job waits for its end. Call this when all ranks have left the generation."""
     case = _case(draft.state)
-    if case is None or draft.state.recovery.remedy is not Remedy.NEW_PROCESS:
+    if case is None or draft.state[Inquiry].remedy is not Remedy.NEW_PROCESS:
         return False
     return bool(trials.climb(draft, case, {Remedy.NEW_PROCESS}))
 
@@ -71,7 +72,7 @@ def _case(state: JobState) -> trials.Case | None:
 def _living_slow_rank(state: JobState) -> Fault | None:
     """Return the fault that needs a remedy. There is none if the job stops, or if a worse fault has
     come in the meantime, for which the job may need its spare or its standby node."""
-    if state.recovery.remedy is None or state.drain is not None:
+    if state[Inquiry].remedy is None or state.drain is not None:
         return None
     fault = root_cause(state.recovery.faults)
     is_slow = fault is not None and fault.kind is FaultKind.SLOW

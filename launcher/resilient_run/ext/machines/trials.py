@@ -13,7 +13,7 @@ remedies for each ground of a finding, and `_WAYS` says what each remedy does.
     EXCHANGE       ranks change places with healthy ranks     old hardware that is idle is excluded
 
 No remedy loses a step. If the finding comes again, its own module draws the conclusion, because
-this depends on the evidence: machines.py for symptoms and faults, slow_remedies.py and
+this depends on the evidence: blame.py for symptoms and faults, slow_remedies.py and
 slow_links.py for slowness, and outages/origin.py for outages. It then climbs the ladder further, or
 acquits the hardware.
 """
@@ -32,10 +32,12 @@ from resilient.protocol.resume_point import newest_step, without_ranks
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.orders import wait_for_killed
 from resilient_run.decisions.members.membership import choose_members
-from resilient_run.decisions.members.next_members import find_state
+from resilient_run.decisions.members.next_members import find_state, next_step
 from resilient_run.decisions.members.standby import standby_nodes
-from resilient_run.decisions.state import JobState, Trial
+from resilient_run.decisions.state import JobState
 from resilient_run.ext.machines import exchange, standing
+from resilient_run.ext.machines.inquiry import Inquiry
+from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials, Trial
 
 LADDERS: Mapping[Ground, tuple[Remedy, ...]] = {
     Ground.SYMPTOM: (Remedy.RENEWAL, Remedy.OTHER_NODE, Remedy.FREE_DEVICE, Remedy.EXCHANGE),
@@ -80,10 +82,16 @@ def suspect(draft: DecisionDraft, case: Case) -> bool:
     return bool(climb(draft, case, {Remedy.OTHER_NODE}))
 
 
+def put_trial(draft: DecisionDraft, trial: Trial) -> None:
+    """Open a trial, or replace the one with its key."""
+    by_key = {known.key: known for known in (*draft.state[OpenTrials].trials, trial)}
+    draft.update(OpenTrials, trials=tuple(by_key[key] for key in sorted(by_key)))
+
+
 def begin(draft: DecisionDraft, trials: Iterable[Trial]) -> None:
     """Open these trials, and make their changes."""
     for trial in trials:
-        draft.put_trial(trial)
+        put_trial(draft, trial)
         _WAYS[trial.remedy].change(draft, trial)
 
 
@@ -92,19 +100,17 @@ def judge(draft: DecisionDraft) -> None:
     state = draft.state
     if state.plan is None:
         return
-    for trial in state.trials:
+    for trial in state[OpenTrials].trials:
         has_left = trial.remedy is not Remedy.OTHER_NODE or not trial.nodes & state.plan.nodes
         if has_left and state.generation.step > trial.finding.step:
             draft.set(errors_seen=draft.state.errors_seen - {trial.finding.symptom})
             _WAYS[trial.remedy].conclude(draft, trial)
-            draft.end_trials([trial])
+            standing.end_trials(draft, [trial])
 
 
 def deciding_step(state: JobState) -> int:
-    """Return the number of steps with which the job has passed all its trials and its outage; 0 if
-    there are none."""
-    steps = [trial.finding.step for trial in state.trials]
-    return max([*steps, state.outage.step if state.outage else -1]) + 1
+    """Return the number of steps with which the job has passed all its trials; 0 without any."""
+    return max((trial.finding.step + 1 for trial in state[OpenTrials].trials), default=0)
 
 
 def ranks_on(state: JobState, nodes: Iterable[str]) -> Ranks:
@@ -146,16 +152,18 @@ def _renew(draft: DecisionDraft, trial: Trial) -> None:
     """Let the next plan start the ranks again. Each worker passes its state on through a file."""
     state = draft.state
     ranks = ranks_on(state, trial.nodes) & state.roster.alive
-    draft.set_recovery(renewed=tuple(state.workers_of(ranks)))
+    draft.update(Inquiry, renewed=tuple(state.workers_of(ranks)))
     draft.do(ev.MoveRanks(f"{in_words(state, trial)}: {trial.finding.evidence}"))
 
 
 def _blame_process(draft: DecisionDraft, trial: Trial) -> None:
     state = draft.state
     assert state.plan is not None
-    is_counted = trial.renewed_nodes.intersection(state.last_counted[:1], state.plan.nodes)
-    if trial.finding.ground is Ground.SYMPTOM and state.exchange is None and is_counted:
-        draft.take_back_fault()
+    is_counted = trial.renewed_nodes.intersection(
+        state[NodeEvidence].last_counted[:1], state.plan.nodes
+    )
+    if trial.finding.ground is Ground.SYMPTOM and state[OpenTrials].exchange is None and is_counted:
+        standing.take_back_fault(draft)
 
 
 # ---------------------------------------------------------------- standby nodes
@@ -171,7 +179,7 @@ def _to_standby_nodes(state: JobState, case: Case) -> Sequence[Trial]:
     if state.doubts_disk:  # the other nodes may well be able to read the checkpoint
         state = replace(state, persisted_step=state.persisted_step or state.doubted_step)
     trials = [Trial.of_suspect(node, case.finding) for node in sorted(case.nodes)]
-    step = standing.next_step(replace(state, trials=(*state.trials, *trials)))
+    step = next_step(state.updated(OpenTrials, trials=(*state[OpenTrials].trials, *trials)))
     newest = find_state(state, choose_members(state)).resume_point
     return trials if step is not None and (newest is None or step >= newest.step) else ()
 
@@ -204,7 +212,7 @@ def _with_healthy_ranks(state: JobState, case: Case) -> Sequence[Trial]:
 
 
 def _name_moves(draft: DecisionDraft, trial: Trial) -> None:
-    """Tell which ranks move. The next plan gives them their new slots (`exchange.swaps`)."""
+    """Tell which ranks move. The next plan gives them their new slots (`Trial.swaps`)."""
     draft.do(ev.MoveRanks(f"{in_words(draft.state, trial)}: {trial.finding.evidence}"))
 
 
@@ -219,7 +227,7 @@ def _blame_idle_sources(draft: DecisionDraft, trial: Trial) -> None:
         standing.exclude_slots(draft, idle, f"{evidence} on a free GPU")
         return
     finding = replace(trial.finding, evidence=f"{evidence} without it")
-    nodes = {slot.node for slot in idle} - plan.nodes - draft.state.records.exclusions.keys()
+    nodes = {slot.node for slot in idle} - plan.nodes - draft.state[NodeEvidence].exclusions.keys()
     for node in sorted(nodes):
         standing.exclude_node(draft, node, finding)
 

@@ -1,43 +1,47 @@
 """The answer to numbers that are wrong, although no process has failed.
 
 **After an anomaly, only checkpoints count.** Each of them was checked when it was made. Nobody
-knows since when the other copies are wrong, so the job gives them all up.
+knows since when the other copies are wrong, so the job gives them all up. It continues or ends
+only with a checkpoint, or with its first state.
 
 The ranks then repeat the steps, and name the wrong step and its ranks if it comes again (see
 ext/nan/call.py). From there on, it is a symptom like any other error. It counts for the record of
-its machine. If it comes twice, machines.py runs it on other hardware. Only if it follows the work,
+its machine. If it comes twice, the job runs it on other hardware. Only if it follows the work,
 or if there is no other hardware, does the user's choice apply: the job ends, or skips the step.
-
-A rank that other devices have outvoted (ext/verify/repetition.py) takes the same way. But if this
-symptom follows its rank, the step was right, and only the comparison was unfair. The job goes on.
 """
 
 from __future__ import annotations
 
-from msgspec.structs import replace
+from functools import partial
+from typing import ClassVar
 
 from resilient.protocol import events as ev
 from resilient.protocol.anomalies import (
-    FirstResult,
-    LostRecords,
-    NextRun,
-    Partners,
     Poison,
-    Rereading,
     Spike,
     WrongStep,
     joined_steps,
 )
-from resilient.protocol.model import FaultKind, Outcome, Phase
+from resilient.protocol.model import Fault, FaultKind, Outcome, Phase, Plan
 from resilient.protocol.ranks import from_spans, full, iterate
+from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.verdict import FaultVerdict
-from resilient_run.decisions.job import completion
 from resilient_run.decisions.job.orders import abort
 from resilient_run.decisions.members.waits import describe_nodes
+from resilient_run.decisions.policy import (
+    RETURNED,
+    Act,
+    BeginAgain,
+    Diagnosis,
+    FaultVerdict,
+    Policy,
+    tell,
+    with_precautions,
+    with_resume_point,
+)
 from resilient_run.decisions.state import JobState
-from resilient_run.ext.machines import blame as machines
-from resilient_run.ext.nan import roll_backs as spikes
+from resilient_run.ext.nan import roll_backs
+from resilient_run.ext.nan.messages import NanHistory
 
 
 def note_anomaly(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
@@ -45,20 +49,16 @@ def note_anomaly(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
     state, anomaly, worker = draft.state, event.error.anomaly, event.worker
     assert state.plan is not None and anomaly is not None
     if isinstance(anomaly, Spike):
-        spikes.note_spike(draft, event, anomaly)
+        roll_backs.note_spike(draft, event, anomaly)
         return
     if any(isinstance(fault.anomaly, Poison | WrongStep) for fault in state.recovery.faults):
         return  # many ranks report the same one
-    precautions = state.precautions.without_check()
     if isinstance(anomaly, Poison):
-        precautions = replace(precautions, watch_until=max(precautions.watch_until, anomaly.step))
+        draft.update(NanHistory, watch_until=max(state[NanHistory].watch_until, anomaly.step))
     else:
-        precautions = replace(
-            precautions, wrong_step=anomaly.step, verifies_at_once=anomaly.is_outvoted
-        )
+        draft.update(NanHistory, wrong_step=anomaly.step)
         if anomaly.ranks and anomaly.ranks[0][0] < state.plan.world_size:
             worker = state.plan.members[anomaly.ranks[0][0]].worker
-    draft.set(precautions=precautions)
     draft.fault(FaultKind.ANOMALY, worker, anomaly.step, error=event.error)
     draft.keep_only_checkpoints()
     if state.phase in (Phase.RUNNING, Phase.RESTORING):
@@ -78,93 +78,122 @@ def _devices_of(state: JobState, wrong: WrongStep) -> str:
     return f" (see {gpu}{describe_nodes({slot.node for slot in slots})})"
 
 
-def note_first_result(draft: DecisionDraft, result: FirstResult) -> None:
-    """End the generation as a pause does, because its ranks want to compute their step again."""
-    state = draft.state
-    if any(its.kind in (FaultKind.ANOMALY, FaultKind.CORRUPTED) for its in state.recovery.faults):
-        return  # the result comes from a wrong state
-    precautions = replace(state.precautions, first_result=result, verifies_at_once=False)
-    draft.set(precautions=replace(precautions, partners=result.partners or precautions.partners))
-    end_without_fault(draft, str(result))
-
-
-def note_rereading(draft: DecisionDraft, rereading: Rereading) -> None:
-    """Let all ranks take the longer way, because a loader may use collectives."""
-    before = draft.state.precautions
-    draft.set(precautions=replace(before, way=max(before.way, rereading.way)))
-    end_without_fault(draft, str(rereading))
-
-
-def note_lost_records(draft: DecisionDraft, lost: LostRecords) -> None:
-    """End the generation, because its resume point lacks the small state of some ranks."""
-    completion.give_up_step(draft, lost)
-    end_without_fault(draft, str(lost))
-
-
-def end_without_fault(draft: DecisionDraft, reason: str) -> None:
-    """End the generation as a pause does, because its ranks have asked for this."""
-    state = draft.state
-    draft.set_generation(pause_reason=state.generation.pause_reason or reason)
-    # A rank on another node may have seen the closed connections before this report has come.
-    faults = (its for its in state.recovery.faults if its.kind is not FaultKind.COLLECTIVE)
-    draft.set_recovery(faults=tuple(faults))
-    if state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(draft, reason)
-
-
-def _review_check(draft: DecisionDraft, verdict: FaultVerdict) -> None:
-    """Handle a stop or a fault in the middle of a check of `--verify-every`."""
-    state, first = draft.state, draft.state.precautions.first_result
-    if first is None or state.plan is None or state.generation.step > first.step:
-        return
-    if verdict.outcome is Outcome.DRAINED and first.is_disputed:
-        draft.keep_only_checkpoints()  # no later start could find out whether the steps are right
-    is_same_run = first == state.plan.resume_point.precautions.first_result
-    if state.root_cause is not None and is_same_run and first.then is not NextRun.LAST:
-        # The inputs of another rank may be the cause, and must not end the job.
-        problem = f"a fault has interrupted the check of step {first.step}"
-        first = replace(first, then=NextRun.LAST, problem=problem)
-        draft.set(precautions=replace(state.precautions, first_result=first))
-
-
-def _is_of_script(state: JobState, verdict: FaultVerdict) -> bool:
-    """Return whether a lasting difference between partners comes from the script.
-
-    Only a move of the outvoted rank takes back the verdict of a majority. Without a majority, all
-    ranks are named. The script is then the likely reason, unless an earlier check has passed.
-    """
-    assert state.plan is not None
-    has_majority = len(verdict.ranks) < state.plan.world_size
-    is_untried = state.precautions.partners is not Partners.AGREED
-    return verdict.has_followed if has_majority else is_untried
-
-
-def review(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
+def skip_if_allowed(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
     """Return the verdict after the choice of the user, if a wrong step would end the job."""
-    _review_check(draft, verdict)
     state, cause = draft.state, draft.state.root_cause
     wrong = None if cause is None else cause.anomaly
     if verdict.outcome is not Outcome.TRAIN_FUNCTION_FAILED or verdict.repeated is None:
         return verdict
-    if isinstance(wrong, WrongStep) and wrong.is_outvoted and _is_of_script(state, verdict):
-        reason = "the difference between the devices belongs to the work"
-        machines.drop_symptom(draft, verdict.repeated, reason)
-        bound = replace(state.precautions, partners=Partners.RANK_BOUND, verifies_at_once=False)
-        draft.set(precautions=bound)
-        return FaultVerdict(draft.state, None, reason)
     if not isinstance(wrong, WrongStep) or wrong.is_finite:
         return verdict
     if wrong.was_skipped:
         return verdict._replace(reason=f"{verdict.reason}. It also came in a skipped step")
     if not state.config.skips_nan:
         return verdict
-    if state.num_skips >= state.config.max_skips:
+    if state[NanHistory].num_skips >= state.config.max_skips:
         limit = f"The job has reached --max-skips {state.config.max_skips}"
         return verdict._replace(reason=f"{verdict.reason}. {limit}")
-    machines.drop_symptom(draft, verdict.repeated, "the job skips the step")
+    tell(draft, news.SymptomAvoided(verdict.repeated, "the job skips the step"))
     effect = ev.SkipSteps(((wrong.step, wrong.step),), str(wrong))
-    skipped = joined_steps(state.precautions.skipped, effect.steps)
-    draft.set(precautions=replace(state.precautions, skipped=skipped))
-    draft.set(num_skips=state.num_skips + 1)
+    skipped = joined_steps(state[NanHistory].skipped, effect.steps)
+    draft.update(NanHistory, skipped=skipped)
+    draft.update(NanHistory, num_skips=state[NanHistory].num_skips + 1)
     draft.do(effect)
     return FaultVerdict(draft.state, None, effect.text)
+
+
+def _symptom_of(anomaly: Poison | WrongStep) -> tuple[str, str, str]:
+    """Return the kind of an anomaly, and the two parts of its reason; see `Diagnosis`."""
+    if isinstance(anomaly, Poison):  # the second time, the ranks have watched the steps before it
+        what = f"the state after {anomaly.step} steps was not finite again"
+        return "poison", what, ", so the cause is in code between the steps"
+    if anomaly.is_outvoted:
+        what = (
+            f"the devices got different gradients for the same batch in step {anomaly.step} again"
+        )
+        return (
+            "outvoted",
+            what,
+            ", so one computes wrongly, or the gradients of the script depend on the rank",
+        )
+    if anomaly.is_finite:
+        what = f"two runs of step {anomaly.step} gave different gradients again"
+        return (
+            "other bits",
+            what,
+            ", so a device computes wrongly, or a kernel is not deterministic",
+        )
+    what = f"the result of step {anomaly.step} was not finite again"
+    return "not finite", what, ", so the cause is in its batch or in the model"
+
+
+class NanPolicy(Policy):
+    """The returns after wrong numbers and on request, and the steps that the job skips."""
+
+    observers: ClassVar = {news.FirstStep: roll_backs.end}
+
+    def obstacle(self, state: JobState) -> str | None:
+        return RETURNED if state[NanHistory].roll_back else None
+
+    def note_finding(self, draft: DecisionDraft, event: ev.WorkerFailed) -> bool:
+        error = event.error
+        if error.empty_pass and roll_backs.note_empty_pass(draft, event, error.empty_pass):
+            return True
+        if error.anomaly is not None:
+            note_anomaly(draft, event)
+        return error.anomaly is not None
+
+    def diagnose(self, state: JobState, fault: Fault) -> Diagnosis | None:
+        anomaly = fault.anomaly
+        if anomaly is None:
+            return None
+        if isinstance(anomaly, Spike):
+            return Diagnosis()
+        assert state.plan is not None
+        began = from_spans(anomaly.ranks) if isinstance(anomaly, WrongStep) else 0
+        ranks = frozenset(iterate(began & full(state.plan.world_size)))
+        kind, what, blame = _symptom_of(anomaly)
+        return Diagnosis(ranks, (fault.step, kind, ""), what, blame)
+
+    def has_requested_end(self, state: JobState) -> bool:
+        """`--max-skips` limits the requests for a roll-back."""
+        return state.root_cause is not None and isinstance(state.root_cause.anomaly, Spike)
+
+    def review(self, draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
+        return roll_backs.review(draft, skip_if_allowed(draft, verdict))
+
+    def prepare_recovery(self, draft: DecisionDraft) -> None:
+        roll_backs.hide_newer_disk(draft)
+
+    def without_resume_point(self, state: JobState) -> Act | BeginAgain | None:
+        if (roll_back := state[NanHistory].roll_back) is None:
+            return None
+        assert state.plan is not None
+        if state.plan.resume_point.step or state.generation.stepped:
+            return Act(partial(roll_backs.give_up, roll_back=roll_back))
+        return BeginAgain()  # a request that is repeated before the first step discards nothing
+
+    def trusts_old_steps(self, state: JobState) -> bool:
+        return bool(roll_backs.requests(state))
+
+    def annotate_plan(self, draft: DecisionDraft, plan: Plan) -> Plan:
+        state, history = draft.state, draft.state[NanHistory]
+        assert state.plan is not None
+        spike = history.roll_back.spike if history.roll_back else None
+        if spike is not None and state.resumed_from:  # more frequent copies would not have helped
+            plan = with_resume_point(plan, setbacks=state.plan.resume_point.setbacks)
+        return with_precautions(
+            plan,
+            watch_until=history.watch_until,
+            wrong_step=history.wrong_step,
+            skipped=joined_steps(history.skipped, state.config.skipped_steps),
+            spike=spike,
+            unreachable_step=history.unreachable_step,
+            is_at_limit=history.num_skips + bool(spike and spike.is_new) >= state.config.max_skips,
+        )
+
+    def may_save(self, state: JobState, step: int) -> bool:
+        """In a roll-back, newer checkpoints may be in the way, and the next start has an older
+        one."""
+        roll_back = state[NanHistory].roll_back
+        return roll_back is None or not roll_back.has_disk

@@ -5,7 +5,7 @@ then on, the checkpoints after its target are hidden, and the usual recovery fin
 one. If there is none, the job gives the roll-back up, and the hidden checkpoints count again.
 
 **The steps count as skipped only when a generation has committed a step after the return.** Rank 0
-has set the newer checkpoints aside by then. `DecisionDraft.count_step` ends the roll-back.
+has set the newer checkpoints aside by then. This step ends the roll-back.
 
 The job also rolls back by itself after an `EmptyPass`, so that the script makes the last step of
 the epoch again. It skips nothing then.
@@ -18,16 +18,24 @@ from functools import reduce
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import EmptyPass, Spike
+from resilient.protocol.anomalies import EmptyPass, Spike, joined_steps
 from resilient.protocol.model import ErrorInfo, FaultKind, Outcome, Phase
 from resilient.protocol.resume_point import alone, choose_copies
+from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.verdict import FaultVerdict
 from resilient_run.decisions.job.orders import abort
-from resilient_run.decisions.state import JobState, RollBack
+from resilient_run.decisions.policy import FaultVerdict, tell
+from resilient_run.decisions.state import GenerationPart, JobState
+from resilient_run.ext.nan.messages import NanHistory, RollBack
 
 _RETURN = "return"
 """The kind of the entries in `errors_seen` that count the returns after an `EmptyPass`."""
+
+
+class HiddenDisk(GenerationPart, frozen=True):
+    """is_hidden: the job has begun a roll-back, because the disk has an unfinished step."""
+
+    is_hidden: bool = False
 
 
 def note_spike(draft: DecisionDraft, event: ev.WorkerFailed, spike: Spike) -> None:
@@ -58,7 +66,7 @@ def note_empty_pass(draft: DecisionDraft, event: ev.WorkerFailed, empty: EmptyPa
 
 def _is_reachable(state: JobState, target: int, oldest_on_disk: int | None) -> bool:
     """Return whether a checkpoint is old enough. The job never gives up all those on disk."""
-    if target <= state.precautions.unreachable_step:
+    if target <= state[NanHistory].unreachable_step:
         return False
     if oldest_on_disk is not None:
         return oldest_on_disk <= target
@@ -67,24 +75,27 @@ def _is_reachable(state: JobState, target: int, oldest_on_disk: int | None) -> b
     return choose_copies([alone(0, older)]) is not None
 
 
+def requests(state: JobState) -> list[Spike]:
+    """Return the requests for a roll-back with which the generation has ended."""
+    return [fault.anomaly for fault in state.recovery.faults if isinstance(fault.anomaly, Spike)]
+
+
 def review(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
     """Begin the roll-back for which ranks have asked, or return a verdict that ends the job."""
-    state, before = draft.state, draft.state.roll_back
-    spikes = [its.anomaly for its in state.recovery.faults if isinstance(its.anomaly, Spike)]
+    state, before = draft.state, draft.state[NanHistory].roll_back
+    spikes = requests(state)
     if not spikes:
         return verdict
     spike = reduce(Spike.joined, spikes)
-    if spike.is_new and state.num_skips >= state.config.max_skips:
+    if spike.is_new and state[NanHistory].num_skips >= state.config.max_skips:
         reason = f"the job has reached --max-skips {state.config.max_skips}, and does not roll back"
         return FaultVerdict(state, Outcome.TRAIN_FUNCTION_FAILED, reason)
     before = before or RollBack(spike, state.resumed_from, bool(state.persisted_step))
-    draft.set(roll_back=replace(before, spike=spike.joined(before.spike)))
-    draft.set(precautions=replace(state.precautions, first_result=None))
+    draft.update(NanHistory, roll_back=replace(before, spike=spike.joined(before.spike)))
     draft.keep_only_checkpoints()
     if state.config.persists:
-        doubted_step = max(state.doubted_step, state.committed_step)
-        draft.set(persisted_step=None, doubted_step=doubted_step)
-        draft.set_recovery(scan_needed=True)
+        draft.doubt_disk(state.committed_step)
+        tell(draft, news.CheckpointsInDoubt())
     return verdict
 
 
@@ -92,10 +103,50 @@ def give_up(draft: DecisionDraft, roll_back: RollBack) -> None:
     """Let the job continue from its newest checkpoint, because none is old enough."""
     state, target = draft.state, roll_back.spike.target
     # The script will ask again when it repeats the step, and the ranks then refuse this themselves.
-    unreachable_step = max(target, state.precautions.unreachable_step)
-    draft.set(precautions=replace(state.precautions, unreachable_step=unreachable_step))
+    unreachable_step = max(target, state[NanHistory].unreachable_step)
+    draft.update(NanHistory, unreachable_step=unreachable_step)
     if any(fault.error and fault.error.checkpoint for fault in state.recovery.faults):
         draft.set(resumed_from=roll_back.resumed_from)  # the ranks have not got the older step
-    draft.set(roll_back=None, wait=None)
-    draft.set_recovery(scan_needed=True, scan_done=False, scan_worker=None, scan_problems=())
+    draft.update(NanHistory, roll_back=None)
+    draft.set(wait=None)
+    tell(draft, news.CheckpointsInDoubt(voids_search=True, voids_failures=True))
     draft.why(f"the rollback is given up: no checkpoint of step {target} or before is left")
+
+
+def hide_newer_disk(draft: DecisionDraft) -> None:
+    """Roll back if the disk has a step that is not complete.
+
+    `job.commit()` may write a checkpoint, although the body of the loop goes on after this call. No
+    rank may have reported this checkpoint, so the job can learn of it at any time of a recovery.
+    """
+    state, generation = draft.state, draft.state.generation
+    step = generation.complete_step
+    if step is None or state[NanHistory].roll_back is not None or state[HiddenDisk].is_hidden:
+        return
+    if state.plan and (state.persisted_step or 0) < state.plan.resume_point.probation_end:
+        return  # the generation has only repeated this step, and has not written it
+    # If the generation has not committed a later step, the checkpoint is not from it.
+    if state.persisted_step == step + 1 <= generation.step:
+        spike = Spike(step + 1, step, (), state[NanHistory].skipped, is_new=False)
+        draft.update(NanHistory, roll_back=RollBack(spike, state.resumed_from, has_disk=True))
+        draft.update(HiddenDisk, is_hidden=True)
+        draft.doubt_disk(state.committed_step)
+        tell(draft, news.CheckpointsInDoubt())
+
+
+def end(draft: DecisionDraft, first: news.FirstStep) -> None:
+    """Record the skipped steps of the roll-back with which this generation has begun. If its step
+    is only assumed, the ranks ask again if the roll-back is not complete."""
+    history, plan = draft.state[NanHistory], draft.state.plan
+    if history.roll_back is None or plan is None:
+        return
+    spike = history.roll_back.spike
+    if spike != plan.resume_point.precautions.spike:
+        return
+    skipped = joined_steps(history.skipped, spike.steps, spike.earlier)
+    num_skips = history.num_skips + spike.is_new
+    draft.update(NanHistory, skipped=skipped, roll_back=None, num_skips=num_skips)
+    if spike.is_new:  # it may have come while the job repeated later steps
+        draft.set(repeated_step=0)
+    if spike.steps:
+        draft.do(ev.SkipSteps(spike.steps, f"it has rolled back from step {spike.step}"))

@@ -33,10 +33,13 @@ from resilient.protocol.model import (
 )
 from resilient.protocol.ranks import Ranks
 from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.job.orders import launch
 from resilient_run.decisions.members.waits import describe_nodes
-from resilient_run.decisions.state import JobState, Outage, Trial
+from resilient_run.decisions.state import JobState
 from resilient_run.ext.machines import exchange, standing, trials
+from resilient_run.ext.machines.messages import OpenTrials, Trial
 from resilient_run.ext.machines.trials import Case
+from resilient_run.ext.outages.messages import Outage, OutageState
 
 PATIENCE_S, PATIENCE_OF_ALL_S = 5.0, 60.0
 """The time before the first trial, if only some nodes fail, and if all do."""
@@ -97,22 +100,22 @@ def end(draft: DecisionDraft) -> None:
 
 def interrupt(draft: DecisionDraft) -> None:
     """Give up the comparison, because another fault has ended its attempt."""
-    if draft.state.outage is not None:
+    if draft.state[OutageState].outage is not None:
         _set(draft, proven=frozenset())
         _drop_exchange(draft)
 
 
 def _drop_exchange(draft: DecisionDraft) -> None:
-    draft.end_trials([_exchange(draft.state)])
+    standing.end_trials(draft, [_exchange(draft.state)])
 
 
 def _note_failure(draft: DecisionDraft, nodes: frozenset[str]) -> None:
     """Drop the proof, and keep the findings open for as long as the outage lasts."""
     _set(draft, nodes=nodes, proven=frozenset())
     state, step = draft.state, _outage(draft.state).step
-    for trial in [_exchange(state), *map(state.suspects.get, _suspects(state))]:
+    for trial in [_exchange(state), *map(state[OpenTrials].suspects.get, _suspects(state))]:
         if trial is not None:
-            draft.put_trial(replace(trial, finding=replace(trial.finding, step=step)))
+            trials.put_trial(draft, replace(trial, finding=replace(trial.finding, step=step)))
 
 
 # ---------------------------------------------------------------- new processes
@@ -124,7 +127,7 @@ def _renew(draft: DecisionDraft, nodes: frozenset[str]) -> bool:
     state, outage = draft.state, _outage(draft.state)
     if state.can_have_spares and not outage.scouts:
         for node in sorted(nodes):
-            draft.launch(None, node)
+            launch(draft, None, node)
         _set(draft, scouts=tuple(sorted(draft.state.unranked.keys() - state.unranked.keys())))
         return False
     scouts = {scout.node: known.status for scout in outage.scouts if (known := state.worker(scout))}
@@ -230,12 +233,12 @@ def _has_service(state: JobState) -> bool:
 
 
 def _suspects(state: JobState) -> frozenset[str]:
-    suspects = state.suspects.items()
+    suspects = state[OpenTrials].suspects.items()
     return frozenset(node for node, trial in suspects if trial.finding.ground is Ground.OUTAGE)
 
 
 def _exchange(state: JobState) -> Trial | None:
-    trial = state.exchange
+    trial = state[OpenTrials].exchange
     return trial if trial is not None and trial.finding.ground is Ground.OUTAGE else None
 
 
@@ -246,16 +249,18 @@ def _finding(state: JobState) -> Finding:
 
 
 def _proof(state: JobState) -> Finding:
-    assert state.exchange is not None
-    finding, moved = _finding(state), exchange.in_words(state.exchange)
+    last = state[OpenTrials].exchange
+    assert last is not None
+    finding, moved = _finding(state), exchange.in_words(last)
     evidence = f"{finding.evidence}. The error stayed with this node when the job moved {moved}"
     return replace(finding, evidence=evidence)
 
 
 def _outage(state: JobState) -> Outage:
-    assert state.outage is not None
-    return state.outage
+    outage = state[OutageState].outage
+    assert outage is not None
+    return outage
 
 
 def _set(draft: DecisionDraft, **changes: Any) -> None:
-    draft.set(outage=replace(_outage(draft.state), **changes))
+    draft.update(OutageState, outage=replace(_outage(draft.state), **changes))

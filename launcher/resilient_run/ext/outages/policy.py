@@ -12,15 +12,27 @@ last plan. origin.py finds out whether an old process or one machine only looks 
 
 from __future__ import annotations
 
+from functools import partial
 from math import inf
+from typing import ClassVar
 
 from msgspec.structs import replace
 
-from resilient.protocol.model import ErrorInfo, Fault, Outcome, Phase, Wait, WaitKind
+from resilient.protocol import events as ev
+from resilient.protocol.model import ErrorInfo, Fault, Outcome, Phase, Plan, Wait, WaitKind
 from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.faults.verdict import explained_cause
+from resilient_run.decisions.job.ending import end
 from resilient_run.decisions.job.orders import staff
-from resilient_run.decisions.state import Ending, JobState, Outage
+from resilient_run.decisions.policy import Act, FaultVerdict, Policy, with_resume_point
+from resilient_run.decisions.state import (
+    GenerationPart,
+    JobState,
+    RecoveryPart,
+    WorkerState,
+)
 from resilient_run.ext.outages import origin
+from resilient_run.ext.outages.messages import Outage, OutageState
 
 FIRST_BACK_OFF_S, MAX_BACK_OFF_S = 1.0, 30.0
 
@@ -34,6 +46,25 @@ _STARTING_WORKERS = (
 """The waits in which a dead worker would be started again at once."""
 
 
+class BackOff(RecoveryPart, frozen=True):
+    """failed_s, back_off_s: when the last attempt has failed in an outage, and its back-off."""
+
+    failed_s: float | None = None
+    back_off_s: float = 0.0
+
+
+class FailedStarts(GenerationPart, frozen=True):
+    """The workers without a rank that an outage has ended while the job trains.
+
+    Attributes:
+        num_failed_starts: how often this has happened.
+        staff_s: when they are started again.
+    """
+
+    num_failed_starts: int = 0
+    staff_s: float = inf
+
+
 # ---------------------------------------------------------------- failed attempts
 
 
@@ -44,7 +75,7 @@ def note_failed_generation(draft: DecisionDraft, cause: Fault) -> None:
     if _is_time_over(draft.state):
         origin.conclude(draft)
     elif origin.after_generation(draft, cause):
-        draft.set_recovery(back_off_s=FIRST_BACK_OFF_S)
+        draft.update(BackOff, back_off_s=FIRST_BACK_OFF_S)
 
 
 def note_failed_start(draft: DecisionDraft, node: str, error: ErrorInfo) -> None:
@@ -52,25 +83,34 @@ def note_failed_start(draft: DecisionDraft, node: str, error: ErrorInfo) -> None
     state = draft.state
     if state.waits_for(*_STARTING_WORKERS):
         note_failed_node(draft, node, _in_words(error))
-    elif state.phase is Phase.RUNNING and state.generation.staff_s == inf:
+    elif state.phase is Phase.RUNNING and state[FailedStarts].staff_s == inf:
         # The job trains, so it has no reason to give up, and little reason to hurry.
-        number = state.generation.num_failed_starts + 1
+        number = state[FailedStarts].num_failed_starts + 1
         back_off_s = _back_off_s(number, max(state.config.outage_timeout_s, MAX_BACK_OFF_S))
-        draft.set_generation(num_failed_starts=number, staff_s=draft.now_s + back_off_s)
+        draft.update(FailedStarts, num_failed_starts=number, staff_s=draft.now_s + back_off_s)
 
 
-def note_failed_probation(draft: DecisionDraft, error: ErrorInfo) -> None:
-    """Let the old code find out whether there is an outage. New code must not end the job, so its
-    failure is no attempt."""
-    if draft.state.outage is None:
-        draft.set(outage=Outage(_in_words(error), draft.state.committed_step))
+def _note_provisional(draft: DecisionDraft) -> None:
+    """Let the next generation find out whether there is an outage. A provisional one must not end
+    the job, so its failure is no attempt."""
+    state, generation = draft.state, draft.state.generation
+    if (
+        state[OutageState].outage
+        or state.drain
+        or generation.is_rejected
+        or not generation.is_step_known
+    ):
+        return
+    cause = explained_cause(state)
+    if cause is not None and cause.error is not None and cause.is_outage:
+        draft.update(OutageState, outage=Outage(_in_words(cause.error), state.committed_step))
 
 
 def note_failed_node(draft: DecisionDraft, node: str, text: str) -> None:
     """Begin a back-off, because this node could not do its part for the next plan."""
     _count_failure(draft, text)
     if not _is_time_over(draft.state) and origin.after_node(draft, node):
-        draft.set_recovery(back_off_s=FIRST_BACK_OFF_S)
+        draft.update(BackOff, back_off_s=FIRST_BACK_OFF_S)
 
 
 def _count_failure(draft: DecisionDraft, text: str) -> None:
@@ -80,8 +120,12 @@ def _count_failure(draft: DecisionDraft, text: str) -> None:
     outage = replace(last, text=text, step=step, num_failures=last.num_failures + 1)
     left_s = max(state.config.outage_timeout_s - outage.waited_s, FIRST_BACK_OFF_S)
     back_off_s = _back_off_s(outage.num_failures, min(left_s, MAX_BACK_OFF_S))
-    draft.set(outage=outage)
-    draft.set_recovery(failed_s=draft.now_s, back_off_s=back_off_s)
+    draft.update(OutageState, outage=outage)
+    draft.update(BackOff, failed_s=draft.now_s, back_off_s=back_off_s)
+    # The replacements must not get their whole time anew, although each back-off ends their wait.
+    faults = state.recovery.faults
+    waited_s = draft.now_s - faults[0].seen_s if faults else 0.0
+    draft.set_recovery(are_workers_late=waited_s >= state.config.rendezvous_timeout_s)
     if not _is_time_over(draft.state):
         draft.why(f"attempt {outage.num_failures} has failed in an outage")
 
@@ -101,42 +145,36 @@ def _in_words(error: ErrorInfo) -> str:
 def with_time(state: JobState, now_s: float) -> Outage | None:
     """Return the outage, with the time since the last failure or plan. A generation with steps has
     not stood still, so its time does not count."""
-    since_s = state.recovery.failed_s
-    if state.outage is None or (since_s is None and state.generation.stepped):
-        return state.outage
+    outage, since_s = state[OutageState].outage, state[BackOff].failed_s
+    if outage is None or (since_s is None and state.generation.stepped):
+        return outage
     since_s = state.generation.began_s if since_s is None else since_s
-    return replace(state.outage, waited_s=state.outage.waited_s + now_s - since_s)
+    return replace(outage, waited_s=outage.waited_s + now_s - since_s)
 
 
 def _is_time_over(state: JobState) -> bool:
-    return state.outage is not None and state.outage.waited_s >= state.config.outage_timeout_s
+    outage = state[OutageState].outage
+    return outage is not None and outage.waited_s >= state.config.outage_timeout_s
 
 
-def before_attempt(state: JobState, now_s: float) -> Wait | Ending | None:
+def before_attempt(state: JobState, now_s: float) -> Wait | Act | None:
     """Return the back-off, or the end of the job. Return None if the job may try to continue."""
-    outage, recovery = state.outage, state.recovery
-    if outage is None or recovery.failed_s is None:
+    outage, back_off = state[OutageState].outage, state[BackOff]
+    if outage is None or back_off.failed_s is None:
         return None
     if _is_time_over(state):
-        return Ending(
-            Outcome.OUTAGE,
+        reason = (
             f"an outage has lasted for {outage.waited_s:.0f} s, in which {outage.num_failures} "
-            f"attempts have failed ({outage.text})",
+            f"attempts have failed ({outage.text})"
         )
+        # The outage may hit the last write, too, so the job gives it much time.
+        give_up = partial(end, outcome=Outcome.OUTAGE, reason=reason, has_time=True)
+        return Act(give_up, asks_again=False)
     # A node that leaves has little time, and needs a generation to hand its state over.
     is_urgent = state.records.asked - state.records.released - state.records.drained
-    until_s = recovery.failed_s + min(recovery.back_off_s, FIRST_BACK_OFF_S if is_urgent else inf)
+    until_s = back_off.failed_s + min(back_off.back_off_s, FIRST_BACK_OFF_S if is_urgent else inf)
     text = f"the next attempt in an outage ({outage.text})"
     return Wait(WaitKind.OUTAGE, text, until_s) if now_s < until_s else None
-
-
-def has_waited_for_workers(state: JobState) -> bool:
-    """Return whether replacements have had their time, although each back-off ends their wait."""
-    if state.outage is None or state.recovery.failed_s is None:
-        return False
-    faults = state.recovery.faults
-    waited_s = state.recovery.failed_s - faults[0].seen_s if faults else 0.0
-    return waited_s >= state.config.rendezvous_timeout_s
 
 
 # ---------------------------------------------------------------- while the job trains
@@ -144,22 +182,22 @@ def has_waited_for_workers(state: JobState) -> bool:
 
 def end_if_passed(draft: DecisionDraft) -> None:
     """End the outage if the job has passed its step."""
-    state = draft.state
-    is_passed = state.outage is not None and state.generation.step > state.outage.step
-    if is_passed and state.recovery.failed_s is None:
+    state, outage = draft.state, draft.state[OutageState].outage
+    is_passed = outage is not None and state.generation.step > outage.step
+    if is_passed and state[BackOff].failed_s is None:
         origin.end(draft)
-        draft.set(outage=None)
+        draft.update(OutageState, outage=None)
         draft.why("the outage is over")
 
 
 def restart_workers(draft: DecisionDraft) -> None:
     """Start the workers without a rank that an outage has ended, or wait for this time."""
     state = draft.state
-    due_s = state.generation.staff_s
+    due_s = state[FailedStarts].staff_s
     if state.phase is not Phase.RUNNING or due_s == inf:
         return
     if draft.now_s >= due_s:
-        draft.set_generation(staff_s=inf)
+        draft.update(FailedStarts, staff_s=inf)
         staff(draft)
     elif state.wait is None or (state.waits_for(WaitKind.NEXT_TEST) and _ends_after(state, due_s)):
         draft.set(wait=Wait(WaitKind.NEXT_START, "the next start of workers without a rank", due_s))
@@ -167,3 +205,73 @@ def restart_workers(draft: DecisionDraft) -> None:
 
 def _ends_after(state: JobState, time_s: float) -> bool:
     return state.deadline_s is None or state.deadline_s > time_s
+
+
+class OutagesPolicy(Policy):
+    """The back-offs in an outage."""
+
+    waits: ClassVar = {
+        Phase.FORMING: {WaitKind.OUTAGE},
+        Phase.RUNNING: {WaitKind.NEXT_START},
+        Phase.COLLECTING: {WaitKind.OUTAGE},
+    }
+
+    def after_event(self, draft: DecisionDraft) -> None:
+        end_if_passed(draft)
+
+    def after_transitions(self, draft: DecisionDraft) -> None:
+        restart_workers(draft)
+
+    def excuse_exit(self, draft: DecisionDraft, event: ev.WorkerExited, known: WorkerState) -> bool:
+        if event.error is None or not event.error.is_outage:
+            return False
+        if known.slot is not None or draft.state.phase is Phase.RUNNING:
+            note_failed_start(draft, event.worker.node, event.error)
+        return True
+
+    def obstacle(self, state: JobState) -> str | None:
+        if state[OutageState].outage is None:
+            return None
+        return (
+            "the old code has got past an outage, which resilient status shows. If only the new "
+            "code can do so, stop the job, and start it anew"
+        )
+
+    def compares_ranks(self, state: JobState) -> bool:
+        return state[OutageState].outage is not None and any(
+            map(self.excuses, state.recovery.faults)
+        )
+
+    def excuses(self, fault: Fault) -> bool:
+        return fault.is_outage
+
+    def before_verdict(self, draft: DecisionDraft) -> bool:
+        if draft.state.is_provisional:
+            _note_provisional(draft)
+        return False
+
+    def judge(self, state: JobState) -> FaultVerdict | None:
+        is_outage = state.root_cause is not None and state.root_cause.is_outage
+        return FaultVerdict(state, None, "trying again after an outage") if is_outage else None
+
+    def review(self, draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
+        cause = draft.state.root_cause
+        if verdict.outcome is None and cause is not None and cause.is_outage:
+            note_failed_generation(draft, cause)
+            return verdict._replace(reason="", is_final=True)
+        origin.interrupt(draft)
+        return verdict
+
+    def retry_later(self, draft: DecisionDraft, node: str, problem: str) -> bool:
+        note_failed_node(draft, node, problem)
+        return True
+
+    def delay_attempt(self, state: JobState, now_s: float) -> Wait | Act | None:
+        return before_attempt(state, now_s)
+
+    def annotate_plan(self, draft: DecisionDraft, plan: Plan) -> Plan:
+        if (outage := with_time(draft.state, draft.now_s)) is None:
+            return plan
+        draft.update(OutageState, outage=outage)
+        report_step = max(plan.resume_point.report_step, outage.step + 1)
+        return with_resume_point(plan, report_step=report_step)

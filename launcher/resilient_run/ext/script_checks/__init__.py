@@ -1,3 +1,19 @@
 """Refuses a script that a recovery could not repeat, and verifies doubtful recoveries.
-Begin to read at __init__.py.
+Begin to read at policy.py.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from resilient.protocol.model import Config
+    from resilient_run.decisions.policy import Policy
+
+REQUIRES = ("nan",)
+
+
+def create_policy(config: Config) -> Policy:
+    from resilient_run.ext.script_checks.policy import ScriptChecksPolicy
+
+    return ScriptChecksPolicy()

@@ -7,8 +7,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from resilient.protocol.model import Config
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
+    from resilient_run.decisions.policy import Policy
     from resilient_run.options import Options
 
 
@@ -16,3 +18,9 @@ def agent_service(options: Options, agent: AgentContext) -> AgentService:
     from resilient_run.ext.trainings.agent import TrainingService
 
     return TrainingService(options, agent)
+
+
+def create_policy(config: Config) -> Policy:
+    from resilient_run.ext.trainings.policy import TrainingsPolicy
+
+    return TrainingsPolicy()

@@ -13,12 +13,31 @@ Each training is a job; see resilient/ext/trainings/. There are three ways to an
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from typing import ClassVar
+
+from msgspec.structs import replace
+
 from resilient.protocol import events as ev
-from resilient.protocol.model import Fault, Outcome, Phase, Plan, Training
+from resilient.protocol.model import Outcome, Phase, Plan, Training, Worker
+from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.ending import end
 from resilient_run.decisions.job.orders import abort
-from resilient_run.decisions.state import JobState
+from resilient_run.decisions.policy import Handling, Policy
+from resilient_run.decisions.state import JobState, TermPart
+
+
+class Sequel(TermPart, frozen=True):
+    """What the leader knows about other trainings.
+
+    Attributes:
+        behind: the workers that lack the result of an earlier training.
+        next_training: the job that follows this one, as far as this is decided.
+    """
+
+    behind: Mapping[Worker, ev.TrainingAsked] = {}
+    next_training: Training | None = None
 
 
 def handle_request(draft: DecisionDraft, event: ev.TrainingAsked) -> None:
@@ -27,22 +46,23 @@ def handle_request(draft: DecisionDraft, event: ev.TrainingAsked) -> None:
         return
     has_rank = draft.member(event.worker) is not None
     if event.number < state.config.training.number:
-        draft.set(behind={**state.behind, event.worker: event})
+        draft.update(Sequel, behind={**state[Sequel].behind, event.worker: event})
         if has_rank and state.phase is Phase.RESTORING:
             abort(draft, f"a new process lacks the result of training {event.number}")
     elif has_rank and state.phase is Phase.CLOSED and plan is not None:
         draft.drop([event.worker])
-        if state.next_training is None:
+        if state[Sequel].next_training is None:
             num_returns = 0 if state.has_trained else state.config.training.num_returns
             nodes = tuple(node for node in plan.nodes if node in state.nodes)
-            draft.set(next_training=Training(event.number, nodes, num_returns))
+            draft.update(Sequel, next_training=Training(event.number, nodes, num_returns))
             draft.why(f"the script goes on with training {event.number}")
 
 
 def asked_in(state: JobState, plan: Plan) -> ev.TrainingAsked | None:
     """Return the request of the member of this plan that is furthest behind, if one is."""
-    asked = (its for worker, its in state.behind.items() if plan.rank_of(worker) is not None)
-    return min(asked, key=lambda its: its.number, default=None)
+    behind = state[Sequel].behind
+    asked = (behind[worker] for worker in behind if plan.rank_of(worker) is not None)
+    return min(asked, key=lambda request: request.number, default=None)
 
 
 def go_back(draft: DecisionDraft, asked: ev.TrainingAsked) -> None:
@@ -56,17 +76,61 @@ def go_back(draft: DecisionDraft, asked: ev.TrainingAsked) -> None:
         times = f"{num_returns - 1} new starts of the script have brought no step"
         end(draft, Outcome.UNRECOVERABLE, f"{reason}, and {times}")
     else:
-        draft.set(next_training=Training(asked.number, num_returns=num_returns))
-        end(draft, Outcome.DRAINED, reason)
+        draft.update(Sequel, next_training=Training(asked.number, num_returns=num_returns))
+        end(draft, Outcome.DRAINED, reason, has_time=True)
 
 
-def repeat_the_rest(draft: DecisionDraft, cause: Fault) -> None:
+def repeat_the_rest(draft: DecisionDraft, failed: news.ScriptFailed) -> None:
     """Let the script start again after a failure that has followed its training, if the result is
     on disk. As under torchrun, `--max-restarts` limits this. A signal or a hang gets one attempt in
     any case, because it is seldom the fault of the script."""
     state, config = draft.state, draft.state.config
+    cause = failed.cause
     number = 1 + (0 if state.has_trained else config.training.num_returns)
     limit = max(config.max_restarts, cause.status is not None and cause.status < 0)
     if state.outcome is Outcome.DONE and state.managed and config.persists and number <= limit:
-        draft.set(next_training=Training(config.training.number, num_returns=number))
+        draft.update(Sequel, next_training=Training(config.training.number, num_returns=number))
         draft.set_ending(reason=f"rank {cause.rank} has failed after the training")
+
+
+def _why_unfinished(state: JobState) -> str:
+    """Return why a script that ends with this job has not succeeded, or ""."""
+    training = state.config.training
+    if training.unfinished <= (training.number if state.managed else 0):
+        return ""
+    return (
+        f"the script has ended without training {training.unfinished}, which had begun, so a call "
+        "may have got the result of another one. Make the same calls in each start, or choose "
+        "another --checkpoint-dir"
+    )
+
+
+class TrainingsPolicy(Policy):
+    """The choice of the job that follows this one."""
+
+    events: ClassVar = {ev.TrainingAsked: Handling(handle_request)}
+    observers: ClassVar = {news.ScriptFailed: repeat_the_rest}
+
+    def expected_nodes(self, state: JobState) -> Sequence[str]:
+        return state.config.training.nodes
+
+    def before_plan(self, draft: DecisionDraft, plan: Plan) -> bool:
+        if asked := asked_in(draft.state, plan):
+            go_back(draft, asked)
+        return asked is not None
+
+    def annotate_finish(self, state: JobState, finish: ev.Finish) -> ev.Finish:
+        following, ending = state[Sequel].next_training, state.ending
+        assert ending is not None
+        if following is None or following.number <= state.config.training.number:
+            if finish.outcome is Outcome.DONE and (why := _why_unfinished(state)):
+                finish = replace(finish, outcome=Outcome.UNRECOVERABLE, reason=why)
+            return finish if state.drain else replace(finish, next_training=following)
+        # The scripts belong to the next job by now, so the loss of their nodes does not end this one.
+        finish = replace(finish, outcome=ending.outcome, reason=ending.reason)
+        if ending.outcome is not Outcome.DONE:
+            return finish
+        if state.drain is None:
+            return replace(finish, next_training=following)
+        reason = f"{state.drain.reason} between two trainings"
+        return replace(finish, outcome=Outcome.DRAINED, reason=reason)

@@ -7,10 +7,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from resilient.protocol.model import Config
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
     from resilient_run.decisions.cluster.node_policy import NodePolicy
     from resilient_run.decisions.cluster.node_state import NodeConfig
+    from resilient_run.decisions.policy import Policy
     from resilient_run.options import Options
 
 
@@ -24,3 +26,9 @@ def create_node_policy(config: NodeConfig) -> NodePolicy:
     from resilient_run.ext.updates.node_policy import CodePolicy
 
     return CodePolicy()
+
+
+def create_policy(config: Config) -> Policy:
+    from resilient_run.ext.updates.policy import UpdatesPolicy
+
+    return UpdatesPolicy()

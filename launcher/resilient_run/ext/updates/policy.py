@@ -16,6 +16,9 @@ generations follow:
 small state (`RankContext.withholds`). So a return has nothing to clean up. The job kills these
 ranks, and the usual recovery finds the state of the update.
 
+**The job keeps no step of new code that has not passed its probation.** For the coordinator, this
+generation is *provisional*.
+
 **The probation is passed when a rank has committed its last step,** or when all ranks have
 finished. Each rank scans its state and waits for all others before this commit. So if one rank has
 left earlier, no checkpoint of the new code exists or will appear.
@@ -32,13 +35,17 @@ both read it there, so they cannot disagree about the result.
 
 from __future__ import annotations
 
-from typing import Any
+from collections import Counter
+from collections.abc import Mapping
+from functools import reduce
+from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
     SIGKILL_STATUS,
+    Config,
     Fault,
     FaultKind,
     Harm,
@@ -52,12 +59,21 @@ from resilient.protocol.model import (
     WaitKind,
 )
 from resilient.protocol.resume_point import alone, choose_copies
+from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.verdict import explain, outage_among, root_cause
+from resilient_run.decisions.faults.verdict import explained_cause, is_excused, root_cause
 from resilient_run.decisions.job.ending import has_finished
+from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.job.orders import abort, pause, staff, wait_for_killed
-from resilient_run.decisions.state import JobState
-from resilient_run.ext.outages import policy as back_off
+from resilient_run.decisions.policy import (
+    Handling,
+    Policy,
+    first_answer,
+    policies,
+    with_resume_point,
+)
+from resilient_run.decisions.state import GenerationPart, JobState, TermPart
+from resilient_run.ext.updates.messages import CodeHistory
 
 MAX_ATTEMPTS = 3
 """The largest number of attempts of one update. An update can also cause a SIGKILL, for example
@@ -70,16 +86,90 @@ OTHER_CODE = "the job continues with other code"
 NOT_KEPT = "no memory checkpoint could keep the state for a return. Stop the job, and start it anew"
 
 
+class CodeChoice(TermPart, frozen=True):
+    """What the leader knows about the code of its next plan.
+
+    Attributes:
+        first_code: the code version that each node has taken, until the job has chosen one.
+        change: the revision of the update that is announced after this plan.
+    """
+
+    first_code: Mapping[str, str] = {}
+    change: Update | None = None
+
+
+class FreeSize(GenerationPart, frozen=True):
+    """config: the options before the `SizeFixed` of this generation, if it has had one."""
+
+    config: Config | None = None
+
+
+# ---------------------------------------------------------------- the first code version
+
+
+def _note_code(draft: DecisionDraft, event: ev.NodeJoined | ev.WorkerReady) -> None:
+    """Note the code version that a node has taken, unless the job has chosen one."""
+    node = event.node if isinstance(event, ev.NodeJoined) else event.worker.node
+    if event.code and not draft.state[CodeHistory].code:
+        draft.put_entry(CodeChoice, "first_code", node, event.code)
+
+
+def _chosen_code(state: JobState, plan: Plan) -> str:
+    """Return the job's code version. The first one is that of most nodes, so that a single odd node
+    cannot keep all others out. In a tie, the lowest rank decides."""
+    if code := state[CodeHistory].code:
+        return code
+    first_code = state[CodeChoice].first_code
+    digests = [first_code[node] for node in plan.nodes if node in first_code]
+    return max(digests, key=Counter(first_code.values()).__getitem__, default="")
+
+
 # ---------------------------------------------------------------- the record
+
+
+def probation_of(state: JobState) -> Probation | None:
+    """Return the probation of the plan, unless its code has passed it."""
+    plan = state.plan
+    if plan is None or plan.resume_point.probation is None or plan.code == state[CodeHistory].code:
+        return None
+    return plan.resume_point.probation
+
+
+def _with_standing(state: JobState) -> JobState:
+    """Return the state in which the generation is provisional exactly if it is on probation."""
+    probation = probation_of(state)
+    generation = replace(
+        state.generation,
+        provisional_until=probation.end_step if probation else 0,
+        is_rejected=probation is not None and _is_in(state, UpdateStage.FAILED),
+    )
+    return replace(state, generation=generation)
+
+
+def _newest(state: JobState) -> Update:
+    update = state[CodeHistory].newest
+    assert update is not None
+    return update
+
+
+def _revision(state: JobState) -> int:
+    update = state[CodeHistory].newest
+    return 0 if update is None else update.revision
+
+
+def _inherit(draft: DecisionDraft, inputs: FailoverInputs) -> None:
+    draft.state = reduce(adopt, inputs.announced, _with_standing(draft.state))
 
 
 def adopt(state: JobState, update: Update) -> JobState:
     """Return the state after this change of an update, unless the state has a newer one."""
-    if state.update is not None and state.update.revision >= update.revision:
+    if _revision(state) >= update.revision:
         return state
     if update.stage is UpdateStage.DONE and update.step:
-        state = replace(state, code=update.code, updated_step=update.step)
-    return replace(state, update=update, obtained={} if update.is_over else state.obtained)
+        state = state.updated(CodeHistory, code=update.code, updated_step=update.step)
+    if update.is_over:
+        state = state.updated(CodeHistory, obtained={})
+    return _with_standing(state.updated(CodeHistory, newest=update))
 
 
 def announce(draft: DecisionDraft, update: Update) -> None:
@@ -89,9 +179,9 @@ def announce(draft: DecisionDraft, update: Update) -> None:
 
 def _moved(state: JobState, stage: UpdateStage, **changes: Any) -> Update:
     """Return the next revision of the update."""
-    assert state.update is not None
+    update = _newest(state)
     changes.setdefault("obstacle", "")
-    return replace(state.update, stage=stage, revision=state.update.revision + 1, **changes)
+    return replace(update, stage=stage, revision=update.revision + 1, **changes)
 
 
 def _fail(draft: DecisionDraft, problem: str, cause: Fault | None = None) -> None:
@@ -99,7 +189,8 @@ def _fail(draft: DecisionDraft, problem: str, cause: Fault | None = None) -> Non
 
 
 def _is_in(state: JobState, *stages: UpdateStage) -> bool:
-    return state.update is not None and state.update.stage in stages
+    update = state[CodeHistory].newest
+    return update is not None and update.stage in stages
 
 
 # ---------------------------------------------------------------- before the switch
@@ -112,29 +203,29 @@ def handle_request(draft: DecisionDraft, event: ev.UpdateRequested) -> None:
     twice changes nothing, and the node can tell from the announcements that it has not counted.
     """
     state, update = draft.state, event.update
-    is_busy = _is_in(state, UpdateStage.SWITCHING) or state.probation is not None
-    if is_busy or update.revision != (state.update.revision if state.update else 0):
+    is_busy = _is_in(state, UpdateStage.SWITCHING) or state.is_provisional
+    if is_busy or update.revision != _revision(state):
         return
     if _is_in(state, UpdateStage.SPREADING, UpdateStage.READY):
         _fail(draft, "a later resilient update has replaced it")
-    revision = 1 + (draft.state.update.revision if draft.state.update else 0)
-    stage = UpdateStage.DONE if update.code == state.code else UpdateStage.SPREADING
+    revision = 1 + _revision(draft.state)
+    stage = UpdateStage.DONE if update.code == state[CodeHistory].code else UpdateStage.SPREADING
     announce(draft, replace(update, stage=stage, revision=revision))
 
 
 def note_obtained(draft: DecisionDraft, event: ev.CodeObtained) -> None:
     """Note whether a node has the new code. This matters only when the node has ranks."""
-    state, update = draft.state, draft.state.update
+    state, update = draft.state, draft.state[CodeHistory].newest
     if update is not None and not update.is_over and update.token == event.token:
         answer = update.token, state.incarnations.get(event.node, 0), event.problem
-        draft.own("obtained")[event.node] = answer
+        draft.put_entry(CodeHistory, "obtained", event.node, answer)
 
 
 def _problem_of(state: JobState, node: str) -> str | None:
     """Return why a node cannot get the new code: "" if it has the code, None before its answer."""
-    assert state.update is not None
-    answer = state.obtained.get(node)
-    is_current = answer and answer[:2] == (state.update.token, state.incarnations.get(node, 0))
+    update = _newest(state)
+    answer = state[CodeHistory].obtained.get(node)
+    is_current = answer and answer[:2] == (update.token, state.incarnations.get(node, 0))
     return answer[2] if answer and is_current else None
 
 
@@ -147,15 +238,8 @@ def _obstacle(state: JobState, plan: Plan) -> str:
 
     If new code passed the step of a fault during a comparison, a machine would get the blame.
     """
-    if state.outage is not None:
-        return (
-            "the old code has got past an outage, which resilient status shows. If only the new "
-            "code can do so, stop the job, and start it anew"
-        )
-    if steps := [trial.finding.step for trial in state.trials]:
-        return f"step {max(steps)} has shown whether a machine or a process is to blame for a fault"
-    if state.roll_back or state.mismatch or state.precautions.recomputation:
-        return "the job has returned to an earlier step, and trains again"
+    if obstacle := first_answer(policy.obstacle(state) for policy in policies(state)):
+        return obstacle
     if state.records.asked & plan.nodes or any(map(plan.has_slot, state.excluded)):
         return "a node has handed over its ranks"
     return "" if _have_all_obtained(state, plan) else "all nodes with ranks have this code"
@@ -166,13 +250,13 @@ def _obstacle(state: JobState, plan: Plan) -> str:
 
 def advance(draft: DecisionDraft) -> None:
     """Move the update on, and end the generation if necessary. Call this before a transition."""
-    state = draft.state
-    if state.plan is None or state.update is None or state.outcome is not None:
+    state, update = draft.state, draft.state[CodeHistory].newest
+    if update is None or state.plan is None or state.outcome is not None:
         return
     if _is_in(state, UpdateStage.SPREADING, UpdateStage.READY):
-        _advance_waiting(draft, state.plan, state.update)
-    if state.probation is not None:
-        _advance_probation(draft, state.plan, state.probation)
+        _advance_waiting(draft, state.plan, update)
+    if (probation := probation_of(state)) is not None:
+        _advance_probation(draft, state.plan, probation)
     elif state.plan.resume_point.only_keeps:
         _advance_keeping(draft)
     elif _is_pause_due(draft.state):
@@ -196,20 +280,20 @@ def _advance_waiting(draft: DecisionDraft, plan: Plan, update: Update) -> None:
 
 def _waiting(state: JobState, plan: Plan, num_attempts: int) -> Update | None:
     """Return the revision in which the update is ready and waits; None if nothing is new."""
-    assert state.update is not None
+    update = _newest(state)
     obstacle = _obstacle(state, plan)
-    if (state.update.stage, state.update.obstacle) == (UpdateStage.READY, obstacle):
+    if (update.stage, update.obstacle) == (UpdateStage.READY, obstacle):
         return None
     return _moved(state, UpdateStage.READY, step=0, num_attempts=num_attempts, obstacle=obstacle)
 
 
 def _is_pause_due(state: JobState) -> bool:
-    assert state.update is not None
-    if state.update.stage is not UpdateStage.READY or state.update.at_next_fault:
+    update = _newest(state)
+    if update.stage is not UpdateStage.READY or update.at_next_fault:
         return False
     trains = state.phase is Phase.RUNNING and state.generation.stepped and not state.roster.finished
     is_left_alone = state.drain is None and not state.generation.pause_reason
-    return trains and is_left_alone and not state.update.obstacle
+    return trains and is_left_alone and not update.obstacle
 
 
 def _advance_keeping(draft: DecisionDraft) -> None:
@@ -242,9 +326,9 @@ def _advance_probation(draft: DecisionDraft, plan: Plan, probation: Probation) -
 
 def _end_by_s(state: JobState) -> float:
     """Return the time limit of either generation. No hang timeout ends a loop of all ranks."""
-    assert state.update is not None
-    steps_s = MAX_SLOWDOWN * state.update.num_steps * (state.usual_step_s or 0.0)
-    return state.generation.began_s + state.update.timeout_s + steps_s
+    update = _newest(state)
+    steps_s = MAX_SLOWDOWN * update.num_steps * (state.usual_step_s or 0.0)
+    return state.generation.began_s + update.timeout_s + steps_s
 
 
 def limit_generation(draft: DecisionDraft) -> None:
@@ -252,8 +336,8 @@ def limit_generation(draft: DecisionDraft) -> None:
     state = draft.state
     if state.phase not in (Phase.RESTORING, Phase.RUNNING) or state.deadline_s is not None:
         return
-    if state.probation is not None:
-        text = f"the new code to reach step {state.probation.end_step}"
+    if (probation := probation_of(state)) is not None:
+        text = f"the new code to reach step {probation.end_step}"
         draft.set(wait=Wait(WaitKind.PROBATION, text, _end_by_s(state)))
     elif state.plan is not None and state.plan.resume_point.only_keeps:
         text = "the ranks to keep the state for the update"
@@ -282,12 +366,12 @@ def conclude(draft: DecisionDraft) -> bool:
     """
     state = draft.state
     assert state.plan is not None
-    if state.probation is None:
+    if (probation := probation_of(state)) is None:
         return state.plan.resume_point.only_keeps and _conclude_keeping(draft)
     # Ranks that are all cut off may have passed the probation. The next resume point shows this.
     if _is_in(state, UpdateStage.SWITCHING) and state.generation.is_step_known:
         _judge(draft)
-    _free_size(draft, state.probation)
+    _free_size(draft, probation)
     if state.roster.alive and state.drain is None:  # after a stop, they must write the checkpoint
         draft.kill_ranks(state.roster.alive, OTHER_CODE)
         wait_for_killed(draft)
@@ -300,7 +384,8 @@ def conclude(draft: DecisionDraft) -> bool:
 def _conclude_keeping(draft: DecisionDraft) -> bool:
     """Skip the verdict, unless it must deal with wrong numbers or an outage. Return whether it is
     skipped. A fault that does not come from the update will come again without the update."""
-    if draft.state.has_anomaly or any(fault.is_outage for fault in draft.state.recovery.faults):
+    state = draft.state
+    if state.is_distrusted or any(is_excused(state, fault) for fault in state.recovery.faults):
         return False
     _note_cause(draft)
     draft.enter(Phase.COLLECTING)
@@ -310,9 +395,8 @@ def _conclude_keeping(draft: DecisionDraft) -> bool:
 def _note_cause(draft: DecisionDraft) -> Fault | None:
     """Choose the root cause of the generation, and return it."""
     state, faults, stacks = draft.state, draft.state.recovery.faults, draft.state.recovery.stacks
-    if (cause := outage_among(faults) or root_cause(faults)) is None:
+    if (cause := explained_cause(state)) is None:
         return None
-    cause = explain(state, cause)
     if cause.hang and cause.began_s is None:  # no hang detector has found it, but the time limit
         cause = replace(cause, began_s=faults[0].seen_s - stacks[0].stall_s)
     if cause != state.root_cause:
@@ -324,9 +408,13 @@ def _free_size(draft: DecisionDraft, probation: Probation) -> None:
     """Take back a `SizeFixed` of the new code, unless a rank that is cut off may have passed."""
     state, generation = draft.state, draft.state.generation
     is_early = generation.is_step_known and generation.step + 1 < probation.end_step
-    if generation.free_config is not None and (is_early or _is_in(state, UpdateStage.FAILED)):
-        precautions = replace(state.precautions, keeps_size=False)
-        draft.set(config=generation.free_config, precautions=precautions)
+    free_config = state[FreeSize].config
+    if free_config is not None and (is_early or _is_in(state, UpdateStage.FAILED)):
+        draft.set(config=free_config, keeps_size=False)
+
+
+def _note_fixed_size(draft: DecisionDraft, event: ev.SizeFixed) -> None:
+    draft.update(FreeSize, config=draft.state.config)
 
 
 def _judge(draft: DecisionDraft) -> None:
@@ -336,8 +424,6 @@ def _judge(draft: DecisionDraft) -> None:
         _fail(draft, "the job was stopped in the probation")
     elif cause is not None and _may_be_of_code(cause):
         _fail(draft, "the new code has failed", cause)
-    elif cause is not None and cause.error is not None and cause.is_outage:
-        back_off.note_failed_probation(draft, cause.error)
 
 
 def _may_be_of_code(fault: Fault) -> bool:
@@ -357,21 +443,21 @@ def adapt(state: JobState, plan: Plan) -> tuple[Plan, Update | None]:
     if _is_in(state, UpdateStage.READY, UpdateStage.SWITCHING):
         plan, change = _next_stage(state, plan)
     after, point = state if change is None else adopt(state, change), plan.resume_point
-    if point.probation is not None or 0 < point.step <= after.updated_step:
+    if point.probation is not None or 0 < point.step <= after[CodeHistory].updated_step:
         plan = replace(plan, resume_point=replace(point, is_start=True, follows_update=True))
     return plan, change
 
 
 def _next_stage(state: JobState, plan: Plan) -> tuple[Plan, Update | None]:
-    update, last, point = state.update, state.plan, plan.resume_point
-    assert update is not None and last is not None
+    update, last, point = _newest(state), state.plan, plan.resume_point
+    assert last is not None
     num_attempts, faults = update.num_attempts, state.recovery.faults
     was_keeping = last.resume_point.only_keeps and update.stage is UpdateStage.SWITCHING
-    if state.probation is not None:
+    if (probation := probation_of(state)) is not None:
         may_be_written = point.kind is ResumeKind.MEMORY or not state.generation.is_step_known
-        if point.step >= state.probation.end_step and may_be_written:
+        if point.step >= probation.end_step and may_be_written:
             return replace(plan, code=update.code), _moved(state, UpdateStage.DONE)
-        num_attempts += state.precautions.way <= last.resume_point.precautions.way
+        num_attempts += state.rereading_way <= last.resume_point.precautions.way
     elif was_keeping:
         num_attempts += bool(faults)
     if num_attempts >= MAX_ATTEMPTS:
@@ -391,11 +477,11 @@ def _next_stage(state: JobState, plan: Plan) -> tuple[Plan, Update | None]:
 
 def _is_kept(state: JobState, plan: Plan) -> bool:
     """Return whether the nodes of a plan have the state of the update as a memory checkpoint."""
-    assert state.update is not None
+    update = _newest(state)
     point = plan.resume_point
     copies = (copy for node in plan.nodes for copy in state.memory_of(node))
     kept = tuple(copy for copy in copies if copy.distance and point.is_in(copy))
-    return point.step == state.update.step and choose_copies([alone(0, kept)]) is not None
+    return point.step == update.step and choose_copies([alone(0, kept)]) is not None
 
 
 def _with_probation(plan: Plan, update: Update) -> Plan:
@@ -405,3 +491,54 @@ def _with_probation(plan: Plan, update: Update) -> Plan:
     precautions = replace(point.precautions, is_at_limit=True)
     point = replace(point, probation=probation, precautions=precautions)
     return replace(plan, resume_point=point, code=update.code, in_new_processes=True)
+
+
+def _note_plan(draft: DecisionDraft, published: news.PlanPublished) -> None:
+    """Announce the change that goes with the plan. A new leader must read it after this plan."""
+    change, step = draft.state[CodeChoice].change, published.plan.resume_point.step
+    draft.state = _with_standing(draft.state.updated(CodeChoice, change=None))
+    if change is not None:
+        announce(draft, change)
+    draft.update(CodeHistory, updated_step=min(draft.state[CodeHistory].updated_step, step))
+
+
+class UpdatesPolicy(Policy):
+    """The choice of the job's code version, and its updates."""
+
+    events: ClassVar = {
+        ev.UpdateRequested: Handling(handle_request, set(Phase) - {Phase.FORMING, Phase.CLOSED}),
+        ev.CodeObtained: Handling(note_obtained, is_fact=True),
+    }
+    observers: ClassVar = {
+        ev.NodeJoined: _note_code,
+        ev.WorkerReady: _note_code,
+        ev.SizeFixed: _note_fixed_size,
+        news.PlanPublished: _note_plan,
+        FailoverInputs: _inherit,
+    }
+    waits: ClassVar = {Phase.RESTORING: {WaitKind.PROBATION}, Phase.RUNNING: {WaitKind.PROBATION}}
+
+    def before_transition(self, draft: DecisionDraft) -> None:
+        advance(draft)
+
+    def after_transitions(self, draft: DecisionDraft) -> None:
+        limit_generation(draft)
+
+    def annotate_start(self, state: JobState, order: ev.StartWorker) -> ev.StartWorker:
+        return replace(order, code=state[CodeHistory].code)
+
+    def withholds_steps(self, state: JobState) -> bool:
+        return state.is_provisional
+
+    def before_verdict(self, draft: DecisionDraft) -> bool:
+        return conclude(draft)
+
+    def annotate_plan(self, draft: DecisionDraft, plan: Plan) -> Plan:
+        assert draft.state.plan is not None
+        last, code = draft.state.plan.resume_point, _chosen_code(draft.state, plan)
+        if last.probation is not None:  # more frequent copies would not shorten this return
+            plan = with_resume_point(plan, setbacks=last.setbacks)
+        draft.update(CodeHistory, code=code)
+        plan, change = adapt(draft.state, replace(plan, code=code))
+        draft.update(CodeChoice, first_code={}, change=change)
+        return plan

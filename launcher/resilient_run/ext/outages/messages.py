@@ -1,0 +1,41 @@
+"""What a new leader inherits about an outage."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from resilient.protocol.model import Worker
+from resilient_run.decisions.state import DurablePart
+
+
+class Outage(Struct, frozen=True):
+    """An outage in progress.
+
+    Attributes:
+        text: its newest error, for people.
+        step: it is over when the job has committed a later step.
+        num_failures: the number of attempts that have failed.
+        waited_s: for how long it had stopped the job at the last failure or plan.
+        nodes: those that have failed in the last attempt.
+        proven: the suspects that are excluded if the current attempt passes the step.
+        scouts: the workers that show whether a new process gets through the preamble.
+        has_tried_processes: ranks have got new processes, or cannot get any. An exchange resets it.
+        renew_s, move_s: the values of `waited_s` from which these trials may be repeated.
+    """
+
+    text: str
+    step: int
+    num_failures: int = 0
+    waited_s: float = 0.0
+    nodes: frozenset[str] = frozenset()
+    proven: frozenset[str] = frozenset()
+    scouts: tuple[Worker, ...] = ()
+    has_tried_processes: bool = False
+    renew_s: float = 0.0
+    move_s: float = 0.0
+
+
+class OutageState(DurablePart, frozen=True):
+    """outage: the one in progress."""
+
+    outage: Outage | None = None

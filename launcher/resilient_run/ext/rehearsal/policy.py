@@ -1,0 +1,19 @@
+"""Keeps the end of a worker in its rehearsal from counting against anything."""
+
+from __future__ import annotations
+
+from resilient.protocol import events as ev
+from resilient.protocol.model import Phase
+from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.job.orders import staff
+from resilient_run.decisions.policy import Policy
+from resilient_run.decisions.state import WorkerState
+
+
+class RehearsalPolicy(Policy):
+    """Such an end says nothing about the machine, and the next worker does not rehearse."""
+
+    def excuse_exit(self, draft: DecisionDraft, event: ev.WorkerExited, known: WorkerState) -> bool:
+        if event.in_rehearsal and draft.state.phase is Phase.RUNNING:
+            staff(draft, event.worker.node)
+        return event.in_rehearsal

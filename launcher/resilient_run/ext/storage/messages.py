@@ -1,0 +1,11 @@
+"""What a new leader inherits about the checkpoints on disk."""
+
+from __future__ import annotations
+
+from resilient_run.decisions.state import DurablePart
+
+
+class DamagedCheckpoints(DurablePart, frozen=True):
+    """The checkpoints that were found damaged since the last committed step, ascending."""
+
+    steps: tuple[int, ...] = ()

@@ -1,0 +1,81 @@
+"""The decisions of a job with a checkpoint directory: scans.py reads it, and last_write.py writes.
+
+**The job is done or stopped only if the newest step that any memory holds is on disk.** It takes an
+older checkpoint only if the newer one is damaged, and never because the storage has failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import ClassVar
+
+from resilient.protocol import events as ev
+from resilient.protocol.model import Fault, Phase, Plan, Wait
+from resilient_run.decisions import news
+from resilient_run.decisions.draft import DecisionDraft
+from resilient_run.decisions.policy import (
+    AtOnce,
+    Diagnosis,
+    FaultVerdict,
+    Handling,
+    Lookup,
+    Policy,
+    Search,
+    with_resume_point,
+)
+from resilient_run.decisions.state import Drain, JobState
+from resilient_run.ext.storage import last_write, scans
+from resilient_run.ext.storage.messages import DamagedCheckpoints
+
+
+@AtOnce
+def _persisted(draft: DecisionDraft, events: Sequence[ev.Persisted]) -> None:
+    """Handle the answers of the many writers of further shards, or any other single answer."""
+    if last_write.is_of_shard(draft.state, events[0]):
+        last_write.note_shards(draft, events)
+        return
+    (event,) = events
+    if event.attempt:
+        draft.see_on_disk(event.step)
+        last_write.note_written(draft, event)
+    else:
+        scans.note_answer(draft, event)
+
+
+class StoragePolicy(Policy):
+    """The use of the disk in a recovery, and at the end of the job."""
+
+    events: ClassVar = {
+        ev.Persisted: Handling(
+            _persisted, (Phase.FORMING, Phase.COLLECTING), is_note=last_write.is_of_shard
+        )
+    }
+    observers: ClassVar = {
+        ev.WorkerFailed: scans.note_failure,
+        news.CheckpointsInDoubt: scans.note_doubt,
+        news.FirstStep: scans.note_first_step,
+        news.EndBegun: last_write.begin,
+        news.CutShort: last_write.cut_short,
+    }
+
+    def diagnose(self, state: JobState, fault: Fault) -> Diagnosis | None:
+        return Diagnosis() if fault.error is not None and fault.error.checkpoint else None
+
+    def judge(self, state: JobState) -> FaultVerdict | None:
+        return scans.judge_checkpoint(state)
+
+    def look_up(self, state: JobState, search: Search, now_s: float) -> Lookup:
+        return scans.look_up(state, search, now_s)
+
+    def annotate_plan(self, draft: DecisionDraft, plan: Plan) -> Plan:
+        return with_resume_point(plan, damaged_steps=draft.state[DamagedCheckpoints].steps)
+
+    def leave_by_s(self, state: JobState) -> float:
+        return last_write.leave_by_s(state)
+
+    def delay_stop(self, state: JobState, drain: Drain, now_s: float) -> Wait | None:
+        return last_write.delay_stop(state, drain, now_s)
+
+    def before_end(self, draft: DecisionDraft) -> bool:
+        last_write.advance(draft)
+        return True

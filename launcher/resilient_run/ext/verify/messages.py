@@ -1,0 +1,24 @@
+"""What a new leader inherits about the checks of `--verify-every`."""
+
+from __future__ import annotations
+
+from resilient.protocol.anomalies import FirstResult, Partners
+from resilient.protocol.model import Mismatch
+from resilient_run.decisions.state import DurablePart
+
+
+class VerifyHistory(DurablePart, frozen=True):
+    """What the checks have found so far. For the first three attributes, see `Precautions`.
+
+    Attributes:
+        mismatch: why the state of all ranks was discarded. The next committed step resets it.
+    """
+
+    first_result: FirstResult | None = None
+    verifies_at_once: bool = False
+    partners: Partners = Partners.UNTRIED
+    mismatch: Mismatch | None = None
+
+    @property
+    def discards_steps(self) -> bool:
+        return self.mismatch is not None
