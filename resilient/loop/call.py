@@ -222,8 +222,6 @@ class TrainCall:
         if not tensors:
             return
         with self.context.builds.allowing_changes():
-            for extension in self.extensions:
-                extension.before_broadcast(tensors)
             changed = first_weights.broadcast(tensors, group, send)
             self.needs_first_weights |= bool(changed)
             for extension in self.extensions:

@@ -36,9 +36,6 @@ Kind = TypeVar("Kind", bound="CallExtension")
 class StepHooks:
     """The events of the steps, from the end of the restore to the end of the call."""
 
-    def begin_batch(self) -> None:
-        """The loop receives a protected batch."""
-
     def extend_step(self, *, is_long: bool, ends_epoch: bool) -> None:
         """The step goes on with a further batch, because no optimizer has stepped for the last one.
 
@@ -123,11 +120,8 @@ class CallExtension(StepHooks):
         """Return whether the user has made the job give up steps after its resume point."""
         return False
 
-    def before_broadcast(self, tensors: list[Tensor]) -> None:
-        """The constructor of DDP is about to broadcast these tensors."""
-
     def after_broadcast(self, changed: list[Tensor]) -> None:
-        """This broadcast has changed these tensors on this rank."""
+        """The broadcast in the constructor of DDP has changed these tensors on this rank."""
 
     def use_first_weights(self) -> None:
         """No restore will overwrite the parameters, because a framework loads its checkpoint."""

@@ -146,6 +146,7 @@ class Steps:
         lines: those of `job.log` that are not written yet.
         optimizers: the protected optimizers.
         num_updates: the number of steps of the protected optimizers in this call.
+        num_batches: the number of protected batches that the loop has received in this call.
         hooks: the extensions, and then the parts of the kernel that follow the steps. The list is
             empty before `begin` and after `close`.
     """
@@ -167,7 +168,7 @@ class Steps:
         self.has_failed_read = False
         self.finding: Finding | None = None
         self.optimizers: Sequence[Optimizer] = ()
-        self.num_updates = 0
+        self.num_updates = self.num_batches = 0
         self.clock = StepClock(context.page, device, generation_context.world_size)
         self.gradients = Gradients(
             generation_context, device, has_own_mesh=context.has_own_mesh, clock=self.clock
@@ -429,9 +430,8 @@ class Steps:
     def begin_step(self, source: object, *, ends_epoch: bool) -> None:
         """Note that the loop receives a protected batch now."""
         self.pending.add(source)
+        self.num_batches += 1
         self.strategy.begin_batch()
-        for hooks in self.hooks:
-            hooks.begin_batch()
         if ends_epoch and self.phase is StepPhase.STEPPING:
             self._move(StepPhase.LAST_STEP)
             self._announce_last_step()

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from resilient.state.fingerprint import checksums_of
 from resilient.state.protect import Protected
+from resilient.state.tensor_memory import allocate
 from resilient.torch_private.ddp import Send
 
 
@@ -41,7 +42,7 @@ def broadcast(tensors: list[Tensor], group: Any, send: Send) -> list[Tensor]:
 
     A single rank returns all of them, because ranks with other seeds may join it later.
     """
-    named = {str(index): tensor for index, tensor in enumerate(tensors)}
+    named = {str(index): allocate(tensor) for index, tensor in enumerate(tensors)}
     if group.size() == 1:
         return tensors
     before = checksums_of(named)

@@ -9,7 +9,6 @@ from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
 from resilient.state.manifest import Mesh
 from resilient.state.objects.shard import derived_ids, shards_in
-from resilient.state.tensor_memory import allocate
 from resilient.torch_private.tensors import sharded_parameters
 
 
@@ -21,10 +20,6 @@ class DeferredInitialization(CallExtension):
         # A checkpoint of an earlier start may lack a module, which then needs its first values.
         puts_off = point.step > 0 and not point.may_lack_objects
         self.fills = Fills(record, puts_off=puts_off)
-
-    def before_broadcast(self, tensors: list[Tensor]) -> None:
-        for tensor in tensors:
-            allocate(tensor)
 
     def after_broadcast(self, changed: list[Tensor]) -> None:
         self.fills.watch(changed)

@@ -28,7 +28,7 @@ class Skipping(CallExtension):
     def __init__(self, call: TrainCall) -> None:
         self._context, self._steps, self._place = call.context, call.steps, call.generation_context
         self._skipped = call.context.protected.extensions[SkippedSteps]
-        self._has_asked = False  # the script has read `job.is_skipped` since its newest batch
+        self._asked_at = -1  # the newest batch after which the script has read `job.is_skipped`
         self._patches = ExitStack()
 
     @property
@@ -38,7 +38,7 @@ class Skipping(CallExtension):
 
     def ask(self) -> bool:
         """Answer `job.is_skipped`."""
-        self._has_asked = True
+        self._asked_at = self._steps.num_batches
         return self.is_skipped
 
     def substituted_steps(self, step: int) -> range:
@@ -92,13 +92,10 @@ class Skipping(CallExtension):
             )
         patch(cell, "cell_contents", around(update), until=self._patches)
 
-    def begin_batch(self) -> None:
-        self._has_asked = False
-
     def extend_step(self, *, is_long: bool, ends_epoch: bool) -> None:
         """Refuse a script that waits for the end of a skipped step, but never makes it."""
         is_endless = is_long or (ends_epoch and self._steps.strategy.ends_with_update)
-        if is_endless and self._has_asked and self.is_skipped:
+        if is_endless and self._asked_at == self._steps.num_batches and self.is_skipped:
             raise ConfigError(
                 f"step {self._steps.step} is skipped, and never ends: call optimizer.step() as "
                 "usual, or write `if job.is_skipped: job.skip(); continue`"

@@ -15,7 +15,7 @@ SET_UP = [
     "begin_training",
     "before_loop",
 ]
-STEP = ["begin_batch", "before_optimizer", "before_commit"]
+STEP = ["before_optimizer", "before_commit"]
 AFTER_STEP = ["after_commit", "between_steps", "after_batches", "before_last_step"]
 OTHERS = ["begin_epoch", "end_loop", "begin_return", "end_return", "finish", "close"]
 
@@ -52,7 +52,7 @@ def test_the_hooks_come_in_their_documented_order():
         train(job)
         job._call.finish()
     first_step = [*STEP, "after_commit", "between_steps"]
-    held_step = ["begin_batch", "before_last_step", "before_optimizer", "before_commit"]
+    held_step = ["before_last_step", "before_optimizer", "before_commit"]
     loop = ["begin_epoch", "between_steps", *first_step, *held_step, "after_batches", "end_loop"]
     end = ["begin_return", "after_commit", "end_return", "finish", "close"]
     assert witness.seen == SET_UP + loop + end
