@@ -12,9 +12,7 @@ from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
 from resilient import extensions
 from resilient.adapter import registry as adapters
-from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
 from resilient.data.kinds import is_standard, plain_sampler_of
-from resilient.data.loader import FrameworkLoader
 from resilient.devices import nccl
 from resilient.errors import ConfigError
 from resilient.loop.call import TrainCall
@@ -26,6 +24,8 @@ from resilient.state.settings import differences
 from resilient.stderr import say
 
 if TYPE_CHECKING:
+    from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
+    from resilient.data.loader import FrameworkLoader
     from resilient.ext.services.call import Services
 
 
@@ -119,12 +119,16 @@ class FrameworkLoop:
         return is_same or is_standard(loader, self._call.generation_context.replica)
 
     def keep_loader(self, loader: Any, *, accumulate: int, is_divided: bool) -> KeptFrameworkLoader:
+        from resilient.adapter.kept import KeptFrameworkLoader
+
         num_replicas = 1 if is_divided or self._rebuild is False else None
         return self._call.loader(
             KeptFrameworkLoader, loader, accumulate=accumulate, num_replicas=num_replicas
         )
 
     def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> FrameworkLoader:
+        from resilient.data.loader import FrameworkLoader
+
         if getattr(plain, "batch_sampler", None) is None:
             raise ConfigError(
                 "job.adapt() can rebuild only a DataLoader with a batch_size: remove rebuild=True"

@@ -33,7 +33,10 @@ from resilient.loop.sections import Task
 from resilient.setup.build import name_of
 
 if TYPE_CHECKING:
-    from resilient.data.kept import AnyLoader
+    from resilient.data.kept import KeptLoader
+    from resilient.data.loader import JobLoader
+
+    AnyLoader = JobLoader | KeptLoader
     from resilient.ext.services.orders import Service
     from resilient.ext.services.versions import Versions, WeightVersion
     from resilient.gradients.pipeline import Pipeline

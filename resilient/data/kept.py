@@ -43,7 +43,6 @@ from resilient.data.beside.passes import NO_CYCLE
 from resilient.data.contents import describe_samples
 from resilient.data.interfaces import Way
 from resilient.data.kinds import iterator_of
-from resilient.data.loader import JobLoader
 from resilient.data.lookahead import NOT_PREPARED, as_lists, check_lookahead, num_in_sight
 from resilient.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads
 from resilient.data.same_samples.probe import has_same_samples
@@ -702,10 +701,6 @@ class KeptIterator(KeptLoader):
 
 class _KeptPass(map):  # type: ignore[type-arg]
     """The iterator of a kept loader. It has no frame, so no traceback keeps its pass open."""
-
-
-AnyLoader = JobLoader | KeptLoader
-"""A result of `Job.loader`."""
 
 
 def _has_no_buffer(loader: Any) -> bool:

@@ -595,15 +595,10 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
             self._indexed.watch_writes()
         self._hooks.writes.begin(name, pipeline, protected)
 
-    def resume(self) -> None:
-        """Compare the data with that before the fault, after the restore. Collective."""
-        if self._indexed is not None:
+    def begin_training(self, name: str, *, is_over: bool = False) -> None:
+        if self._indexed is not None and not is_over:
             self._follow_worker_init_fn(self._indexed)
             self._indexed.resume(Position(self._hooks.epoch, self._num_taken))
-
-    def begin_training(self, name: str, *, is_over: bool = False) -> None:
-        if not is_over:
-            self.resume()
 
     def starts_over(self) -> bool:
         return starts_over(self)

@@ -22,7 +22,7 @@ from resilient.protocol.mesh.parallel import Parallel
 from resilient.torch_private.tensors import tree_leaves, tree_map
 
 if TYPE_CHECKING:
-    from resilient.data.kept import AnyLoader
+    from resilient.data.base import BaseLoader
     from resilient.gradients.averaging import Gradients
 
 
@@ -34,7 +34,7 @@ class Pipeline:
         schedule: Callable[..., Any],
         stage: Any,
         loss_fn: Callable[[Any, Any], Tensor],
-        loader: AnyLoader,
+        loader: BaseLoader,
         *,
         parallel: Parallel,
         gradients: Gradients,

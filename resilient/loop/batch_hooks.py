@@ -17,13 +17,10 @@ from typing import Any, Protocol
 import torch
 
 from resilient.checks.suspicions import is_covered
-from resilient.data.base import READ_TWICE
+from resilient.data.base import READ_TWICE, BaseLoader
 from resilient.data.beside.consumers import IteratorCall, Place, is_in_body
 from resilient.data.beside.passes import Passes
 from resilient.data.interfaces import Way
-from resilient.data.kept import AnyLoader, KeptLoader
-from resilient.data.kinds import is_stream
-from resilient.data.loader import JobLoader
 from resilient.data.processes import FirstPasses
 from resilient.data.variables import REMAKE, Writes
 from resilient.devices.device import chain
@@ -87,7 +84,7 @@ class BatchHooks:
         has_tail: the ranks with further batches train on them after the batches of this epoch.
     """
 
-    loader: AnyLoader
+    loader: BaseLoader
 
     def __init__(
         self,
@@ -304,7 +301,7 @@ class BatchHooks:
             raise ConfigError(READ_TWICE)
 
     def is_first_pass(self) -> bool:
-        return isinstance(self.loader, JobLoader) and self._links.first_passes.is_first(self.loader)
+        return self._links.first_passes.is_first(self.loader)
 
     def must_not_draw(self, dataset: Any) -> bool:
         return self._links.first_passes.must_not_draw(dataset)
@@ -379,7 +376,7 @@ class BatchHooks:
     @property
     def may_join(self) -> bool:
         steps, loader = self._steps, self.loader
-        if not (isinstance(loader, KeptLoader) and self.has_peers and ddp.may_join()):
+        if not (loader.is_kept and self.has_peers and ddp.may_join()):
             return False
         is_last = loader.is_at_end or self._epochs.has_made(steps.step + 1)
         return (
@@ -476,8 +473,7 @@ class BatchHooks:
                 self,
                 *(source for source in self._steps.pending if isinstance(source, BatchHooks)),
             ]
-            rebuilt = (hooks.loader for hooks in together if isinstance(hooks.loader, JobLoader))
-            if len(together) > 1 and any(is_stream(loader.dataset) for loader in rebuilt):
+            if len(together) > 1 and any(hooks.loader.is_padded_stream for hooks in together):
                 raise ConfigError(
                     "a step cannot use iterable data together with another protected loader, "
                     "because their padding differs: combine the data in one dataset"

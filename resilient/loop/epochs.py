@@ -40,8 +40,8 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from resilient.checks.liveness import has_return, loops_around
+from resilient.data.base import BaseLoader
 from resilient.data.beside.passes import PassGroup
-from resilient.data.kept import AnyLoader, KeptLoader
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError, Interrupted
 from resilient.imports import instruction_at
@@ -133,7 +133,7 @@ class Epochs(Replicated, StepHooks):
     ) -> None:
         self._extensions = extensions
         self.num_ended = 0
-        self.loaders: list[AnyLoader] = []
+        self.loaders: list[BaseLoader] = []
         self.new_loaders = NewLoaders(steps, context.protected.rank_state)
         self.passes = PassGroup(
             lambda: self.is_in_epoch and steps.phase is not StepPhase.BEFORE_BATCHES,
@@ -201,11 +201,11 @@ class Epochs(Replicated, StepHooks):
         return self.new_loaders.are_expected or any(loader.num_done for loader in self._leaders)
 
     @property
-    def all_loaders(self) -> list[AnyLoader]:
+    def all_loaders(self) -> list[BaseLoader]:
         return self.loaders + self.new_loaders.loaders
 
     @property
-    def _leaders(self) -> list[AnyLoader]:
+    def _leaders(self) -> list[BaseLoader]:
         """The loaders whose end is that of the epoch."""
         return [loader for loader in self.all_loaders if not loader.is_beside]
 
@@ -493,8 +493,7 @@ class Epochs(Replicated, StepHooks):
         self.close()
         self.passes.begin_batches()
         for loader in self.all_loaders:  # the rewind undoes what this does to protected objects
-            if isinstance(loader, KeptLoader):
-                loader.seek()
+            loader.seek()
         self._rank_state.set_anchor("batches")
         if not self._is_within_batches or self._rank_state.epoch_start is None:
             drawn = start.generators.without(self._context.random_state.read())

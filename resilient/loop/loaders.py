@@ -4,20 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet
 
 import torch
 from torch.utils.data import DataLoader
 
 from resilient.adapter import registry as adapters
-from resilient.adapter.kept import AnyFrameworkLoader
 from resilient.data import libraries
-from resilient.data.base import SAME_DATA, LoaderContext
-from resilient.data.kept import AnyLoader, KeptLoader
-from resilient.data.loader import JobLoader
+from resilient.data.base import SAME_DATA, BaseLoader, LoaderContext
 from resilient.data.processes import FirstPasses
-from resilient.data.streams.shards import Shards
 from resilient.devices.generation import GenerationContext
 from resilient.errors import ConfigError
 from resilient.loop.batch_hooks import BatchHooks, LoaderLinks
@@ -31,7 +27,10 @@ from resilient.state.objects.plain import State
 from resilient.state.objects.walk import ATOMS
 from resilient.torch_private import ddp
 
-Loader = TypeVar("Loader", bound=AnyLoader)
+if TYPE_CHECKING:
+    from resilient.data.streams.shards import Shards
+
+Loader = TypeVar("Loader", bound=BaseLoader)
 
 
 class Loaders:
@@ -100,13 +99,10 @@ class Loaders:
             world_size=generation_context.world_size,
         )
         loader = hooks.loader = kind(of_job, *arguments, **options)
-        if isinstance(loader, JobLoader):
-            for adapter in adapters.active():
-                adapter.add_loader(loader, hooks)
-            if saved_objects and len(self._of_set_up) in _loaders_with_seeds(saved_objects):
-                self._first_passes.note_drawn(loader)
-        else:
-            adapters.accept_kept_loaders()
+        adapters.add_loader(loader, hooks)
+        with_seeds = _loaders_with_seeds(saved_objects) if saved_objects else ()
+        if isinstance(loader, DataLoader) and len(self._of_set_up) in with_seeds:
+            self._first_passes.note_drawn(loader)
         if self._epochs.loaders:
             self._of_loop.add(hooks)
             self._epochs.new_loaders.add(hooks)
@@ -126,9 +122,7 @@ class Loaders:
             hooks.trains = hooks.protected or not loaders
         self._steps.has_loaders = bool(loaders)
         # A framework has its own loop over the epochs.
-        self._epochs.loaders = [
-            loader for loader in loaders if not isinstance(loader, AnyFrameworkLoader)
-        ]
+        self._epochs.loaders = [loader for loader in loaders if not loader.is_of_framework]
         num_ranks = self._context.first_world_size
         for loader in self._epochs.loaders:
             loader.end_epoch()  # the script may have read batches from it
@@ -165,8 +159,7 @@ class Loaders:
         context, point = self._generation_context, self._generation_context.resume_point
         says = context.rank == 0 and (point.is_start or not context.generation)
         for hooks in self._of_set_up:
-            is_divided = hooks.protected and isinstance(hooks.loader, JobLoader)
-            if is_divided and not hooks.loader.compare_data(context.has_peers) and says:
+            if hooks.protected and not hooks.loader.compare_data(context.has_peers) and says:
                 warn(
                     "different data",
                     f"the ranks have given {hooks.name} different data, but job.loader() divides "
@@ -178,10 +171,7 @@ class Loaders:
         """Let the protected loaders go to their restored positions."""
         ddp.watch_joins(self._wait_in_join)
         for hooks in self.protected:
-            if isinstance(hooks.loader, KeptLoader):
-                hooks.loader.begin_training(hooks.name, is_over=self._epochs.has_returned)
-            elif isinstance(hooks.loader, JobLoader) and not self._epochs.has_returned:
-                hooks.loader.resume()
+            hooks.loader.begin_training(hooks.name, is_over=self._epochs.has_returned)
 
     # ------------------------------------------------------------ in the loop
 

@@ -17,8 +17,7 @@ import msgspec
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from resilient.data.indexed import Indexed
-from resilient.data.kept import AnyLoader, KeptLoader
+from resilient.data.base import BaseLoader
 from resilient.data.variables import Writes
 from resilient.errors import ConfigError
 from resilient.loop.steps import StepPhase, Steps
@@ -72,7 +71,7 @@ class NewLoaders:
         self._saved: dict[str, Any] = {}  # the states whose passes have not begun again yet
 
     @property
-    def loaders(self) -> list[AnyLoader]:
+    def loaders(self) -> list[BaseLoader]:
         """The loaders on which the epoch trains."""
         return [hooks.loader for hooks in self._adopted]
 
@@ -106,8 +105,7 @@ class NewLoaders:
             return
         self._num_passes[hooks] += 1
         name, loader = self._names[hooks], hooks.loader
-        source = None if isinstance(loader, KeptLoader) else loader.source
-        if isinstance(source, Indexed) and source.is_prepared:
+        if loader.has_prepared_order:
             return  # an evaluation would read it in another way
         if name in self._saved and self._saved[name]["pass"] == self._num_passes[hooks]:
             self._protect(hooks, self._saved.pop(name)["state"])
@@ -125,10 +123,8 @@ class NewLoaders:
         if state is not None:
             self._adopt(hooks)
             loader.load_state_dict(state)
-        if isinstance(loader, KeptLoader):
+        if state is not None or loader.is_kept:  # a built loader has nothing to compare otherwise
             loader.begin_training(hooks.name)
-        elif state is not None:
-            loader.resume()
 
     def _adopt(self, hooks: LoaderHooks) -> None:
         """Let the loader belong to the state. Collective.
@@ -137,8 +133,7 @@ class NewLoaders:
             ConfigError: the job has another size already, which this loader cannot serve.
         """
         self._adopted.append(hooks)
-        if not isinstance(hooks.loader, KeptLoader):
-            hooks.loader.compare_data(hooks.has_peers)
+        hooks.loader.compare_data(hooks.has_peers)
         if why := hooks.loader.why_fixed():
             if hooks.is_resized:
                 raise ConfigError(f"the job has changed its size, but the {hooks.name} {why}")
@@ -185,8 +180,8 @@ class NewLoaders:
         for hooks in (hooks for hooks in self._names if hooks.protected):
             is_kept = keeps_positions and hooks in self._adopted
             self._release(hooks) if is_kept else self.withdraw(hooks)
-            if not isinstance(hooks.loader, KeptLoader):  # the script may use its own one again
-                hooks.loader.close()
+            if not hooks.loader.is_kept:  # the script may use its own one again
+                hooks.loader.release()
         self._names, self._num_passes, self._adopted, self._saved = {}, {}, [], {}
 
     def close(self) -> None:

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from resilient.adapter import Loop
 from resilient.adapter import registry as adapters
-from resilient.data.loader import JobLoader
+from resilient.data.base import BaseLoader
 from resilient.devices import groups
 from resilient.devices.mesh import is_fully_sharded
 from resilient.errors import ConfigError
@@ -157,7 +157,8 @@ def _generators_of_loaders(objects: Objects) -> dict[str, torch.Generator]:
     return {
         f"{name}{SEPARATOR}generator": value.generator
         for name, value in objects.items()
-        if isinstance(value, JobLoader) and value.generator and id(value.generator) not in given
+        if isinstance(value, BaseLoader) and isinstance(value, DataLoader)
+        if value.generator and id(value.generator) not in given
     }
 
 

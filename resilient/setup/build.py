@@ -29,7 +29,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from resilient.data.kept import AnyLoader
+from resilient.data.base import BaseLoader
 from resilient.errors import ConfigError
 from resilient.setup.initial_globals import Effects, InitialGlobals
 from resilient.state.fingerprint import checksums_of
@@ -209,7 +209,7 @@ def _parts_of(result: Any) -> tuple[Any, ...]:
 
 def _check(result: Any) -> None:
     for part in _parts_of(result):
-        if isinstance(part, Iterator | Optimizer | AnyLoader):
+        if isinstance(part, Iterator | Optimizer | BaseLoader):
             raise ConfigError(
                 f"the factory of job.build() returns a {type(part).__name__}, which changes during "
                 "the training: create it in the train function itself"

@@ -29,8 +29,7 @@ from resilient.state.boxes import Span, joined
 from resilient.state.fingerprint import WIDTH, hash_of, hashes_at, is_in_host_memory, sums_of
 from resilient.state.snapshot import ToHost, local_of
 from resilient.state.sums import SumTasks, kernel_of, sums_bytes
-from resilient.torch_private.interception import unobserved
-from resilient.torch_private.tensors import local_tensors
+from resilient.torch_private.tensors import local_tensors, unobserved
 
 _MIN_SHARED_BYTES, _MAX_THREADS = 64 << 20, 4
 _HASH_BYTES, _MAX_PLANS = 16, 32

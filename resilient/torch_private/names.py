@@ -54,7 +54,7 @@ NEEDED: Names = {
     "torch.distributed:ProcessGroupGloo._Options": "_timeout",
     "torch.distributed:Work": "_get_op_type",
     "torch._C._distributed_c10d:_ProcessGroupWrapper": "wrapped_pg",
-    # tensors.py, and `plain_storage` of interception.py
+    # tensors.py
     "torch:": "_assert_async _disable_dynamo",
     "torch:autograd": "_engine_run_backward _profiler_enabled",
     "torch:Tensor": "_backward_hooks _lazy_clone _make_wrapper_subclass "
@@ -63,7 +63,8 @@ NEEDED: Names = {
     "torch:_C": "DisableTorchFunction _current_autograd_node "
     "_current_graph_task_id _dispatch_key_for_device _get_deterministic_fill_uninitialized_memory "
     "_is_cow_tensor _set_deterministic_algorithms _set_deterministic_fill_uninitialized_memory "
-    "_storage_Use_Count",
+    "_storage_Use_Count _DisableFuncTorch _DisableTorchDispatch _get_tracing_state "
+    "_set_tracing_state",
     "torch:_C._autograd": "_get_sequence_nr",
     "torch:_C._functorch": "is_functorch_wrapped_tensor",
     "torch.autograd:Variable._execution_engine": "queue_callback",
@@ -105,28 +106,6 @@ NEEDED_BY_TORCHRUN: Names = {
 }
 """The names of torchrun_handler.py, which only `torchrun --rdzv-backend etcd3` uses."""
 
-ARENA = Feature(
-    "a sharded job returns to a memory checkpoint when a rank dies",
-    {
-        "torch:_C": "_DisableFuncTorch _DisableTorchDispatch _accelerator_getAllocatorSettings "
-        "_accelerator_setAllocatorSettings _construct_storage_from_data_pointer "
-        "_get_tracing_state _set_tracing_state",
-        "torch:UntypedStorage": "_swap_data_ptr_",
-    },
-)
-FILLS = Feature(
-    "each recovery initialises the weights again, which takes longer",
-    {
-        "torch:_C": "_DisableFuncTorch _DisableTorchDispatch _construct_storage_from_data_pointer "
-        "_get_tracing_state _len_torch_dispatch_stack _len_torch_function_stack "
-        "_pop_torch_function_stack _push_on_torch_function_stack _set_throw_on_mutable_data_ptr "
-        "_set_tracing_state",
-        "torch:UntypedStorage": "_swap_data_ptr_",
-        "torch.nn.init:": "_no_grad_trunc_normal_",
-        "torch.nn.modules.module:": "_has_any_global_hook",
-        "torch/_dynamo/eval_frame": "_callback_from_stance",
-    },
-)
 FLIGHT_RECORDER = Feature(
     "the flight recorder cannot show in which collective a rank waits",
     {"torch:_C._distributed_c10d": "_WorkerServer"},
@@ -144,14 +123,6 @@ RECOMPILE_LIMITS = Feature(
     {
         "torch/_dynamo/cache_size": "frame_compile_id",
         "torch/_dynamo/convert_frame": "exceeds_recompile_limit",
-    },
-)
-REHEARSAL = Feature(
-    "--rehearse has no effect",
-    {
-        "torch/_dynamo/variables/builder": "VariableBuilder",
-        "torch/_functorch/config": "enable_autograd_cache",
-        "torch/testing/_internal/distributed/fake_pg": "FakeStore",
     },
 )
 QUIET_SCHEDULERS = Feature(
@@ -180,8 +151,6 @@ def check_torch() -> None:
         if is_new and _is_table(world, name):
             raise unsupported(f"has the unknown table {name} of process groups", "torch")
     for feature in (
-        ARENA,
-        FILLS,
         FLIGHT_RECORDER,
         KEPT_BACK_ENDS,
         QUIET_SCHEDULERS,

@@ -30,16 +30,6 @@ def process_groups() -> list[Any]:
     return list(distributed_c10d._world.pg_map)
 
 
-def join_fake_group(rank: int, world_size: int) -> None:
-    """Create a default group whose collectives return at once, without any other rank.
-
-    Its store refuses every call. So a new gloo group fails, instead of waiting for other ranks.
-    """
-    from torch.testing._internal.distributed.fake_pg import FakeStore  # registers the back end
-
-    distributed_c10d.init_process_group("fake", store=FakeStore(), rank=rank, world_size=world_size)
-
-
 class _Unconnected(distributed_c10d.ProcessGroup):
     """A group that has a rank and a size, but no other members. Only a barrier needs none."""
 

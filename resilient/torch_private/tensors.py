@@ -439,3 +439,33 @@ def fsdp_parameters(module: nn.Module) -> list[nn.Parameter]:
 def is_profiling() -> bool:
     """Return whether a profiler records the operations of this thread."""
     return torch.autograd._profiler_enabled()
+
+
+# ---------------------------------------------------------------- modes and storages
+
+
+@contextmanager
+def unobserved() -> Iterator[None]:
+    """Run operators so that no mode, tracer or transform sees them."""
+    tracer = torch._C._get_tracing_state()
+    torch._C._set_tracing_state(None)
+    try:
+        with (
+            torch._C.DisableTorchFunction(),
+            torch._C._DisableTorchDispatch(),
+            torch._C._DisableFuncTorch(),
+        ):
+            yield
+    finally:
+        torch._C._set_tracing_state(tracer)
+
+
+def plain_storage(value: Any) -> torch.UntypedStorage | None:
+    """Return the storage of an ordinary dense tensor, and None for any other value."""
+    if type(value) not in (Tensor, nn.Parameter) or torch._C._functorch.is_functorch_wrapped_tensor(
+        value
+    ):
+        return None
+    with torch._C.DisableTorchFunction():
+        is_dense = value.layout is torch.strided and not value.is_nested
+        return value.untyped_storage() if is_dense else None

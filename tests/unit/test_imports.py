@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import importlib
 import pkgutil
 import re
 import sys
@@ -60,7 +61,7 @@ def test_private_names_of_torch_are_in_one_package() -> None:
     private = private_attributes_of_torch()
     found = []
     for path in [*sources("resilient"), *sources("launcher")]:
-        if path.parent.name == "torch_private":
+        if "torch_private" in (path.parent.name, path.stem):
             continue
         names = [name for name in imported_modules(path) if name.split(".")[0] == "torch"]
         found += [f"{path}: import {name}" for name in names if "._" in name]
@@ -141,9 +142,14 @@ def test_the_start_checks_each_private_name(package: str) -> None:
     values = [its for name, its in vars(module).items() if name.isupper()]
     if module is framework_names:
         values.append(framework_names.of_lightning("lightning"))
+    paths = sources("resilient", package)
+    for path in (ROOT / "resilient" / "ext").glob(f"*/{package}.py"):
+        of_extension = importlib.import_module(f"resilient.ext.{path.parent.name}.{package}")
+        values += [value for value in vars(of_extension).values() if isinstance(value, Feature)]
+        paths.append(path)
     tables = [its.names if isinstance(its, Feature) else its for its in values]
     listed = {*re.findall(r"\w+", repr(tables)), *UNCHECKED_NAMES}
-    used = {name for path in sources("resilient", package) for name in foreign_names(path)}
+    used = {name for path in paths for name in foreign_names(path)}
     private = {name for name in used if re.fullmatch(r"_[A-Za-z]\w*", name)}
     assert len(private) > 20
     assert private <= listed, f"add {private - listed} to resilient/{package}/names.py"

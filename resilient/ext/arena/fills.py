@@ -34,12 +34,17 @@ from torch import Tensor, UntypedStorage
 from torch.distributed import Store
 from torch.overrides import TorchFunctionMode
 
+from resilient.ext.arena import torch_private
 from resilient.ext.arena.storages import block_of, exchange
+from resilient.ext.arena.torch_private import FILLS, swap_memory
 from resilient.state.tensor_memory import MemoryManager, managers
-from resilient.torch_private import interception
-from resilient.torch_private.interception import plain_storage, swap_memory, unobserved
-from resilient.torch_private.names import FILLS
-from resilient.torch_private.tensors import local_tensor, mark_memory, take_marks
+from resilient.torch_private.tensors import (
+    local_tensor,
+    mark_memory,
+    plain_storage,
+    take_marks,
+    unobserved,
+)
 
 Record = dict[bytes, bytes]
 """The state of the generator after each fill, by a hash of the fill and of the state before it."""
@@ -116,7 +121,7 @@ class Fills(TorchFunctionMode):
     def begin(self) -> None:
         """Begin to watch the calls of this thread. The first call of a model ends this."""
         managers.add(_MANAGER)
-        self._interception = interception.intercept(self, self.end)
+        self._interception = torch_private.intercept(self, self.end)
         self._has_begun = True
 
     def watch(self, tensors: Iterable[Tensor]) -> None:
@@ -142,7 +147,7 @@ class Fills(TorchFunctionMode):
             self._interception.close()
         self._interception = None
         if self._has_begun:
-            interception.leave(self)  # an earlier attempt fails if it runs inside a torch function
+            torch_private.leave(self)  # an earlier attempt fails if it runs inside a torch function
         for tensor in map(local_tensor, overwritten):
             if (storage := plain_storage(tensor)) is not None and storage in _pending:
                 writes = _pending[storage]
@@ -174,7 +179,7 @@ class Fills(TorchFunctionMode):
         if (name in _FILLS or _pending) and plain_storage(tensor) is not None:
             if name in _VIEWS and (name != "__getitem__" or type(args[1]) is int):
                 return func(*args, **kwargs)
-            if not interception.is_traced() and not tensor.is_inference():
+            if not torch_private.is_traced() and not tensor.is_inference():
                 options = {key: value for key, value in kwargs.items() if key != "tensor"}
                 handle = self._fill if name in _FILLS else _put_off
                 if (result := handle(name, func, tensor, args[1:], options)) is not None:
@@ -313,7 +318,7 @@ def _copy_of(source: Tensor) -> Callable[[Tensor], object]:
 def _add_write(tensor: Tensor, write: Callable[[Tensor], object]) -> Tensor:
     storage = tensor.untyped_storage()
     if storage not in _pending:
-        interception.remove_memory(tensor, _UNSEEN_ACCESS)
+        torch_private.remove_memory(tensor, _UNSEEN_ACCESS)
         _unread.add(storage)
     _pending[storage] = (*_pending.get(storage, ()), (_View.of(tensor), write))
     return tensor

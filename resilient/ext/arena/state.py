@@ -17,14 +17,14 @@ import torch
 from resilient.errors import CheckpointError
 from resilient.ext.arena.arena import Arena
 from resilient.ext.arena.node_arenas import NodeArenas
+from resilient.ext.arena.torch_private import ARENA
 from resilient.protocol.startup import WorkerSettings
 from resilient.state.committed import CommittedState
 from resilient.state.committed_step.live import FIRST_STEPS
 from resilient.state.extension import StateExtension
 from resilient.state.protect import Protected
 from resilient.state.small_state.open_record import without_waiting
-from resilient.torch_private.interception import unobserved
-from resilient.torch_private.names import ARENA
+from resilient.torch_private.tensors import unobserved
 
 
 class Sealing(StateExtension):

@@ -20,14 +20,14 @@ import torch
 from torch import UntypedStorage
 
 from resilient.ext.arena.node_arenas import NodeArenas
-from resilient.state.tensor_memory import MemoryManager, managers
-from resilient.torch_private.interception import (
+from resilient.ext.arena.torch_private import (
+    ARENA,
     address_of,
     foreign_storage,
     ordinary_storage,
     swap_memory,
 )
-from resilient.torch_private.names import ARENA
+from resilient.state.tensor_memory import MemoryManager, managers
 
 _blocks: WeakKeyDictionary[UntypedStorage, Block] = WeakKeyDictionary()
 """The block of each storage. This keeps a block for as long as a tensor uses it."""

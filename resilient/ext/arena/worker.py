@@ -8,13 +8,13 @@ import torch.distributed as dist
 from resilient.ext.arena import fills
 from resilient.ext.arena.call import DeferredInitialization
 from resilient.ext.arena.state import Sealing, arena_of
+from resilient.ext.arena.torch_private import FILLS
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
 from resilient.process.extension import WorkerExtension
 from resilient.process.process import connect
 from resilient.protocol import wire
 from resilient.protocol.page import Page
-from resilient.torch_private.names import FILLS
 
 
 class ArenaWorker(WorkerExtension):

@@ -28,9 +28,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
-from resilient.data.base import StandIn
+from resilient.data.base import BaseLoader, StandIn
 from resilient.data.contents import checksum_of, leaves_of
-from resilient.data.kept import AnyLoader, KeptLoader
+from resilient.data.kept import KeptLoader
 from resilient.data.kinds import is_stream
 from resilient.data.loader import JobLoader
 from resilient.devices.device import is_capturing
@@ -242,7 +242,7 @@ class Recorder:
         """Write the fate of each path. `of_rank` has the result of `RankState.fates`."""
         rulings = dict(of_rank)
         for name, value in self._objects.items():
-            if isinstance(value, Replicated) and not isinstance(value, AnyLoader):
+            if isinstance(value, Replicated) and not isinstance(value, BaseLoader):
                 continue  # it belongs to the runtime
             if isinstance(value, nn.Module):
                 rulings[f"{name}.parameters()"] = _KEPT

@@ -33,6 +33,7 @@ from resilient.devices.device import free_memory
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import watch_meshes
 from resilient.errors import ConfigError, Interrupted
+from resilient.ext.rehearsal.torch_private import join_fake_group, keeping_only_portable_code
 from resilient.imports import user_line
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
@@ -45,8 +46,6 @@ from resilient.state.protect import Protected
 from resilient.stderr import one_line, say
 from resilient.torch_private import ddp
 from resilient.torch_private.closures import before_update
-from resilient.torch_private.compiler import keeping_only_portable_code
-from resilient.torch_private.process_groups import join_fake_group
 
 _END_SIGNAL = signal.SIGRTMIN + 6
 _LOOK_EVERY_S = 0.02

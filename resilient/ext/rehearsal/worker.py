@@ -8,6 +8,7 @@ import torch.distributed as dist
 
 from resilient.checks import suspicions
 from resilient.ext.rehearsal.rehearsal import Rehearsed, rehearse
+from resilient.ext.rehearsal.torch_private import REHEARSAL
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
 from resilient.notices import warn
@@ -18,7 +19,6 @@ from resilient.process.training import new_state
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.page import Page
-from resilient.torch_private.names import REHEARSAL
 
 
 class RehearsalWorker(WorkerExtension):

@@ -26,8 +26,13 @@ from resilient.ext.nan.finite import FINITE, grade_of
 from resilient.ext.services.publishing import Contents, VersionWriter
 from resilient.state.fingerprint import checksums_of, digest_of
 from resilient.state.objects.protectable import Protectable
-from resilient.torch_private.interception import plain_storage
-from resilient.torch_private.tensors import is_dtensor, local_tensor, saved_tensors, unwrapped
+from resilient.torch_private.tensors import (
+    is_dtensor,
+    local_tensor,
+    plain_storage,
+    saved_tensors,
+    unwrapped,
+)
 
 if TYPE_CHECKING:
     from resilient.loop.context import ProcessContext

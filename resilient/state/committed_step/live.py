@@ -44,8 +44,13 @@ from resilient.state.small_state.record import num_sections_in, with_digest
 from resilient.state.snapshot import KINDS, BufferCopies, StateSnapshot, Tensors, local_of
 from resilient.state.verdict import Verdict
 from resilient.state.watch import WriteWatch
-from resilient.torch_private.interception import plain_storage
-from resilient.torch_private.tensors import is_dtensor, local_tensor, scale_of, version_of
+from resilient.torch_private.tensors import (
+    is_dtensor,
+    local_tensor,
+    plain_storage,
+    scale_of,
+    version_of,
+)
 
 FIRST_STEPS = 2
 """For this number of steps, the runtime looks closely at what a script does. Optimizers and lazy

@@ -14,8 +14,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from resilient.errors import ConfigError
-from resilient.torch_private.interception import plain_storage
-from resilient.torch_private.tensors import module_buffers, module_dicts, submodules
+from resilient.torch_private.tensors import module_buffers, module_dicts, plain_storage, submodules
 
 _ITSELF, _DETACHED, _ID = "<resilient.tensor> ", "<resilient.detached> ", "<resilient.id> "
 _values_of = methodcaller("values")

@@ -64,13 +64,13 @@ from resilient.state.objects.walk import (
     walk,
 )
 from resilient.state.snapshot import Tensors, local_of, same_bits
-from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import (
     OPTIMIZER_BOOKKEEPING,
     has_own_dispatch,
     is_dtensor,
     is_traceable_wrapper_subclass,
     local_tensor,
+    plain_storage,
 )
 
 MAX_PARTS = 100_000

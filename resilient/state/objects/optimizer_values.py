@@ -34,7 +34,6 @@ from resilient.state.encoding import Node, unpack
 from resilient.state.objects.values import is_plain_object
 from resilient.state.objects.walk import ATOMS, attributes_of
 from resilient.state.snapshot import on_device
-from resilient.torch_private.interception import plain_storage
 from resilient.torch_private.tensors import (
     has_own_dispatch,
     is_dtensor,
@@ -42,6 +41,7 @@ from resilient.torch_private.tensors import (
     is_wrapper,
     local_tensor,
     new_wrapper,
+    plain_storage,
     sparse_parts,
     with_local_tensor,
 )

@@ -53,8 +53,12 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from resilient.state.objects.aliases import storage_of
-from resilient.torch_private.interception import plain_storage
-from resilient.torch_private.tensors import local_tensor, module_buffers, module_dicts
+from resilient.torch_private.tensors import (
+    local_tensor,
+    module_buffers,
+    module_dicts,
+    plain_storage,
+)
 
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 """The usual constants. A container with only these types needs no loop in Python."""

@@ -17,13 +17,15 @@ import resilient
 from resilient import private_names
 from resilient.errors import ConfigError
 from resilient.ext.arena import fills
+from resilient.ext.arena.torch_private import ARENA, FILLS
+from resilient.ext.rehearsal.torch_private import REHEARSAL
 from resilient.private_names import Feature, missing
 from resilient.process.watcher import Watcher
 from resilient.torch_private import ddp, names
 from resilient.torch_private.process_groups import forget_process_groups
 from resilient_run.commands import run
 
-FEATURES = [its for its in vars(names).values() if isinstance(its, Feature)]
+FEATURES = [ARENA, FILLS, REHEARSAL, *(v for v in vars(names).values() if isinstance(v, Feature))]
 
 
 @pytest.fixture(autouse=True)
@@ -103,7 +105,7 @@ def test_fills_that_do_not_work_are_turned_off(monkeypatch, capsys, owner, name,
     monkeypatch.setattr(owner, name, value) if value else monkeypatch.delattr(owner, name)
     names.check_torch()
     fills.try_out()
-    assert not names.FILLS.is_usable()
+    assert not FILLS.is_usable()
     fills.Fills({}, puts_off=True).close()
     assert "each recovery initialises the weights again" in only_line(capsys)
     assert torch.nn.init._no_grad_trunc_normal_ is truncated

@@ -29,7 +29,7 @@ def _create_and_die(parent: socket.socket) -> None:
         sys.exit()
     import torch
 
-    from resilient.torch_private.interception import use_expandable_segments
+    from resilient.ext.arena.torch_private import use_expandable_segments
 
     if not torch.version.cuda:
         sys.exit()

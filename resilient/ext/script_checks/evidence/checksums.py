@@ -27,7 +27,7 @@ from resilient.state.objects.values import is_generator
 from resilient.state.owners import object_of
 from resilient.state.small_state.record import record_of
 from resilient.state.snapshot import StateSnapshot, Tensors, local_of
-from resilient.torch_private.interception import unobserved
+from resilient.torch_private.tensors import unobserved
 
 OF_MODEL = "the parameters", "the optimizer state", "the buffers"
 

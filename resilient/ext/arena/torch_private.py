@@ -1,19 +1,44 @@
-"""Shows the calls of torch functions to a mode, and makes tensors without memory safe to hold."""
+"""The private names of torch with which this extension intercepts calls, and exchanges memory.
+
+If a release lacks one of them, its `Feature` is off, and the job computes the same.
+"""
 
 from __future__ import annotations
 
 import ctypes
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 from torch import Tensor, UntypedStorage, nn, overrides
 
 from resilient.patches import around, patch
+from resilient.private_names import Feature
 
 _C: Any = torch._C
+
+ARENA = Feature(
+    "a sharded job returns to a memory checkpoint when a rank dies",
+    {
+        "torch:_C": "_accelerator_getAllocatorSettings _accelerator_setAllocatorSettings "
+        "_construct_storage_from_data_pointer",
+        "torch:UntypedStorage": "_swap_data_ptr_",
+    },
+)
+FILLS = Feature(
+    "each recovery initialises the weights again, which takes longer",
+    {
+        "torch:_C": "_construct_storage_from_data_pointer "
+        "_get_tracing_state _len_torch_dispatch_stack _len_torch_function_stack "
+        "_pop_torch_function_stack _push_on_torch_function_stack _set_throw_on_mutable_data_ptr",
+        "torch:UntypedStorage": "_swap_data_ptr_",
+        "torch.nn.init:": "_no_grad_trunc_normal_",
+        "torch.nn.modules.module:": "_has_any_global_hook",
+        "torch/_dynamo/eval_frame": "_callback_from_stance",
+    },
+)
 
 # ---------------------------------------------------------------- the mode
 
@@ -75,30 +100,7 @@ def is_traced() -> bool:
     return bool(_C._get_tracing_state() or _C._len_torch_dispatch_stack())
 
 
-@contextmanager
-def unobserved() -> Iterator[None]:
-    """Run operators so that no mode, tracer or transform sees them."""
-    tracer = _C._get_tracing_state()
-    _C._set_tracing_state(None)
-    try:
-        with _C.DisableTorchFunction(), _C._DisableTorchDispatch(), _C._DisableFuncTorch():
-            yield
-    finally:
-        _C._set_tracing_state(tracer)
-
-
 # ---------------------------------------------------------------- the memory of a storage
-
-
-def plain_storage(value: Any) -> UntypedStorage | None:
-    """Return the storage of an ordinary dense tensor, and None for any other value."""
-    if type(value) not in (Tensor, nn.Parameter) or _C._functorch.is_functorch_wrapped_tensor(
-        value
-    ):
-        return None
-    with _C.DisableTorchFunction():
-        is_dense = value.layout is torch.strided and not value.is_nested
-        return value.untyped_storage() if is_dense else None
 
 
 def remove_memory(tensor: Tensor, message: str) -> None:
