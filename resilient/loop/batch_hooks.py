@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch
+from torch.utils.data import DataLoader
 
 from resilient.checks.suspicions import is_covered
 from resilient.data.base import READ_TWICE, BaseLoader
@@ -301,7 +302,8 @@ class BatchHooks:
             raise ConfigError(READ_TWICE)
 
     def is_first_pass(self) -> bool:
-        return self._links.first_passes.is_first(self.loader)
+        loader = self.loader
+        return isinstance(loader, DataLoader) and self._links.first_passes.is_first(loader)
 
     def must_not_draw(self, dataset: Any) -> bool:
         return self._links.first_passes.must_not_draw(dataset)

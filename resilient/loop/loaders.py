@@ -73,7 +73,7 @@ class Loaders:
         return [hooks for hooks in self._of_set_up if hooks.protected]
 
     def create(
-        self, kind: type[Loader], saved_objects: Objects, *arguments: Any, **options: Any
+        self, kind: Callable[..., Loader], saved_objects: Objects, *arguments: Any, **options: Any
     ) -> Loader:
         """Create a loader of this class, and connect it with the steps."""
         context, generation_context = self._context, self._generation_context
@@ -100,8 +100,10 @@ class Loaders:
         )
         loader = hooks.loader = kind(of_job, *arguments, **options)
         adapters.add_loader(loader, hooks)
+        adapters.add_loader(loader, hooks)
         with_seeds = _loaders_with_seeds(saved_objects) if saved_objects else ()
         if isinstance(loader, DataLoader) and len(self._of_set_up) in with_seeds:
+            self._first_passes.note_drawn(loader)
             self._first_passes.note_drawn(loader)
         if self._epochs.loaders:
             self._of_loop.add(hooks)

@@ -29,7 +29,7 @@ _NAME = "new loader "
 class LoaderHooks(Protocol):
     """The members of `BatchHooks` that a new loader needs."""
 
-    loader: AnyLoader
+    loader: BaseLoader
     writes: Writes
     name: str
     trains: bool

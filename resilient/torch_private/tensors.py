@@ -448,7 +448,7 @@ def is_profiling() -> bool:
 def unobserved() -> Iterator[None]:
     """Run operators so that no mode, tracer or transform sees them."""
     tracer = torch._C._get_tracing_state()
-    torch._C._set_tracing_state(None)
+    torch._C._set_tracing_state(None)  # type: ignore[attr-defined]
     try:
         with (
             torch._C.DisableTorchFunction(),
@@ -457,7 +457,7 @@ def unobserved() -> Iterator[None]:
         ):
             yield
     finally:
-        torch._C._set_tracing_state(tracer)
+        torch._C._set_tracing_state(tracer)  # type: ignore[attr-defined]
 
 
 def plain_storage(value: Any) -> torch.UntypedStorage | None:

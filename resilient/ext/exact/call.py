@@ -6,6 +6,8 @@ seed before each microbatch, and one that is equal on all ranks after the last o
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING, cast
+
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
@@ -22,6 +24,9 @@ from resilient.loop.protect import refuse_shards
 from resilient.notices import warn
 from resilient.state.small_state.rng import set_seed
 from resilient.torch_private.ddp import bypass_reducer
+
+if TYPE_CHECKING:
+    from resilient.data.loader import JobLoader
 
 
 class ExactCall(CallExtension):
@@ -40,7 +45,8 @@ class ExactCall(CallExtension):
             raise ConfigError("exact=True does not support FSDP2: use DistributedDataParallel")
 
     def begin_epoch(self, number: int) -> None:
-        set_seed(batch_seed(self._call.epochs.loaders[0].seed, number, -1))
+        loader = cast("JobLoader", self._call.epochs.loaders[0])  # the job keeps none as it is
+        set_seed(batch_seed(loader.seed, number, -1))
 
     def begin_task(self, step: int) -> None:
         set_seed(mix(step))
