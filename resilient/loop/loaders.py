@@ -100,10 +100,8 @@ class Loaders:
         )
         loader = hooks.loader = kind(of_job, *arguments, **options)
         adapters.add_loader(loader, hooks)
-        adapters.add_loader(loader, hooks)
         with_seeds = _loaders_with_seeds(saved_objects) if saved_objects else ()
         if isinstance(loader, DataLoader) and len(self._of_set_up) in with_seeds:
-            self._first_passes.note_drawn(loader)
             self._first_passes.note_drawn(loader)
         if self._epochs.loaders:
             self._of_loop.add(hooks)
