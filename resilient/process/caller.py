@@ -84,8 +84,8 @@ class Caller:
     ) -> None:
         is_spent = self._has_called and (self._calls_once or adapters.need_new_process())
         extensions = context.extensions.all(WorkerExtension)
-        answers = [extension.needs_new_process(start) for extension in extensions]
-        is_unfit = is_spent or any(answers)
+        answers = [extension.switch_to(start) for extension in extensions]
+        is_unfit = is_spent or not all(answers)
         is_stuck = is_unfit or not self._set_back(context, start) or self._has_leftovers(start)
         if is_stuck and self.can_start_again:
             self.can_start_again = new_process.start_again(

@@ -88,12 +88,12 @@ class WorkerExtension:
             page: the progress page that was attached to the order.
         """
 
-    def resume_preamble(self, start: wire.Start) -> None:
-        """The preamble of the script has waited for a rank, and goes on with that of this order."""
+    def switch_to(self, start: wire.Start) -> bool:
+        """Prepare the process for this generation. Return False if only a new one can take part.
 
-    def needs_new_process(self, start: wire.Start) -> bool:
-        """Prepare the process for this generation. Return True if only a new one can take part."""
-        return False
+        This also comes when the preamble has waited for its rank. That answer is not used.
+        """
+        return True
 
     def prepare_successor(self, start: wire.Start, successor: Successor) -> None:
         """Change what the new process begins with."""

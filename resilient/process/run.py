@@ -129,8 +129,8 @@ def wait_for_rank() -> None:
     waiting.open(reports=True)
     start, predecessor = waiting.wait_for_start()
     client.put_back(start, predecessor)
-    for extension in waiting.extensions:
-        extension.resume_preamble(start)
+    for extension in waiting.extensions:  # they prepare the process for the rest of the preamble
+        extension.switch_to(start)
     process.leftovers.pop_all()  # the script has no objects of this worker
     # The rest of the preamble may fork, and may install its own handlers.
     client.page.act(Activity.STARTING)

@@ -30,8 +30,8 @@ class RehearsalWorker(WorkerExtension):
         if isinstance(order, wire.Import) and order.rehearsal is not None:
             self._rehearse(order.rehearsal)
 
-    def needs_new_process(self, start: wire.Start) -> bool:
-        return self._rehearsed is not None and self._rehearsed.has_other_device(start)
+    def switch_to(self, start: wire.Start) -> bool:
+        return self._rehearsed is None or not self._rehearsed.has_other_device(start)
 
     def after_groups(self, store: dist.Store, start: wire.Start) -> None:
         if self._rehearsed is not None:

@@ -23,11 +23,8 @@ class UpdatesWorker(WorkerExtension):
     def describe_worker(self, report: ev.WorkerReady) -> ev.WorkerReady:
         return replace(report, code=CODE.digest)
 
-    def resume_preamble(self, start: wire.Start) -> None:
-        CODE.enter(start.code)
-
-    def needs_new_process(self, start: wire.Start) -> bool:
-        return not CODE.enter(start.code)
+    def switch_to(self, start: wire.Start) -> bool:
+        return CODE.enter(start.code)
 
     def prepare_successor(self, start: wire.Start, successor: Successor) -> None:
         successor.environment[CODE_VERSION] = start.code
