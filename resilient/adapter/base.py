@@ -66,13 +66,13 @@ class Program(NamedTuple):
                 if not adapted:
                     # The adapter must wrap the method itself, and not the wrappers of the program.
                     outermost = patch(trainer, method, lambda _: original)
-                    self.adapt(trainer, {its: attrgetter(its)(trainer) for its in settings})
+                    self.adapt(trainer, {name: attrgetter(name)(trainer) for name in settings})
                     adapted.append(patch(trainer, method, lambda _: outermost))
                 return adapted[0](*args, **kwargs)
 
-            original = patch(trainer, method, lambda its: functools.wraps(its)(call))
+            original = patch(trainer, method, lambda below: functools.wraps(below)(call))
 
-        create = patch(kind, "__init__", lambda its: functools.wraps(its)(init))
+        create = patch(kind, "__init__", lambda below: functools.wraps(below)(init))
 
 
 class Adapter:

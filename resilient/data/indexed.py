@@ -200,7 +200,7 @@ class _Pass:
                 size = len(self.shard(0)[index])
                 ends: Sequence[int] = range(size, size * dealer.num_shards + 1, size)
             else:
-                sizes = (len(self.shard(its)[index]) for its in range(dealer.num_shards))
+                sizes = (len(self.shard(shard)[index]) for shard in range(dealer.num_shards))
                 ends = list(itertools.accumulate(sizes))
             unit = unit or ends[-1]
             for part in dealer.cut(ends[-1], self.division.replica):
@@ -881,14 +881,16 @@ class Indexed:
         loads = self._plan_loads(newest) if is_known and not hooks.writes.missing else []
         # A `collate_fn` that runs in the rank may have a collective.
         is_together = not hooks.has_peers or is_equal_on_all_ranks(len(loads))
-        for is_compared in loads if is_together or self._workers else ():
-            if self._load_again(newest, is_compared=is_compared) != newest.checksum and is_compared:
-                suspect(
-                    hooks.writes.name,
-                    "it gives other values for its latest batch than before the interruption",
-                    "Let no sample depend on a counter, on the order of a directory, or on a "
-                    "generator that is no attribute of the data or has no seed.",
-                )
+        if is_together or self._workers:
+            for is_compared in loads:
+                checksum = self._load_again(newest, is_compared=is_compared)
+                if is_compared and checksum != newest.checksum:
+                    suspect(
+                        hooks.writes.name,
+                        "it gives other values for its latest batch than before the interruption",
+                        "Let no sample depend on a counter, on the order of a directory, or on a "
+                        "generator that is no attribute of the data or has no seed.",
+                    )
 
     def _plan_loads(self, newest: _Newest) -> list[bool]:
         """Return for each load of the newest batch whether it must give the same values.

@@ -356,9 +356,10 @@ class _MosaicCall:
         for memory in reversed(self._created):
             prefix, _, purpose = memory.name.partition("_")
             # A data worker of this rank may have been killed while it shared the order of an epoch.
-            for name in ("epoch_shape", "epoch_data") if purpose == "locals" else ():
-                with suppress(FileNotFoundError, ValueError):
-                    shared_memory.SharedMemory(f"{prefix}_{name}").unlink()
+            if purpose == "locals":
+                for name in ("epoch_shape", "epoch_data"):
+                    with suppress(FileNotFoundError, ValueError):
+                        shared_memory.SharedMemory(f"{prefix}_{name}").unlink()
             if memory.buf is not None:  # else the library has removed it
                 with suppress(FileNotFoundError):
                     memory.unlink()

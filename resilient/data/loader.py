@@ -676,10 +676,12 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
         and plan the learning rates with it, before the checkpoint is loaded.
         """
         own = self._identity()
-        states = [its for its in tree.values() if isinstance(its, dict) and "num_taken" in its]
-        fitting = [its for its in states if _per_replica(its) == _per_replica(own)]
+        states = [
+            state for state in tree.values() if isinstance(state, dict) and "num_taken" in state
+        ]
+        fitting = [state for state in states if _per_replica(state) == _per_replica(own)]
         best = min(
-            fitting, key=lambda its: len(differences(its, self.source.identity())), default=None
+            fitting, key=lambda state: len(differences(state, self.source.identity())), default=None
         )
         return None if best is None or best.get(SHARING) else int(best["global_batch_size"])
 
@@ -719,7 +721,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
                 f"{', '.join(changes)}. Samples would be skipped or repeated. {advice}"
             )
         if changes and self._note_changes is not None:
-            self._note_changes([f"the loader's {its}" for its in changes])
+            self._note_changes([f"the loader's {change}" for change in changes])
         self._num_taken, self.is_at_end = state["num_taken"], False
         self._first_substitute, self._substitute = state["first_substitute"], state["substitute"]
         self._first_num_later = state["first_num_later"]

@@ -144,11 +144,12 @@ class _Feed:
         self._prefetcher, self._unread, self._length = prefetcher, [batches], length
         self.sets_epoch, plain = False, prefetcher.plain
         sampler = plain.sampler if plain.batch_sampler is None else plain.batch_sampler
-        parts = (its for its in parts_of(sampler, plain.dataset) if hasattr(type(its), "set_epoch"))
-        attributes = (getattr(its, "__dict__", {}) for its in parts)
-        self._watched = [its for its in attributes if "set_epoch" not in its]
-        for its in self._watched:
-            its["set_epoch"] = lambda *args, **kwargs: setattr(self, "sets_epoch", True)
+        parts = parts_of(sampler, plain.dataset)
+        with_epochs = (part for part in parts if hasattr(type(part), "set_epoch"))
+        attributes = (getattr(part, "__dict__", {}) for part in with_epochs)
+        self._watched = [variables for variables in attributes if "set_epoch" not in variables]
+        for variables in self._watched:
+            variables["set_epoch"] = lambda *args, **kwargs: setattr(self, "sets_epoch", True)
 
     def end_watch(self) -> None:
         """Give the samplers their own `set_epoch` back."""
@@ -237,7 +238,7 @@ class ReadAhead(Generic[Tag]):
     @property
     def generators(self) -> Sequence[Generators]:
         """The states with which each batch in the prefetcher began, or () if none has drawn."""
-        found = [its.generators for its in self._fetched.copy()]
+        found = [fetched.generators for fetched in self._fetched.copy()]
         return found if any(map(any, found)) else ()
 
     def take(self) -> tuple[Any, Tag]:

@@ -384,10 +384,10 @@ class Loader:
         passed, later = [_NOTHING] * (first % self.num_workers), requests(first)
         # A data worker may have drawn for microbatches that the rank has not used.
         rewound = [
-            its._replace(generators=states.get(its.number % self.num_workers, Drawn()))
+            queued._replace(generators=states.get(queued.number % self.num_workers, Drawn()))
             if (states := random.states) is not None
-            else its
-            for its in itertools.islice(later, self.num_workers)
+            else queued
+            for queued in itertools.islice(later, self.num_workers)
         ]
         self._due, self._requests = None, itertools.chain(passed, rewound, later)
         if self._stream is None:
@@ -613,8 +613,9 @@ class FirstPasses(Fields):
     def close(self, *, is_interrupted: bool) -> None:
         """End the patches. A loader that outlives an interrupted call begins as a new one does."""
         self._patches.close()
-        for loader in self._begun if is_interrupted else ():
-            kill_persistent_workers(loader)
+        if is_interrupted:
+            for loader in self._begun:
+                kill_persistent_workers(loader)
 
 
 def _has_first_pass(loader: Any) -> bool:

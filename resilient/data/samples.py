@@ -72,7 +72,7 @@ def checksum_of_samples(
     dataset: Any, samplers: Iterable[Any] = (), *, is_whole: bool = False
 ) -> int:
     """Return the checksum of the columns of a data set, and of the indices that samplers hold."""
-    indices = [getattr(its, "indices", its) for its in samplers]
+    indices = [getattr(sampler, "indices", sampler) for sampler in samplers]
     hasher, columns = Hasher() if is_whole else None, filter(_is_column, indices)
     return _crc([_of_dataset(dataset, hasher), [_of_column(column, hasher) for column in columns]])
 
@@ -199,9 +199,9 @@ def _stable(value: Any, depth: int = _MAX_DEPTH) -> Iterator[Any]:
 
 def _without_root(values: Sequence[Any]) -> list[Any]:
     """Return the values without the directory that all strings among them begin with."""
-    texts = [its for its in values if type(its) is str]
+    texts = [value for value in values if type(value) is str]
     start = os.path.commonprefix(texts).rfind("/") + 1  # noqa: RUF071  not all of them are paths
-    return [its[start:] if type(its) is str else its for its in values]
+    return [value[start:] if type(value) is str else value for value in values]
 
 
 def _crc(plain: Any) -> int:

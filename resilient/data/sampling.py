@@ -366,4 +366,4 @@ def parts_of(sampler: Any, dataset: Any) -> Iterator[Any]:
 
 def _place_of(part: Any) -> tuple[str, ...]:
     """Return the names of the attributes with the rank and the number of ranks, or ()."""
-    return next((names for names in _PLACES if all(hasattr(part, its) for its in names)), ())
+    return next((names for names in _PLACES if all(hasattr(part, name) for name in names)), ())

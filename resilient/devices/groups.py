@@ -26,7 +26,7 @@ import torch
 import torch.distributed as dist
 
 from resilient.devices import nccl, timeouts
-from resilient.devices.mesh import poison_meshes, watch_meshes
+from resilient.devices.mesh import invalidate_meshes, watch_meshes
 from resilient.errors import ConfigError, DeviceFault
 from resilient.imports import with_group_functions
 from resilient.notices import warn
@@ -74,10 +74,12 @@ def importers(name: str) -> list[Any]:
     forms = _FIRST_FORMS[name], getattr(dist, name), getattr(dist.distributed_c10d, name)
     ids = set(map(id, forms))
     modules = {id(module): module for module in with_group_functions.find()}.values()
-    return [its for its in modules if id(getattr(its, "__dict__", {}).get(name)) in ids]
+    return [module for module in modules if id(getattr(module, "__dict__", {}).get(name)) in ids]
 
 
-_FIRST_FORMS = {its: getattr(dist, its) for its in ("init_process_group", "destroy_process_group")}
+_FIRST_FORMS = {
+    name: getattr(dist, name) for name in ("init_process_group", "destroy_process_group")
+}
 _known_importers = functools.cache(importers)  # the search would slow down each recovery
 
 
@@ -174,16 +176,16 @@ def _answers(host: str, port: int, check: Callable[[], None]) -> bool:
     except OSError:
         return True
     give_up_s = time.monotonic() + _CONNECT_TRY_S
-    with socket.socket(info[0][0], socket.SOCK_STREAM) as trial:
-        trial.setblocking(False)
-        trial.connect_ex(info[0][4])
+    with socket.socket(info[0][0], socket.SOCK_STREAM) as probe:
+        probe.setblocking(False)
+        probe.connect_ex(info[0][4])
         poll = select.poll()
-        poll.register(trial, select.POLLOUT)
+        poll.register(probe, select.POLLOUT)
         while not poll.poll(1000 * _CHECK_EVERY_S):
             check()
             if time.monotonic() > give_up_s:
                 return False
-        if trial.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0:
+        if probe.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == 0:
             return True
     check()
     time.sleep(_CHECK_EVERY_S)  # the connection was refused at once, so wait before the next try
@@ -328,7 +330,7 @@ def leave(*, orderly: bool = False) -> None:
     Raises:
         DeviceFault: a communicator could not be aborted in time, so this process must end.
     """
-    poison_meshes()
+    invalidate_meshes()
     groups = process_groups()
     aborted = not orderly and bool(nccl.communicators())
     if aborted:

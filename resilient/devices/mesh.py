@@ -66,7 +66,7 @@ def watch_meshes() -> None:
     make = patch(DeviceMesh, "__init__", lambda _: make_and_remember)
 
 
-def poison_meshes() -> None:
+def invalidate_meshes() -> None:
     """Turn every mesh since the last call into a `StaleMesh`."""
     while _living:
         mesh = _living.pop()()

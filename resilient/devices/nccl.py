@@ -289,7 +289,7 @@ class Coverage:
     def has_failure(self) -> bool:
         """Return whether a watchdog of the old back end has found an error or a timeout."""
         if self._watched is None:
-            self._watched = [its for its in communicators() if isinstance(its, _OLD)]
+            self._watched = [backend for backend in communicators() if isinstance(backend, _OLD)]
         return any(int(backend.get_error()) for backend in self._watched)
 
     def note_failed_wait(self, verdict: Verdict | None) -> None:
@@ -612,7 +612,9 @@ class Aborts:
         if any(thread.is_alive() for thread in threads.values()):
             return False
         with self._lock:
-            self._threads = {key: its for key, its in self._threads.items() if key not in threads}
+            self._threads = {
+                key: entry for key, entry in self._threads.items() if key not in threads
+            }
             self._has_left.clear()
         return True
 

@@ -87,10 +87,11 @@ class AccelerateSupport(Adapter):
             _find_accelerators(accelerate.Accelerator)
 
     def attach(self, program: Program) -> None:
-        when_imported("accelerate.state", lambda its: _note_timeouts(its.PartialState))
+        when_imported("accelerate.state", lambda module: _note_timeouts(module.PartialState))
         settings = "args.output_dir", "args.learning_rate", "args.seed"
         when_imported(
-            "transformers.trainer", lambda its: program.adapt_before(its.Trainer, "train", settings)
+            "transformers.trainer",
+            lambda module: program.adapt_before(module.Trainer, "train", settings),
         )
 
     def matches(self, trainer: Any) -> bool:
@@ -143,12 +144,14 @@ def _early_arguments() -> list[Any]:
     module, state = map(sys.modules.get, ("transformers.training_args", "accelerate.state"))
     if module is None or state is None or not state.PartialState._shared_state:
         return []  # each of them fills this state, so most scripts are spared the search
-    return [its for its in gc.get_objects() if issubclass(type(its), module.TrainingArguments)]
+    return [
+        value for value in gc.get_objects() if issubclass(type(value), module.TrainingArguments)
+    ]
 
 
 def is_early(args: Any) -> bool:
     """Return whether the preamble has created these `TrainingArguments`."""
-    return any(its is args for its in _early_arguments())
+    return any(value is args for value in _early_arguments())
 
 
 def _renew_arguments() -> None:
@@ -168,7 +171,7 @@ def _note_timeouts(kind: Any) -> None:
         note_timeout(kwargs.get("timeout"))
         original(state, *args, **kwargs)
 
-    original = patch(kind, "__init__", lambda its: functools.wraps(its)(note_and_init))
+    original = patch(kind, "__init__", lambda below: functools.wraps(below)(note_and_init))
 
 
 @functools.cache
@@ -184,8 +187,8 @@ def _watch_saves(kind: Any) -> None:
             before_save(accelerator)
         return save(accelerator, *args, **kwargs)
 
-    create = patch(kind, "__init__", lambda its: functools.wraps(its)(init_and_note))
-    save = patch(kind, "save_state", lambda its: functools.wraps(its)(save_state))
+    create = patch(kind, "__init__", lambda below: functools.wraps(below)(init_and_note))
+    save = patch(kind, "save_state", lambda below: functools.wraps(below)(save_state))
 
 
 def _find_accelerators(kind: Any) -> None:
@@ -282,7 +285,7 @@ def _accept_job_loaders(kind: Any) -> None:
         return data_loader
 
     original = patch(
-        kind, "prepare_data_loader", lambda its: functools.wraps(its)(prepare_data_loader)
+        kind, "prepare_data_loader", lambda below: functools.wraps(below)(prepare_data_loader)
     )
     patch(kind, "prepare", preparing_inside)
 

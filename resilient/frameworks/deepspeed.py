@@ -54,18 +54,20 @@ class DeepSpeedSupport(Adapter):
 
     def declare(self, objects: dict[str, Any]) -> dict[str, Any]:
         engines = {
-            k: its for k, its in objects.items() if isinstance(its, deepspeed.DeepSpeedEngine)
+            k: value for k, value in objects.items() if isinstance(value, deepspeed.DeepSpeedEngine)
         }
         for engine in engines.values():
             _check_engine(engine)
             _check_accumulation(engine, objects)
         inside = {id(part) for engine in engines.values() for part in _parts_of(engine)}
-        rest = {name: its for name, its in objects.items() if id(_inner(its)) not in inside}
+        rest = {name: value for name, value in objects.items() if id(_inner(value)) not in inside}
         for name in sorted(rest.keys() - engines.keys()):
             _check_other(name, rest[name])
-        driven = [its.optimizer for its in rest.values() if isinstance(its, LRScheduler)]
-        wrappers = [its for its in driven if _inner(its) is not its]
-        return rest | {name: EngineShard(name, its, wrappers) for name, its in engines.items()}
+        driven = [value.optimizer for value in rest.values() if isinstance(value, LRScheduler)]
+        wrappers = [wrapper for wrapper in driven if _inner(wrapper) is not wrapper]
+        return rest | {
+            name: EngineShard(name, engine, wrappers) for name, engine in engines.items()
+        }
 
 
 def _inner(value: Any) -> Any:
@@ -89,7 +91,7 @@ class EngineShard(Shard):
     """
 
     def __init__(self, name: str, engine: Any, wrappers: list[Any]) -> None:
-        self._idle_steps = lambda: [its.step() for its in wrappers]
+        self._idle_steps = lambda: [wrapper.step() for wrapper in wrappers]
         self._name, self._engine, self._zero = name, engine, (zero := engine.optimizer)
         self._divides_weights = engine.zero_optimization_partition_weights()
         if self._divides_weights:
@@ -108,10 +110,11 @@ class EngineShard(Shard):
         self.layout = f"ZeRO {int(engine.zero_optimization_stage())} {order}"
         trained = {id(param) for group in self.groups for param in group}
         self._frozen = nn.ParameterList()  # the partitions, which the module of ZeRO 3 hides
-        for param in engine.module.parameters() if self._divides_weights else ():
-            if id(param) not in trained:
-                own = getattr(param, "ds_tensor", param).detach()
-                self._frozen.append(nn.Parameter(own, requires_grad=False))
+        if self._divides_weights:
+            for param in engine.module.parameters():
+                if id(param) not in trained:
+                    own = getattr(param, "ds_tensor", param).detach()
+                    self._frozen.append(nn.Parameter(own, requires_grad=False))
         self._accumulation = engine.gradient_accumulation_steps()
         self._view = OptimizerView(zero.optimizer, masters)
         patch(zero, "step", around(self._view.update))
@@ -182,9 +185,11 @@ def _clear_padding(engine: Any) -> None:
     """Write zeros to the unused ends of the partitions of ZeRO 3. Older releases do not initialise
     them, and the job would take a NaN there for a damaged state."""
     zero = engine.optimizer
-    shares = [(its, its.ds_tensor) for its in engine.module.parameters() if hasattr(its, "ds_id")]
+    shares = [
+        (param, param.ds_tensor) for param in engine.module.parameters() if hasattr(param, "ds_id")
+    ]
     for flat, group in zip(zero.fp32_partitioned_groups_flat, zero.fp16_groups, strict=True):
-        shares += zip(group, flat.split([len(its.ds_tensor) for its in group]), strict=True)
+        shares += zip(group, flat.split([len(param.ds_tensor) for param in group]), strict=True)
     for param, share in shares:
         share[max(param.ds_numel - engine.global_rank * len(share), 0) :].zero_()
 
@@ -196,7 +201,7 @@ def _count_steps(adam: Any, view: OptimizerView) -> None:
     would compute them with `pow`, which rounds differently. Older releases also use `pow` from the
     second partition of a step on, so each step has a call for each partition.
     """
-    num_steps = max((int(its.get("step", 0)) for its in adam.state.values()), default=0)
+    num_steps = max((int(state.get("step", 0)) for state in adam.state.values()), default=0)
     calls = [group["betas"] for group in view.param_groups for _ in group["params"][:2]]
     tensors = torch.zeros(4, 1, device="cpu").unbind()
     for step, betas in product(range(1, num_steps + 1), calls):
@@ -222,13 +227,17 @@ def _check_engine(engine: Any) -> None:
     require_release("deepspeed")
     require(DEEPSPEED)
     zero, config = engine.optimizer, engine._config.zero_config
-    if {its.__name__ for its in type(zero).__mro__}.isdisjoint(_OPTIMIZERS):
+    if {kind.__name__ for kind in type(zero).__mro__}.isdisjoint(_OPTIMIZERS):
         raise ConfigError(
             "the job finds the master weights of DeepSpeed only in an optimizer with ZeRO: set "
             "zero_optimization.stage to 1, 2 or 3, and remove data_types.grad_accum_dtype"
         )
-    offloads = [its for its in (config.offload_optimizer, config.offload_param) if its is not None]
-    if any(its.device == "nvme" for its in offloads):
+    offloads = [
+        offload
+        for offload in (config.offload_optimizer, config.offload_param)
+        if offload is not None
+    ]
+    if any(offload.device == "nvme" for offload in offloads):
         raise ConfigError(
             "DeepSpeed offloads its state to NVMe, where a recovery cannot reach it: set the "
             'device of offload_param and offload_optimizer to "cpu", or remove @resilient.train'
@@ -290,7 +299,7 @@ def _risks_of_engine(engine: Any) -> dict[str, Any]:
             getattr(config, "pld_enabled", False)
         ),
         "compression_training, because the job does not restore its schedule": any(
-            its.get("shared_parameters", {}).get("enabled") for its in methods
+            method.get("shared_parameters", {}).get("enabled") for method in methods
         ),
         "deepcompile, whose communicator the job cannot abort": config.compile_config.deepcompile,
         "DeepEP, whose communication the job cannot abort": (
@@ -366,7 +375,7 @@ def _check_other(name: str, value: Any) -> None:
             "scheduler to job.protect() as accelerator.prepare() has returned them"
         )
     params = value.parameters() if isinstance(value, nn.Module) else ()
-    is_divided = any(hasattr(its, "ds_id") or hasattr(its, "_hp_mapping") for its in params)
+    is_divided = any(hasattr(param, "ds_id") or hasattr(param, "_hp_mapping") for param in params)
     if is_divided or type(value).__name__.startswith("DeepSpeedZeroOptimizer"):
         raise ConfigError(
             f"{name} belongs to an engine of DeepSpeed: write job.protect(engine=engine, "

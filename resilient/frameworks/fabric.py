@@ -98,7 +98,9 @@ class LightningSupport(Adapter):
     def observe(self, trainer: Any, record: Callable[[dict[str, Any]], None]) -> None:
         def before_step(*_: Any) -> None:  # the trainer has created its optimizers by now
             if not found:
-                found.update({f"optimizer{i}": its for i, its in enumerate(trainer.optimizers)})
+                found.update(
+                    {f"optimizer{i}": optimizer for i, optimizer in enumerate(trainer.optimizers)}
+                )
                 record({"model": trainer.lightning_module, **found})
 
         def begin(below: Any) -> None:  # the hook would run in the middle of an engine's step
@@ -118,7 +120,12 @@ def has_deepspeed(trainer: Any) -> bool:
 
 def _package_of(trainer: Any) -> str:
     return next(
-        (its for its in packages_of(trainer) if its in ("lightning", "pytorch_lightning")), ""
+        (
+            package
+            for package in packages_of(trainer)
+            if package in ("lightning", "pytorch_lightning")
+        ),
+        "",
     )
 
 
@@ -152,8 +159,8 @@ def _adapt(package: Any) -> None:
 
     require(of_fabric(package.__name__))
     kind = package.Fabric
-    create = patch(kind, "__init__", lambda its: functools.wraps(its)(init))
-    set_up = patch(kind, "_setup_dataloader", lambda its: functools.wraps(its)(set_up_loader))
+    create = patch(kind, "__init__", lambda below: functools.wraps(below)(init))
+    set_up = patch(kind, "_setup_dataloader", lambda below: functools.wraps(below)(set_up_loader))
     patch(kind, "setup_dataloaders", preparing_inside)
 
 

@@ -93,7 +93,7 @@ class _HuggingFaceState(Replicated):
         return {
             "state": {name: getattr(state, name) for name in fields if name not in _OF_RANK},
             "log": self._log,
-            "callbacks": {name: its.state() for name, its in self._callbacks().items()},
+            "callbacks": {name: callback.state() for name, callback in self._callbacks().items()},
             "sums": {name: vars(trainer)[name] for name in _SUMS if name in vars(trainer)},
             "last": self.last,
             "is_over": self.is_over,
@@ -109,9 +109,10 @@ class _HuggingFaceState(Replicated):
         self._history = self._log.splitlines()
         state.log_history = [json.loads(line) for line in self._history]
         for key, callback in self._callbacks().items():
-            its = saved["callbacks"].get(key, {"args": {}, "attributes": {}})
+            entry = saved["callbacks"].get(key, {"args": {}, "attributes": {}})
             is_setting = self._job.is_start and callback is not trainer.control
-            for name, value in (({} if is_setting else its["args"]) | its["attributes"]).items():
+            values = ({} if is_setting else entry["args"]) | entry["attributes"]
+            for name, value in values.items():
                 setattr(callback, name, value)
         vars(trainer).update(saved["sums"])
         self.last = tuple(saved["last"])
@@ -124,7 +125,7 @@ class _HuggingFaceState(Replicated):
     def _callbacks(self) -> dict[str, Any]:
         """Return the callbacks that can save their state. The trainer's decisions are one."""
         callbacks = [*self._trainer.callback_handler.callbacks, self._trainer.control]
-        return by_class(its for its in callbacks if isinstance(its, ExportableState))
+        return by_class(callback for callback in callbacks if isinstance(callback, ExportableState))
 
 
 class _SumsOfRank(Fields):
@@ -209,9 +210,10 @@ class HuggingFaceAdapter(TrainerCallback):
     def _keep_run_directory(self) -> None:
         """Give TensorBoard the run of this training. Its name has the time and the host."""
         chosen = self._job.choose_once("run", lambda earlier: earlier or default_logdir())
-        for callback in self._trainer.callback_handler.callbacks if chosen else ():
-            if isinstance(callback, TensorBoardCallback) and callback.logging_dir is None:
-                callback.logging_dir = os.path.join(self._trainer.args.output_dir, chosen)
+        if chosen:
+            for callback in self._trainer.callback_handler.callbacks:
+                if isinstance(callback, TensorBoardCallback) and callback.logging_dir is None:
+                    callback.logging_dir = os.path.join(self._trainer.args.output_dir, chosen)
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Replaces `Trainer.train`. The state in memory is newer than any checkpoint on disk."""

@@ -73,7 +73,9 @@ class _LightningState(Replicated):
             "loops": self.open_loops or trainer.fit_loop.state_dict(),
             "accumulate": trainer.accumulate_grad_batches,
             "limits": self._limits(),
-            "callbacks": {name: its.state_dict() for name, its in self._callbacks().items()},
+            "callbacks": {
+                name: callback.state_dict() for name, callback in self._callbacks().items()
+            },
             "models": self.models.state_dict(),
             "metrics": dict(trainer.callback_metrics),
             "should_stop": trainer.should_stop,
@@ -137,8 +139,8 @@ class _RunningMeans(Fields):
     def read(self) -> dict[str, Any]:
         found = self._sums()
         # A rank that has lost its sums must still know the names, because logging has collectives.
-        options = {key: its[2] for key, its in found.items()}
-        sums = {key: its[:2] for key, its in found.items()}
+        options = {key: entry[2] for key, entry in found.items()}
+        sums = {key: entry[:2] for key, entry in found.items()}
         return {"options": options, "sums": sums}
 
     def write(self, values: dict[str, Any]) -> None:
@@ -254,7 +256,9 @@ class LightningAdapter:
                 "without --adapt also its own call of a train function"
             )
         if self._is_after_fault:
-            args = tuple(None if place == _CKPT_PATH else its for place, its in enumerate(args))
+            args = tuple(
+                None if place == _CKPT_PATH else argument for place, argument in enumerate(args)
+            )
             kwargs.pop("ckpt_path", None)
         self._fit(*args, **kwargs)
 
@@ -296,10 +300,10 @@ class LightningAdapter:
             return
         schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
         averages = {
-            f"callback{i}.{name}": its
+            f"callback{i}.{name}": value
             for i, callback in enumerate(trainer.callbacks)
-            for name, its in vars(callback).items()
-            if isinstance(its, AveragedModel)
+            for name, value in vars(callback).items()
+            if isinstance(value, AveragedModel)
         }
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         epochs, num_batches = fit.epoch_progress.current, fit.batch_idx + 1
@@ -332,8 +336,8 @@ class LightningAdapter:
                     _PACKAGES,
                     restored={"datamodule": trainer.datamodule, "strategy": trainer.strategy},
                 ),
-                **{f"optimizer{i}": its for i, its in enumerate(trainer.optimizers)},
-                **{f"scheduler{i}": its for i, its in enumerate(schedulers)},
+                **{f"optimizer{i}": optimizer for i, optimizer in enumerate(trainer.optimizers)},
+                **{f"scheduler{i}": scheduler for i, scheduler in enumerate(schedulers)},
                 **({} if scaler is None else {"scaler": scaler}),
                 **averages,
                 **_engine_of(trainer),
@@ -479,18 +483,19 @@ def _check_strategy(strategy: Any) -> str:
 def _check(trainer: Any) -> None:
     """Raise ConfigError if the trainer has an option with which a fault would lose something."""
     name = _check_strategy(trainer.strategy)
-    for callback in trainer.callbacks if name in ("DDPStrategy", "DeepSpeedStrategy") else ():
-        if hasattr(callback, "freeze_before_training") and name == "DeepSpeedStrategy":
-            raise ConfigError(
-                f"{type(callback).__name__} adds parameters to the optimizer after DeepSpeed has "
-                "divided it, so the job would not restore their state: remove this callback"
-            )
-        if hasattr(callback, "freeze_before_training"):
-            raise ConfigError(
-                f"{type(callback).__name__} freezes parameters before DDP sees them, so each rank "
-                "would train its own copy of them later: freeze them in on_train_start(), and pass "
-                'strategy="ddp_find_unused_parameters_true"'
-            )
+    freezers = (c for c in trainer.callbacks if hasattr(c, "freeze_before_training"))
+    freezer = next((type(callback).__name__ for callback in freezers), "")
+    if freezer and name == "DeepSpeedStrategy":
+        raise ConfigError(
+            f"{freezer} adds parameters to the optimizer after DeepSpeed has divided it, so the "
+            "job would not restore their state: remove this callback"
+        )
+    if freezer and name == "DDPStrategy":
+        raise ConfigError(
+            f"{freezer} freezes parameters before DDP sees them, so each rank would train its own "
+            "copy of them later: freeze them in on_train_start(), and pass "
+            'strategy="ddp_find_unused_parameters_true"'
+        )
     if trainer.reload_dataloaders_every_n_epochs:
         raise ConfigError(
             "job.adapt() does not support reload_dataloaders_every_n_epochs, because it restores "

@@ -55,10 +55,12 @@ def keep_versions(job: Loop, trainer: Any) -> None:
     """Give each logger that numbers its directories the one of this training. Collective."""
     keep_rows(continues=job.step > 0)
     # A script may give its loggers only to rank 0.
-    loggers = by_class(its for its in trainer.loggers if hasattr(its, "_get_next_version"))
+    loggers = by_class(logger for logger in trainer.loggers if hasattr(logger, "_get_next_version"))
 
     def choose(earlier: dict[str, Any] | None) -> dict[str, Any]:
-        return {name: _place_of(its, (earlier or {}).get(name)) for name, its in loggers.items()}
+        return {
+            name: _place_of(logger, (earlier or {}).get(name)) for name, logger in loggers.items()
+        }
 
     for name, place in (job.choose_once("loggers", choose) or {}).items():
         if (logger := loggers.get(name)) is None:
@@ -90,19 +92,27 @@ class SavedModels:
 
     def __init__(self, job: Loop, trainer: Any) -> None:
         self._job, self._trainer = job, trainer
-        self._without_directory = [name for name, its in self._find().items() if not its.dirpath]
+        self._without_directory = [
+            name for name, callback in self._find().items() if not callback.dirpath
+        ]
         self._callbacks: dict[str, Any] = {}
         self._places: dict[str, Any] = {}  # a result of `_choose`
         self._saved: list[str] = []  # the files that the callbacks have written and not removed
 
     def _find(self) -> dict[str, Any]:
         callbacks = by_class(self._trainer.callbacks)
-        return {name: its for name, its in callbacks.items() if hasattr(its, "best_k_models")}
+        return {
+            name: callback
+            for name, callback in callbacks.items()
+            if hasattr(callback, "best_k_models")
+        }
 
     def begin(self) -> None:
         """Give the callbacks their directories, after they have made their own. Collective."""
         self._places = self._job.choose_once("checkpoints", self._choose) or {}
-        self._callbacks = {name: its for name, its in self._find().items() if name in self._places}
+        self._callbacks = {
+            name: callback for name, callback in self._find().items() if name in self._places
+        }
         for name, callback in self._callbacks.items():
             callback.dirpath = follow(callback.dirpath, self._places[name]["directory"])
             patch(callback, "_save_checkpoint", around(self._save), until=_patches)
@@ -154,7 +164,7 @@ class SavedModels:
 
     def _is_taken(self, name: str, exists: Any, path: str, trainer: Any) -> bool:
         """Replaces `file_exists` of a callback. Collective."""
-        links = [its.last_model_path for its in self._callbacks.values()]
+        links = [callback.last_model_path for callback in self._callbacks.values()]
         if path in self._saved or path in links:
             return True
         is_older = os.path.basename(path) in self._places[name]["older"]
@@ -164,13 +174,14 @@ class SavedModels:
         """Raise ConfigError if a best model is gone, and a file of abandoned steps has taken its
         place. The script itself may remove files, too, as after an upload."""
         is_recovered = self._job.is_repeated and not self._job.is_start
-        for name, callback in self._callbacks.items() if is_recovered else ():
-            best, files = callback.best_model_path, callback._fs
-            if self._trainer.is_global_zero and best in self._saved and not files.exists(best):
-                known = {*self._places[name]["older"], *map(os.path.basename, self._saved)}
-                found = map(os.path.basename, files.glob(f"{os.path.dirname(best)}/*.ckpt"))
-                if set(found) - known - {os.path.basename(callback.last_model_path)}:
-                    raise refusal_of_lost_best(best)
+        if is_recovered:
+            for name, callback in self._callbacks.items():
+                best, files = callback.best_model_path, callback._fs
+                if self._trainer.is_global_zero and best in self._saved and not files.exists(best):
+                    known = {*self._places[name]["older"], *map(os.path.basename, self._saved)}
+                    found = map(os.path.basename, files.glob(f"{os.path.dirname(best)}/*.ckpt"))
+                    if set(found) - known - {os.path.basename(callback.last_model_path)}:
+                        raise refusal_of_lost_best(best)
 
     def with_history(self, name: str, state: dict[str, Any]) -> dict[str, Any]:
         """Return the state of any callback, as it is to be loaded. `ModelCheckpoint` would forget
@@ -183,8 +194,8 @@ class SavedModels:
 
     def state_dict(self) -> dict[str, Any]:
         counters = {
-            name: {key: vars(its)[key] for key in _COUNTERS if key in vars(its)}
-            for name, its in self._callbacks.items()
+            name: {key: vars(callback)[key] for key in _COUNTERS if key in vars(callback)}
+            for name, callback in self._callbacks.items()
         }
         return {"saved": "\n".join(self._saved), "counters": counters}  # each step copies this
 

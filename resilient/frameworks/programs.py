@@ -31,7 +31,7 @@ class LlamaFactorySupport(Adapter):
             if logger.thread_pool is not None:  # its only thread writes the line
                 logger.thread_pool.submit(int).result()
 
-        log = patch(callback, "on_log", lambda its: functools.wraps(its)(on_log))
+        log = patch(callback, "on_log", lambda below: functools.wraps(below)(on_log))
         if program.step:
             # With overwrite_output_dir, this method deletes the log.
             patch(callback, "on_init_end", lambda _: lambda *_, **__: None)

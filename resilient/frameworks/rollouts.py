@@ -99,7 +99,7 @@ class Rollouts(Replicated):
         return inputs
 
     def state_dict(self) -> dict[str, Any]:
-        values = {name: its for name, its in vars(self._trainer).items() if name in _VALUES}
+        values = {name: value for name, value in vars(self._trainer).items() if name in _VALUES}
         of_ranks = self._of_ranks if values["_step"] % self._period else []
         return {"values": values, "sizes": self._sizes, "of_ranks": of_ranks}
 

@@ -479,10 +479,11 @@ class TitanTraining:
         If the user goes back, the later ones are set aside first. The next start would load them.
         """
         loop, saver = self._loop, self._saver
-        for files, folder in _folders_after(saver, loop.step) if loop.goes_back else ():
-            root, _, name = folder.rpartition("/")
-            files.makedirs(aside := f"{root}/given-up", exist_ok=True)
-            files.mv(folder, f"{aside}/{name}-{secrets.token_hex(2)}", recursive=True)
+        if loop.goes_back:
+            for files, folder in _folders_after(saver, loop.step):
+                root, _, name = folder.rpartition("/")
+                files.makedirs(aside := f"{root}/given-up", exist_ok=True)
+                files.mv(folder, f"{aside}/{name}-{secrets.token_hex(2)}", recursive=True)
         found = torch.tensor(-1 if dist.get_rank() else saver._find_load_step())
         dist.broadcast(found, 0)
         return int(found)
@@ -636,7 +637,7 @@ def _check_config(config: Any, resizing_option: str) -> None:
             config.optim.ema, "offload_to_cpu", False
         ),
     }
-    for reason in filter(obstacles.get, obstacles) if resizing_option else ():
+    if resizing_option and (reason := next(filter(obstacles.get, obstacles), None)):
         raise ConfigError(
             f"torchtitan cannot change its number of ranks with {reason}: remove "
             f"{resizing_option}, and add standby nodes"

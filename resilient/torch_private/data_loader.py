@@ -204,7 +204,7 @@ def _patch_iterators(kind: Any) -> None:
                 return get(iterator, *args, **kwargs)
         return usual_get(iterator, *args, **kwargs)
 
-    usual_get = patch(kind, "_try_get_data", lambda its: functools.wraps(its)(get))
+    usual_get = patch(kind, "_try_get_data", lambda state: functools.wraps(state)(get))
 
 
 @functools.cache

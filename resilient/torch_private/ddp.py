@@ -163,7 +163,7 @@ def comm_hooks_of(module: DistributedDataParallel) -> list[tuple[Any, Any]]:
 def may_join() -> bool:
     """Return whether a rank may wait in `join()` of a DDP module while other ranks train on."""
     configs = (module._join_config for module in _with_reducer)
-    return any(its.enable and not its.throw_on_early_termination for its in configs)
+    return any(config.enable and not config.throw_on_early_termination for config in configs)
 
 
 def watch_joins(notice: Callable[[], None]) -> None:
@@ -287,7 +287,7 @@ def wrappers_in(parts: Mapping[str, Any]) -> dict[str, DistributedDataParallel]:
     """Return the DDP modules around these modules, by their paths with the suffix "(DDP)"."""
     wrappers = {id(unwrapped(wrapper)): wrapper for wrapper in modules()}
     found = ((path, wrappers.get(id(part))) for path, part in parts.items())
-    return {f"{path}.(DDP)".lstrip("."): its for path, its in found if its is not None}
+    return {f"{path}.(DDP)".lstrip("."): value for path, value in found if value is not None}
 
 
 def comm_hook_states() -> list[Any]:

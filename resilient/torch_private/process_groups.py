@@ -95,7 +95,9 @@ def end_interrupted_batches() -> None:
 
 def is_in_batch(group_name: str) -> bool:
     """Return whether this group collects operations now, as for `batch_isend_irecv`."""
-    return any(its.group_name == group_name for its in [*distributed_c10d._world.pg_coalesce_state])
+    return any(
+        group.group_name == group_name for group in [*distributed_c10d._world.pg_coalesce_state]
+    )
 
 
 def is_making_group() -> bool:
@@ -120,8 +122,12 @@ def backend_of(group: Any, device_type: str) -> Any:
 
 def timeout_of(group: Any) -> timedelta | None:
     """Return the longest timeout among the back ends of a group, or None if they show none."""
-    options = (getattr(backend_of(group, its.type), "options", None) for its in group._device_types)
-    return max((its._timeout for its in options if its is not None), default=None)
+    options = (
+        getattr(backend_of(group, device.type), "options", None) for device in group._device_types
+    )
+    return max(
+        (of_backend._timeout for of_backend in options if of_backend is not None), default=None
+    )
 
 
 def num_collectives(group: Any) -> int:

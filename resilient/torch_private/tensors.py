@@ -137,7 +137,7 @@ def take_marks(tensors: list[Tensor]) -> list[int]:
     """Remove the marks of `mark_memory`. Return the number of each one, or 0 if it was gone."""
     parts = list(map(local_tensor, tensors))
     is_marked = torch._C._is_cow_tensor  # type: ignore[attr-defined]
-    marks = [its.untyped_storage()._cdata * is_marked(its) for its in parts]
+    marks = [part.untyped_storage()._cdata * is_marked(part) for part in parts]
     for part in parts:
         part.data_ptr()  # this asks for write access
     return marks
@@ -163,7 +163,7 @@ def submodules(module: nn.Module, path: str = "") -> dict[str, nn.Module]:
     of `torch.distributed.checkpoint.state_dict`. The path of a wrapper ends with its class.
     """
     paths = _bare_paths(module, path)
-    return {paths.get(raw, raw): its for raw, its in module.named_modules()}
+    return {paths.get(raw, raw): inner for raw, inner in module.named_modules()}
 
 
 def parameters_in(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
@@ -226,7 +226,9 @@ def global_hooks() -> tuple[dict[int, Any], ...]:
 def all_global_hooks() -> dict[str, dict[int, Any]]:
     """Return torch's tables of the hooks for all modules and for all optimizers, by their names."""
     modules = nn.modules.module, sys.modules["torch.optim.optimizer"]
-    tables = (item for its in modules for item in vars(its).items() if isinstance(item[1], dict))
+    tables = (
+        item for inner in modules for item in vars(inner).items() if isinstance(item[1], dict)
+    )
     return {name: table for name, table in tables if "global" in name and "hooks" in name}
 
 

@@ -200,7 +200,7 @@ NO_PATCHES = {
     # Each call of the train function begins with the first values.
     "switches.py: sys.argv[:]",
     # This notices a call that is refused. It leaves an object with a patch alone.
-    "prefetch.py: its['set_epoch']",
+    "prefetch.py: variables['set_epoch']",
 }
 
 

@@ -93,7 +93,9 @@ def _body_of(code: CodeType, offset: int) -> range:
 
 def is_in_body(place: Place, frames: Iterable[FrameType]) -> bool:
     """Return whether one of the frames runs the body of the `for` statement at this place."""
-    return any(its.f_code is place[0] and place_of(its)[1] in _body_of(*place) for its in frames)
+    return any(
+        frame.f_code is place[0] and place_of(frame)[1] in _body_of(*place) for frame in frames
+    )
 
 
 def _computes(code: CodeType) -> bool:

@@ -169,14 +169,15 @@ def _sort_samples(data: Any) -> None:
         for name, value in attributes_in(part).items():
             is_tuple = type(value) is tuple  # as in a TensorDataset
             lists = value if is_tuple else (value,)
-            if lists and all(_has_length(its, len(data)) for its in lists):
+            if lists and all(_has_length(values, len(data)) for values in lists):
                 ordered = tuple(map(_sorted, lists))
                 setattr(part, name, ordered if is_tuple else ordered[0])
                 has_list = True
-    for part in parts if has_list else ():
-        for name, value in attributes_in(part).items():
-            if type(value) is int and name.endswith("seed"):
-                setattr(part, name, 0)
+    if has_list:
+        for part in parts:
+            for name, value in attributes_in(part).items():
+                if type(value) is int and name.endswith("seed"):
+                    setattr(part, name, 0)
 
 
 def _has_length(value: Any, length: int) -> bool:

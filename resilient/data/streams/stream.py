@@ -70,7 +70,7 @@ class _Sums(NamedTuple):
     Attributes:
         num_unfinished: number of shards that have a batch for the next step.
         num_records: number of shards with a new record.
-        mismatch: not 0 if two ranks have read different samples from the same shard.
+        difference: not 0 if two ranks have read different samples from the same shard.
         checksum, next_checksum: of the first batch of each shard in this step, and in the next one.
         num_ragged: number of microbatches that join batches of different sizes.
     """
@@ -78,7 +78,7 @@ class _Sums(NamedTuple):
     num_samples: int = 0
     num_unfinished: int = 0
     num_records: int = 0
-    mismatch: int = 0
+    difference: int = 0
     checksum: int = 0
     next_checksum: int = 0
     num_ragged: int = 0
@@ -236,7 +236,7 @@ class Stream:
         self, position: Position, shards: Shards
     ) -> tuple[list[list[ShardBatch | None]], _Sums, dict[int, _Record]]:
         """Return the batches of each shard of this replica, its sums, and its new records."""
-        mismatch = self._check_repeats()
+        difference = self._check_repeats()
         numbers, options = self._numbers, self._read_options()
         for number in shards.keys() - set(numbers):  # other replicas read these shards now
             shards.pop(number).close()
@@ -259,7 +259,7 @@ class Stream:
             sum(batch.num_samples for batches in by_shard for batch in batches if batch),
             sum(ahead is not None for ahead in aheads),
             len(records),
-            mismatch,
+            difference,
             _checksum_of(numbers, [batches[0] for batches in by_shard]),
             _checksum_of(numbers, aheads),
             sum(len(joined) > 1 for joined in sizes),
@@ -267,7 +267,7 @@ class Stream:
         return by_shard, sums, records
 
     def _check_repeats(self) -> int:
-        """Read the first batches of the data at the first call, and return `_Sums.mismatch`.
+        """Read the first batches of the data at the first call, and return `_Sums.difference`.
 
         Each rank reads a shard twice, which shows whether a pass changes the next one. No rank may
         open the data more often than another one, because `__iter__` may have a barrier. Replica 1
@@ -280,12 +280,12 @@ class Stream:
         number, factors = self._numbers.start % division.num_shards, (1, -1)
         if division.replica < 2 <= division.num_replicas:
             number, factors = 0, (0, -1) if division.replica else (1, 0)
-        mismatch, indices, options = 0, range(_NUM_COMPARED), self._read_options()
+        difference, indices, options = 0, range(_NUM_COMPARED), self._read_options()
         for factor in factors:
             with contextlib.closing(OpenShard(number)) as shard:
                 batches = (shard.read(0, index, Saved(), options) for index in indices)
-                mismatch += factor * _checksum_of(indices, batches)
-        return mismatch
+                difference += factor * _checksum_of(indices, batches)
+        return difference
 
     def _read_first(self, number: int, epoch: int, step: int = 0) -> ShardBatch | None:
         """Return the first batch of a shard in a step, from a source of its own."""
@@ -306,8 +306,10 @@ class Stream:
             if sums.num_records:
                 encoded = msgspec.msgpack.encode(records if self._is_first_of_replica else {})
                 found = map(_decoder.decode, gather(encoded, None))
-                records = {number: record for its in found for number, record in its.items()}
-        if sums.mismatch and not is_group_fake():  # such a group adds nothing of other ranks
+                records = {
+                    number: record for of_rank in found for number, record in of_rank.items()
+                }
+        if sums.difference and not is_group_fake():  # such a group adds nothing of other ranks
             raise ConfigError(
                 "the iterable data of job.loader() gives other samples each time, or on each rank. "
                 "Give its shuffling a fixed seed, and create its generators in __iter__. If it "
@@ -363,20 +365,21 @@ class Stream:
         an error of `collate_fn`, which `load` raises in the step that deserves the blame."""
         found: list[Any] = []
         wanted = itertools.islice(contents, current + 1, current + 1 + num_later)
-        for batches, seed in wanted if num_later else ():
-            if batches[0].error is not None:
-                break
-            try:
-                data = self._join(batches, seed)
-            except Exception:
-                break
-            found.append(own_copy(data))
+        if num_later:
+            for batches, seed in wanted:
+                if batches[0].error is not None:
+                    break
+                try:
+                    data = self._join(batches, seed)
+                except Exception:
+                    break
+                found.append(own_copy(data))
         return found
 
     def describe(self, position: Position) -> str:
         first = position.num_before * self.division.accumulate
         batches = range(first, first + self.division.accumulate)
-        numbers = (", ".join(map(str, its)) for its in (batches, self._numbers))
+        numbers = (", ".join(map(str, values)) for values in (batches, self._numbers))
         return "batch {} in shard {}".format(*numbers)
 
     def peek(self, epoch: int, substitute: int | None, num_later: int) -> list[Any]:

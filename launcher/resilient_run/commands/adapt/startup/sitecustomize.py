@@ -18,7 +18,7 @@ class _BeforeTorch:
 
     has_begun = False
 
-    def find_spec(self, name, path=None, target=None):  # type: ignore[no-untyped-def]
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
         if name == "torch" and not self.has_begun:
             self.has_begun = True
             if importlib.util.find_spec("resilient_run") is None:
@@ -30,7 +30,7 @@ class _BeforeTorch:
                 importlib.import_module(_STAND_IN).begin()
 
 
-def _replace_main_module():  # type: ignore[no-untyped-def]
+def _replace_main_module() -> None:
     """Run the stand-in in place of `python -m torch.distributed.run`, which is not imported."""
     words = list(getattr(sys, "orig_argv", ()))
     if words and sys.argv[:1] == ["-m"] and words[-len(sys.argv)] == "torch.distributed.run":
@@ -38,7 +38,7 @@ def _replace_main_module():  # type: ignore[no-untyped-def]
         os.execv(sys.executable, [sys.executable, *words[1:]])
 
 
-def _run_hidden_module():  # type: ignore[no-untyped-def]
+def _run_hidden_module() -> None:
     """Run the module of the same name that this one hides, if there is one."""
     others = [its for its in sys.path if os.path.abspath(its) != os.path.dirname(__file__)]
     spec = importlib.machinery.PathFinder.find_spec(__name__, others)
