@@ -154,28 +154,33 @@ def adapt_checkpoints() -> None:
     from resilient.devices import step_clock
     from resilient.protocol.node_memory import ledger
     from resilient.state.committed_step import memory
-    from resilient.state.copies import memory_checkpoint as module
+    from resilient.state.copies import copier, memory_checkpoint, slots
+    from resilient.state.copies.schedule import CopySchedule
 
     def work_s() -> float:
         reading = clock.read()
         return (reading["host_ns"] - reading["blocked_ns"]) / 1e9
 
-    def schedule(self, step, *more, below=module.MemoryCheckpoints._schedule) -> None:
-        below(self, step, *more)
-        facts["copies"].append(step)
-        facts["interval"] = self._interval
-        self._next = next((later for later in args.copies if later > step), 2 * args.steps)
+    def agree(self, step, *more, below=CopySchedule.agree, **options):
+        before, agreement = self._agreed, below(self, step, *more, **options)
+        if self._agreed is not before:  # it has chosen the next checkpoint
+            facts["copies"].append(step)
+            facts["interval"] = self._interval
+            self._next = next((later for later in args.copies if later > step), 2 * args.steps)
+            if not self._lacks_memory:
+                self._due = self._next_agreement(step)
+        return agreement
 
-    def copy(self, gate, below=module._Copy._run) -> None:
-        below(self, gate)
+    def copy(self, checks, below=copier.Copy._run) -> None:
+        below(self, checks)
         clock.spend(time.thread_time())  # as if this thread had always held the GIL
 
     times = {"monotonic": lambda: clock.read()["host_ns"] / 1e9, "thread_time": work_s}
-    module.time = memory.time = SimpleNamespace(**vars(time) | times)
-    step_clock.time = module.time  # it leaves out steps if they follow each other quickly
-    module.MemoryCheckpoints._schedule, module._Copy._run = schedule, copy
-    module._ReadBack.torn = lambda *_, **__: set()  # another core would read the copy
-    module._SMALL_BYTES, ledger.retain = math.inf, lambda wishes, room: frozenset(wishes)
+    memory_checkpoint.time = copier.time = memory.time = SimpleNamespace(**vars(time) | times)
+    step_clock.time = memory.time  # it leaves out steps if they follow each other quickly
+    CopySchedule.agree, copier.Copy._run = agree, copy
+    copier.ReadBack.torn = lambda *_, **__: set()  # another core would read the copy
+    slots._SMALL_BYTES, ledger.retain = math.inf, lambda wishes, room: frozenset(wishes)
     allocate = os.posix_fallocate
     os.posix_fallocate = lambda fd, start, num_bytes: allocate(fd, start + num_bytes - 1, 1)
 

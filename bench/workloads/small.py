@@ -133,10 +133,10 @@ class Log:
 
     def hide_waits(self) -> None:
         """Keep the other workload's turns from the job, which measures what its copies cost."""
-        from resilient.state.copies import memory_checkpoint
+        from resilient.state.copies import copier, memory_checkpoint
 
         times = {"monotonic": lambda: time.monotonic() - self.waited_s}
-        memory_checkpoint.time = SimpleNamespace(**vars(time) | times)
+        memory_checkpoint.time = copier.time = SimpleNamespace(**vars(time) | times)
 
 
 @functools.cache

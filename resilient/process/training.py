@@ -17,7 +17,8 @@ from resilient.protocol import startup
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page
-from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.state.copies.schedule import AUTOMATIC
 from resilient.state.protect import Protected
 from resilient.stderr import say
 

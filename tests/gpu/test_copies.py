@@ -147,7 +147,7 @@ def test_a_state_is_copied_to_the_memory_of_the_node(kind, figure: Figure, monke
         took_s = time.perf_counter() - began_s
         memory.release(0)
     copy = checkpoints.open(next(its for its in checkpoints.labels() if its.step == 3)).snapshot()
-    checkpoints._unmap([0])
+    checkpoints._slots._unmap([0])
     memory.close()
     assert copy.parameters.keys() == tensors.keys()
     for name, tensor in copy.parameters.items():

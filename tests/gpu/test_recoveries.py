@@ -409,11 +409,11 @@ def test_a_captured_optimizer_step_gets_a_line(launch, launcher):
 
 CAPTURES = """
 import threading, torch, resilient
-from resilient.state.copies import memory_checkpoint
+from resilient.state.copies import slots
 from resilient.state.copies import pinning
 from tests.support.waiting import wait_at_gate
 
-memory_checkpoint._SMALL_BYTES = 0  # as with a real model, a thread pins the memory
+slots._SMALL_BYTES = 0  # as with a real model, a thread pins the memory
 may_pin, has_pinned = threading.Event(), threading.Event()
 
 def pin_in_a_capture(*args, pin=pinning.pin):

@@ -78,7 +78,7 @@ MUTANTS = {
         killer=PROTECT + "test_what_is_held_when",
     ),
     "a copy is not read back": Mutant(
-        "resilient/state/copies/memory_checkpoint.py",
+        "resilient/state/copies/copier.py",
         old="return self._watch.written({name: copies[name] for name in names})",
         new="return set()",
         killer="tests/components/state/copies/test_memory_checkpoint.py::"

@@ -12,7 +12,8 @@ from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.page import Page
 from resilient.state.copies.held_image import ImageHolder
-from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.state.copies.schedule import AUTOMATIC
 from resilient.state.extension import StateExtensions
 from resilient.state.gather import Combine, distinct_words, maxima, reduce_words
 from resilient.state.moving.holders import ShardMap, whole

@@ -1,6 +1,6 @@
 """Lets the ranks agree on each memory checkpoint, and gives it the committed step.
 
-copies/memory_checkpoint.py has the slots, the interval, and the thread that copies.
+`MemoryCheckpoints` has the schedule, the slots, and the threads that copy.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from resilient.protocol.model import ResumePoint
 from resilient.state.committed import CommittedState
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import FIRST_STEPS, LiveState
-from resilient.state.copies.memory_checkpoint import MemoryCheckpoints, Readiness
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.copies.part_files import estimate_bytes
+from resilient.state.copies.schedule import Readiness
 from resilient.state.extension import CopyCheck
 from resilient.state.gather import gather
 
@@ -68,7 +69,7 @@ class MemorySaver:
         every = _common_interval([its.checkpoint_every for its in options])
         copy_every = _common_interval([its.copy_every for its in options])
         racks = [its.rack for its in options]
-        checkpoints.setbacks = context.resume_point.setbacks
+        checkpoints.schedule.setbacks = context.resume_point.setbacks
         if context.has_own_comparison and every:
             # With an interval of 1, each call of `checkpoint` makes a checkpoint.
             checkpoints.enter(step - 1, 1, rank, places, generation, int(copy_every != 0), racks)
@@ -145,7 +146,7 @@ class MemorySaver:
             return
         while checkpoints.is_on and self._newest_step != committed.step:
             self._agree_on_checkpoint(checkpoints, committed, is_extra=True)
-            if not checkpoints.is_preparing:
+            if not checkpoints.schedule.is_preparing:
                 return
             self._context.progress()
             time.sleep(POLL_S)

@@ -34,7 +34,7 @@ from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page
 from resilient.protocol.wire import SELF
-from resilient.state.copies import memory_checkpoint
+from resilient.state.copies import copier, memory_checkpoint, slots
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.copies.part_files import PartImage, read_image
 from resilient.state.objects.nested import with_nested
@@ -338,7 +338,7 @@ def test_the_optimizer_waits_for_the_copy_of_the_last_step(memory, monkeypatch):
     """The copy is as slow as it can be: it begins only when the training waits for it."""
     run, may_copy = trained_with(memory, 4), threading.Event()
 
-    class SlowCopy(memory_checkpoint._Copy):
+    class SlowCopy(copier.Copy):
         def _run(self, gate):
             may_copy.wait()
             super()._run(gate)
@@ -347,7 +347,7 @@ def test_the_optimizer_waits_for_the_copy_of_the_last_step(memory, monkeypatch):
             may_copy.set()
             super().wait_for_copies(is_aborted)
 
-    monkeypatch.setattr(memory_checkpoint, "_Copy", SlowCopy)
+    monkeypatch.setattr(memory_checkpoint, "Copy", SlowCopy)
     expected = state_of(run.train().objects)
     assert not may_copy.is_set(), "the copy runs beside the forward and the backward pass"
     run.half_step()
@@ -1043,7 +1043,9 @@ def test_a_checkpoint_that_lacks_a_record_is_passed_over_or_refused(tmp_path, mo
         run.train(2)
         disk_of(protected, tmp_path).persist(step)
         wait_until(lambda step=step: checkpoint_reader.newest_complete(tmp_path) == step, "a write")
-    monkeypatch.setattr(RankState, "_own_record", lambda *_: None)  # as if another rank had written
+    monkeypatch.setattr(
+        RankState, "_record_to_restore", lambda *_: None
+    )  # as if another rank had written
     with pytest.raises(CheckpointCorrupt, match=r"4 lacks the state of rank 0.*mark_handled"):
         start(4)
     with pytest.raises(ConfigError, match=r'no older one.* job.mark_handled\("generators"\)'):
@@ -1217,7 +1219,7 @@ def test_the_first_epoch_ends_with_a_checkpoint_although_its_slots_are_slow_to_g
             assert polls.acquire(timeout=WAIT_S)
         return below(*arguments)
 
-    monkeypatch.setattr(memory_checkpoint, "_SMALL_BYTES", 0)
+    monkeypatch.setattr(slots, "_SMALL_BYTES", 0)
     monkeypatch.setattr(checkpoints.memory, "reserve", reserve)
     monkeypatch.setattr(protected.context, "progress", polls.release)
     protected.memory.checkpoint_if_ready()

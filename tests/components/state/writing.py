@@ -88,7 +88,7 @@ def writer_of(
     with ours, theirs:
         try:
             yield checkpoints
-            checkpoints._wait_copied()
+            checkpoints.copier.join()
         finally:
             ours.shutdown(socket.SHUT_WR)
             wait_until(lambda: not thread.is_alive(), "the writer ends", timeout_s=60)

@@ -20,8 +20,9 @@ from resilient.state import gather
 from resilient.state.boxes import MeshAxis
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.memory import MemorySaver
-from resilient.state.copies import memory_checkpoint
-from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.state.copies.roles import encode_labels
+from resilient.state.copies.schedule import AUTOMATIC
 from resilient.state.encoding import encode
 from resilient.state.fingerprint import digest_of
 from resilient.state.manifest import Entry, Manifest, Placement, Scope
@@ -95,7 +96,7 @@ class LargeRestore:
     def _in_memory(self, rank: int) -> bytes:
         shards = () if rank % NUM_SLOTS else range(rank - NUM_SLOTS, rank + NUM_SLOTS)
         labels = [self._label(step, "memory", one) for step in CHECKPOINT_STEPS for one in shards]
-        return memory_checkpoint.encode_labels(labels)
+        return encode_labels(labels)
 
     def join_layouts(self) -> None:
         optimizers = [SimpleNamespace(order=2**31)]
@@ -147,7 +148,7 @@ class LargeRestore:
         with receiving(self._checkpoints):
             own = self._in_memory(0)
             self._memory.keep_best(lambda _: gather.gather(own, self._group), None, _SHARDING_ID)
-        assert self._memory._whole == (GENERATION, CHECKPOINT_STEPS[-1])
+        assert self._memory.schedule.whole == (GENERATION, CHECKPOINT_STEPS[-1])
 
     @property
     def parts(self) -> list[Callable[[], None]]:

@@ -21,7 +21,7 @@ from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.wire import SELF
-from resilient.state.copies import memory_checkpoint
+from resilient.state.copies import copier, memory_checkpoint
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints, read_slot
 from resilient.state.parts import Part
 from resilient_run.helpers import peer_checkpoint
@@ -57,7 +57,7 @@ class Tuning:
         self.state.commit(self.step)
         if self.checkpoints:
             self.state.memory.checkpoint()
-            self.checkpoints._wait_copied()
+            self.checkpoints.copier.join()
 
     def assert_current(self, part: Part) -> None:
         assert part.manifest.step == self.step
@@ -77,13 +77,13 @@ def newest_in(memory: NodeMemory) -> Part:
 
 
 def test_each_slot_gets_them_once_unless_they_change(memory, monkeypatch):
-    copies, start = [], memory_checkpoint._Copy
+    copies, start = [], copier.Copy
 
     def counted(pairs, *others):
         copies.append(sum(its.nbytes for its, _ in pairs) // BASE_BYTES)
         return start(pairs, *others)
 
-    monkeypatch.setattr(memory_checkpoint, "_Copy", counted)
+    monkeypatch.setattr(memory_checkpoint, "Copy", counted)
     job = Tuning(memory)
     job.train()  # the first agreement only finds the memory
     for changed in 4 * [()] + 4 * [(job.average,)] + [(job.base,), (), ()]:

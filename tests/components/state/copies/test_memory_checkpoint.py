@@ -25,9 +25,11 @@ from resilient.protocol.node_memory.budget import Room, Use
 from resilient.protocol.node_memory.images import NodeMemory, is_received
 from resilient.protocol.setbacks import Setbacks
 from resilient.state.boxes import MeshAxis
-from resilient.state.copies import memory_checkpoint
-from resilient.state.copies.memory_checkpoint import AUTOMATIC, MemoryCheckpoints, Readiness
+from resilient.state.copies import copier, memory_checkpoint
+from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.copies.part_files import PartImage
+from resilient.state.copies.roles import role_of
+from resilient.state.copies.schedule import AUTOMATIC, Readiness
 from resilient.state.encoding import encode
 from resilient.state.manifest import Entry, Manifest, Metadata, Scope
 from resilient.state.parts import Part
@@ -52,7 +54,7 @@ def begin(checkpoints: MemoryCheckpoints, step: int, state=None, request=None) -
 
 
 def copied(checkpoints: MemoryCheckpoints, step: int) -> dict[str, torch.Tensor]:
-    checkpoints._wait_copied()
+    checkpoints.copier.join()
     snapshot = checkpoints.open(StateCopy(step, "memory")).snapshot()
     assert snapshot.step == step
     return snapshot.parameters
@@ -123,7 +125,7 @@ def test_checkpoints_on_disk_reuse_their_only_slot_if_memory_checkpoints_are_off
         checkpoints = MemoryCheckpoints(memory, 0, print)
         checkpoints.enter(step - 8, 0, *ALONE)
         assert begin(checkpoints, step, request=b"a request")
-        checkpoints._wait_copied()
+        checkpoints.copier.join()
         memory.release(*memory.submitted())
     assert checkpoints.steps() == [16] and memory.ledger.taken_bytes(1) == 0
 
@@ -132,7 +134,7 @@ def test_a_checkpoint_stays_if_the_sections_after_the_newest_one_are_dropped():
     checkpoints = ready(NodeMemory.create())
     for step, number in (4, 0), (8, 0), (8, 1), (8, 2):  # each section writes its step again
         checkpoints.begin(StateCopy(step, num_sections=number), part_of(step, state_of(step)))
-    checkpoints._wait_copied()
+    checkpoints.copier.join()
     assert [its.version for its in checkpoints.labels()] == [(8, 2), (4, 0)]
     checkpoints.erase_after(Version(8, 1))
     assert checkpoints.steps() == [4]
@@ -192,18 +194,18 @@ def test_one_rank_of_each_node_writes_a_shard(nodes, shards):
         assert all(rank.is_due(step) for rank in ranks)
         assert agree(ranks, step) == (step == 8)
     assert [its.can_write for its in ranks] == [places.index(p) == r for r, p in enumerate(places)]
-    assert len({rank._due for rank in ranks}) == 1
+    assert len({rank.schedule._due for rank in ranks}) == 1
 
 
 @pytest.mark.parametrize(("racks", "sends"), [((0, 1, 0, 1), True), ((0, 1, 2, 3), False)])
 def test_a_shard_is_sent_if_all_its_replicas_are_in_one_rack(racks, sends):
     places = [(0, [0]), (1, [1]), (2, [0]), (3, [1])]
-    assert memory_checkpoint.role_of(0, places, racks, has_copies=True).tasks[0].sends == sends
+    assert role_of(0, places, racks, has_copies=True).tasks[0].sends == sends
 
 
 def test_each_component_is_copied_once_on_a_node_and_sent_only_without_a_replica():
     places = [(rank // 2, [rank, 4]) for rank in range(4)]
-    roles = [memory_checkpoint.role_of(rank, places, (), has_copies=True) for rank in range(4)]
+    roles = [role_of(rank, places, (), has_copies=True) for rank in range(4)]
     sends = [{shard: task.sends for shard, task in role.tasks.items()} for role in roles]
     assert sends == [{0: True, 4: False}, {1: True}, {2: True, 4: False}, {3: True}]
     assert [bool(roles[rank].tasks[4].disk) for rank in (0, 2)] == [True, False]
@@ -213,14 +215,14 @@ def test_each_component_is_copied_once_on_a_node_and_sent_only_without_a_replica
 def test_a_torn_copy_is_repeated_or_is_no_checkpoint(monkeypatch, capsys, puts_back):
     """The script writes before the thread copies, and may undo this after the copy."""
     has_changed, has_copied = threading.Event(), threading.Event()
-    copy = memory_checkpoint._Copy._copy_on_cpu
+    copy = copier.Copy._copy_on_cpu
 
     def copy_late(self) -> None:
         has_changed.wait()
         copy(self)
         has_copied.set()
 
-    monkeypatch.setattr(memory_checkpoint._Copy, "_copy_on_cpu", copy_late)
+    monkeypatch.setattr(copier.Copy, "_copy_on_cpu", copy_late)
     checkpoints, other = ranks_at([(0, 0), (1, 0)])
     assert not agree([checkpoints, other], 4) and agree([checkpoints, other], 8)
     state = state_of(8)
@@ -248,7 +250,7 @@ def test_an_image_is_read_again_only_if_views_cannot_show_a_late_write(num_boxes
     part = Part(Manifest(entries={"a": entry}), Metadata(), {"a": torch.zeros(4)})
     image = PartImage(part)
     image.write(data := mmap.mmap(-1, image.num_bytes))
-    check = memory_checkpoint._ReadBack(part, None, data, image.num_bytes, has_frozen=True)
+    check = copier.ReadBack(part, None, data, image.num_bytes, has_frozen=True)
     early = check.copies()
     part.tensors["a"].fill_(1)
     data.seek(0)
@@ -297,7 +299,7 @@ class Ring:
         for shard, rank in enumerate(self.ranks if begins else ()):
             label = StateCopy(step, "memory", self.generation, shard, size, sharding_id=size)
             assert rank.begin(label, part_of(step, state_of(step + shard), shard))
-            rank._wait_copied()
+            rank.copier.join()
         return begins
 
     def send(self, *nodes: int, kind: type[socket.socket] = socket.socket) -> list[str]:
@@ -367,7 +369,7 @@ def test_the_interval_follows_from_the_whole_transfer(
         ring.send(*([0, 1] if step == begun[-1] + num_steps else [0]))
         for rank, memory in zip(ring.ranks, ring.memories, strict=True):
             memory.heartbeat()
-            rank.setbacks = setbacks
+            rank.schedule.setbacks = setbacks
             rank.note_step(step)
         if ring.ranks[0].is_due(step):
             met.append(step)
@@ -471,7 +473,7 @@ def test_a_recovery_keeps_the_checkpoint_that_two_racks_have(racks, step):
         rank = MemoryCheckpoints(memory, AUTOMATIC, print)
         rank.enter(9, AUTOMATIC, 0, [(0, [0]), (1, [0]), (2, [1])], 1, AUTOMATIC, racks)
         rank.keep_best(lambda _: [of_node(4, 8), of_node(4, 8), of_node(4)], None, 5)
-        assert rank._whole == (0, step)
+        assert rank.schedule.whole == (0, step)
 
 
 # ---------------------------------------------------------------- the budget
