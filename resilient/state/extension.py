@@ -2,8 +2,8 @@
 
 A generation calls the hooks of each `StateExtension` in this order:
 
-    Protected.protect   enter, own_objects, own_option, agree, divided, after_load, restored, recorded
-    each step           invalidate, recorded
+    Protected.protect   enter, own_objects, report, agree, divided, after_load, restored, recorded
+    each step           waits_for_verdict, invalidate, recorded
     each checkpoint     may_copy, check_copy
 
 All ranks call them at the same points, so those of `Protected.protect` may run collectives.
@@ -111,12 +111,12 @@ class StateExtension:
         """
         return {}
 
-    def own_option(self) -> int:
-        """Return a number on which the ranks must agree, although their nodes may differ."""
-        return 0
+    def report(self) -> bytes:
+        """Return a few bytes for the other ranks, whose nodes may have other options or files."""
+        return b""
 
-    def agree(self, option: int) -> None:
-        """Take the largest result of `own_option` on any rank."""
+    def agree(self, reports: Set[bytes]) -> None:
+        """Take the different results of `report` on all ranks. Empty ones are left out."""
 
     def divided(self, resume_point: ResumePoint) -> None:
         """Note that the ranks have new shards. A comparison of the ranks may also cause this."""
@@ -142,6 +142,10 @@ class StateExtension:
 
         No copy of it is in progress. This hook runs in each step, and must not wait for a device.
         """
+
+    def waits_for_verdict(self, step: int) -> bool:
+        """Return whether the host must know the verdict of a step before its optimizer runs."""
+        return False
 
     def invalidate(self) -> None:
         """Note that the tensors are about to lose the committed step, or have lost it."""
@@ -178,16 +182,16 @@ class StateExtensions(ByType):
     def add(self, extensions: Iterable[StateExtension]) -> None:
         self._objects = self.each = (*self.each, *extensions)
 
-    def own_options(self) -> tuple[tuple[str, int], ...]:
-        """Return the options that are not 0, by class, because a node may lack an extension."""
-        pairs = ((type(extension).__name__, extension.own_option()) for extension in self.each)
-        return tuple((name, option) for name, option in pairs if option)
+    def reports(self) -> tuple[tuple[str, bytes], ...]:
+        """Return the reports by class, because another node may lack an extension."""
+        pairs = ((type(extension).__name__, extension.report()) for extension in self.each)
+        return tuple((name, report) for name, report in pairs if report)
 
-    def agree(self, of_ranks: Iterable[tuple[tuple[str, int], ...]]) -> None:
-        """Take the results of `own_options` on all ranks."""
-        largest = dict(sorted({pair for options in set(of_ranks) for pair in options}))
+    def agree(self, of_ranks: Iterable[tuple[tuple[str, bytes], ...]]) -> None:
+        """Take the results of `reports` on all ranks."""
+        pairs = {pair for reports in set(of_ranks) for pair in reports}
         for extension in self.each:
-            extension.agree(largest.get(type(extension).__name__, 0))
+            extension.agree({report for name, report in pairs if name == type(extension).__name__})
 
     def orphans(self) -> OrphanSource | None:
         return next(filter(None, (extension.orphans() for extension in self.each)), None)

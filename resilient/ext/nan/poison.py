@@ -86,6 +86,9 @@ class PoisonCheck(Replicated, StateExtension):
         poison = _first(committed.step, grades, self.accepted)
         return poison if poison and committed.look() else None
 
+    def waits_for_verdict(self, step: int) -> bool:
+        return step < self._context.resume_point.precautions.watch_until
+
     def check_copy(self, part: Part) -> CopyScan | None:
         return CopyScan(self, part) if self.is_on else None
 

@@ -14,6 +14,9 @@ if TYPE_CHECKING:
     from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
+    from resilient.protocol.startup import WorkerSettings
+    from resilient.state.extension import StateExtension
+    from resilient.state.protect import Protected
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
@@ -34,3 +37,9 @@ def worker_extension(context: ProcessContext) -> WorkerExtension | None:
     from resilient.ext.updates.worker import UpdatesWorker
 
     return UpdatesWorker(context)
+
+
+def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
+    from resilient.ext.updates.state import CodeComparison
+
+    return (CodeComparison(protected),)

@@ -1,11 +1,36 @@
-"""Keeps the state in the memory of the nodes, so that new processes can continue with it."""
+"""Compares the code of the ranks at each restore, and keeps the state for an update."""
 
 from __future__ import annotations
 
 import time
+from collections.abc import Set
 
+from resilient.ext.updates import comparison
 from resilient.state.committed_step.memory import POLL_S
+from resilient.state.encoding import decode, encode
+from resilient.state.extension import StateExtension
+from resilient.state.fingerprint import digest_of
+from resilient.state.gather import gather_distinct
 from resilient.state.protect import Protected
+
+
+class CodeComparison(StateExtension):
+    """Raises ConfigError in a restore if the ranks run different code."""
+
+    def __init__(self, protected: Protected) -> None:
+        self._peers = protected.context.peers
+        self._description = b""
+
+    def report(self) -> bytes:
+        self._description = comparison.own_description()
+        return encode([digest_of(self._description), comparison.own_set_up_end_ns()])
+
+    def agree(self, reports: Set[bytes]) -> None:
+        digests, ends_ns = zip(*(decode(data, tuple[int, int]) for data in reports), strict=True)
+        unchanged: set[str] = set()
+        if len(set(digests)) > 1:
+            unchanged = comparison.compare(gather_distinct([self._description], self._peers())[0])
+        comparison.judge_inputs(ends_ns, unchanged)
 
 
 def keep_for_update(protected: Protected) -> bool:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
+
 from resilient.state.extension import StateExtension
 from resilient.state.protect import Protected
 
@@ -17,11 +19,14 @@ class Verification(StateExtension):
     def __init__(self, every: int) -> None:
         self.every = every
 
-    def own_option(self) -> int:
-        return self.every
+    def report(self) -> bytes:
+        return b"%d" % self.every if self.every else b""
 
-    def agree(self, option: int) -> None:
-        self.every = option
+    def agree(self, reports: Set[bytes]) -> None:
+        self.every = max(map(int, reports), default=0)
+
+    def waits_for_verdict(self, step: int) -> bool:
+        return self.every > 0
 
     def compares_replicas(self) -> bool:
         return self.every > 0

@@ -104,7 +104,7 @@ class RankContext:
         if checkpoints is not None:
             intervals = checkpoints.every, AUTOMATIC if copy_every is None else copy_every
         needs_first_weights |= bool(self.needs_first_weights)
-        return RankOptions(*place, *intervals, needs_first_weights, self.extensions.own_options())
+        return RankOptions(*place, *intervals, needs_first_weights, self.extensions.reports())
 
     def agree(self, options: Sequence[RankOptions]) -> None:
         """Take the options of all ranks, whose nodes may have been started with different ones."""

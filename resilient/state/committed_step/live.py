@@ -262,8 +262,8 @@ class LiveState:
             or self.keeps_copy
         ):
             return False
-        is_watched = committed.step < context.resume_point.precautions.watch_until
-        if is_watched or context.has_own_comparison or not context.may_publish(committed.step):
+        waits = any(other.waits_for_verdict(committed.step) for other in context.extensions.each)
+        if waits or not context.may_publish(committed.step):
             return False
         return context.memory_checkpoints is not None and context.memory_checkpoints.has_checkpoint
 

@@ -109,9 +109,8 @@ class Resumption:
                 if not label.is_live
             }
         holdings.record = None if is_initial else self._find_record(predecessor)
-        restoration.describe(options, holdings)
+        restoration.describe(options, holdings, context.agree)
         self._sweep()
-        context.agree(restoration.options)
         context.divide(restoration.shard_map)
         if (checkpoints := context.memory_checkpoints) is not None:
             checkpoints.erase_after(point.version)

@@ -29,7 +29,6 @@ import msgspec
 
 from resilient import migration
 from resilient.errors import CheckpointMissing, ConfigError
-from resilient.ext.updates import comparison
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import DISTANCES, Copies, Group, StateCopy
 from resilient.protocol.resume_point import choose_copies, groups_of, lost_shards, lost_text
@@ -73,7 +72,7 @@ class RankOptions(NamedTuple):
         node, rack: see `wire.Start`.
         checkpoint_every, copy_every: see `every` and `copy_every` of `MemoryCheckpoints.enter`.
         needs_first_weights: a set-up has needed the weights that DDP broadcasts.
-        of_extensions: the result of `StateExtensions.own_options`.
+        of_extensions: the result of `StateExtensions.reports`.
         late_writes: see `KnownWrites.late`, which a survivor may have learned from the fault.
     """
 
@@ -82,7 +81,7 @@ class RankOptions(NamedTuple):
     checkpoint_every: int
     copy_every: int
     needs_first_weights: bool = False
-    of_extensions: tuple[tuple[str, int], ...] = ()
+    of_extensions: tuple[tuple[str, bytes], ...] = ()
     late_writes: int = 0
 
 
@@ -104,8 +103,6 @@ class _Report(msgspec.Struct, frozen=True, array_like=True, gc=False):
         orders: for each optimizer, a checksum of the order of its parameters.
         fits_orphans: see `Holdings`.
         old: what the new placement takes from its parts. None: it has none, or they do not matter.
-        code: a digest of the files and the libraries that it has imported.
-        set_up_end_ns: the time of day at which its node has first ended the set-up, or 0.
         mesh: the mesh for which its record was made. None: it has no record.
         is_same_rank: this record was made for the rank that the process has now.
         version: the `RankRecord.version` of this record.
@@ -116,8 +113,6 @@ class _Report(msgspec.Struct, frozen=True, array_like=True, gc=False):
     orders: list[int]
     fits_orphans: bool
     old: _OldDivision | None
-    code: int
-    set_up_end_ns: int
     mesh: tuple[int, ...] | None = None
     is_same_rank: bool = False
     version: tuple[int, int] = (-1, -1)
@@ -300,11 +295,19 @@ class Restoration:
 
     # ------------------------------------------------------------ describing
 
-    def describe(self, options: RankOptions, holdings: Holdings) -> None:
+    def describe(
+        self,
+        options: RankOptions,
+        holdings: Holdings,
+        agree: Callable[[Sequence[RankOptions]], None],
+    ) -> None:
         """Exchange the options and the labels of all ranks.
 
+        Args:
+            agree: gets the options of all ranks before anything else is compared.
+
         Raises:
-            ConfigError: replicas have other optimizers, or the ranks run different code.
+            ConfigError: replicas have other optimizers.
         """
         optimizers = len(self._registry.hooked), self._orders
         old = None
@@ -313,8 +316,7 @@ class Restoration:
             old = _OldDivision(
                 placement.main.division, placement.owned_names, placement.divided_step
             )
-        code, end_ns = comparison.own_description(), comparison.own_set_up_end_ns()
-        own = _Report(options, *optimizers, holdings.fits_orphans, old, digest_of(code), end_ns)
+        own = _Report(options, *optimizers, holdings.fits_orphans, old)
         if holdings.record:
             record = record_of(holdings.record)
             own = msgspec.structs.replace(
@@ -326,8 +328,8 @@ class Restoration:
         self._exchange_reports(own)
         offer = _OwnParts(holdings.shard, tuple(map(msgspec.structs.astuple, holdings.copies)))
         self._held = groups_of(enumerate(self._exchange_offers(offer)))
-        self._compare_code(code)
-        self.options = [its.options for its in self._reports]
+        self.options = [report.options for report in self._reports]
+        agree(self.options)
         if old := next((report.old for report in self._reports if report.old), None):
             self._continue_division(old)
         was_alone = any(report.mesh == (1, 1, 1) for report in self._reports)
@@ -366,12 +368,6 @@ class Restoration:
         elif old.division is StateDivision.WHOLE:
             owners = {name: place.owners[name] for name in place.owners.keys() & old.owned_names}
             self.shard_map = holders.whole(place.mesh, self._size, owners)
-
-    def _compare_code(self, own: bytes) -> None:
-        unchanged: set[str] = set()
-        if len({report.code for report in self._reports}) > 1:
-            unchanged = comparison.compare(gather_distinct([own], self._group)[0])
-        comparison.judge_inputs((report.set_up_end_ns for report in self._reports), unchanged)
 
     # ------------------------------------------------------------ moving
 

@@ -24,7 +24,6 @@ from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.copies.roles import encode_labels
 from resilient.state.copies.schedule import AUTOMATIC
 from resilient.state.encoding import encode
-from resilient.state.fingerprint import digest_of
 from resilient.state.manifest import Entry, Manifest, Placement, Scope
 from resilient.state.moving import restore, shard_checks
 from resilient.state.moving.transfer import Link
@@ -75,7 +74,9 @@ class LargeRestore:
 
     def _options(self, rank: int) -> restore.RankOptions:
         node = rank // NUM_SLOTS
-        return restore.RankOptions(node, node, AUTOMATIC, AUTOMATIC)
+        return restore.RankOptions(
+            node, node, AUTOMATIC, AUTOMATIC, False, (("CodeComparison", bytes(19)),)
+        )
 
     def _copies(self, rank: int) -> list[StateCopy]:
         places = [("live", rank)] if rank != self.dead else []
@@ -87,7 +88,7 @@ class LargeRestore:
 
     def _report(self, rank: int) -> bytes:
         record = (1, self.size, 1), True, (0, GENERATION)
-        own = 1, [2**31], True, None, digest_of(b"code"), 0
+        own = 1, [2**31], True, None
         return encode(restore._Report(self._options(rank), *own, *record))
 
     def _offer(self, rank: int) -> bytes:
@@ -118,14 +119,10 @@ class LargeRestore:
         holdings: Any = SimpleNamespace(
             copies=self._copies(0), shard=0, fits_orphans=True, record=None
         )
-        with (
-            receiving(self._reports + self._offers),
-            patch.object(restore.comparison, "own_description", lambda: b"code"),
-        ):
-            self._restoration.describe(self._options(0), holdings)
+        with receiving(self._reports + self._offers):
+            self._restoration.describe(self._options(0), holdings, self._context.agree)
 
     def assign_roles(self) -> None:
-        self._context.agree(self._restoration.options)
         self._context.divide(self._restoration.shard_map)
         MemorySaver(self._context, None, None).enter(GENERATION + 1, STEP)  # type: ignore[arg-type]
         assert [placement.shard for placement in self._restoration.placements] == [0]
