@@ -351,4 +351,4 @@ class TrainCall:
         self.loaders.close(is_interrupted=is_interrupted, looks_at_data=looks_at_data)
         self._mesh = self._data_mesh = None
         self.context.protected.release()
-        self.context.protected.rank_state.detach(resets=is_interrupted)
+        self.context.protected.fields.detach(resets=is_interrupted)

@@ -145,6 +145,7 @@ class Epochs(Replicated, StepHooks):
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected, self._rank_state = context.protected, context.protected.rank_state
         self._replay, self._changes = context.protected.replay, context.protected.changes
+        self._fields = context.protected.fields
         self.is_in_epoch = False
         self.is_in_loop = False  # the script has not asked for the epoch after the current one
         self._was_left = False  # the train function has returned without asking for it
@@ -261,7 +262,7 @@ class Epochs(Replicated, StepHooks):
         self._enter_loop(num_epochs, max_steps, line)
         self.close()
         self._changes.keep_settings()
-        self._rank_state.set_anchor(f"loop {self._loop}")
+        self._fields.set_anchor(f"loop {self._loop}")
         if self._loop <= self._restored_loop and not self._steps.has_committed:
             is_last = self._loop == self._restored_loop and not (self.has_returned or stays_ended)
             is_within = self._is_within_batches and self._rank_state.epoch_start is not None
@@ -494,7 +495,7 @@ class Epochs(Replicated, StepHooks):
         self.passes.begin_batches()
         for loader in self.all_loaders:  # the rewind undoes what this does to protected objects
             loader.seek()
-        self._rank_state.set_anchor("batches")
+        self._fields.set_anchor("batches")
         if not self._is_within_batches or self._rank_state.epoch_start is None:
             drawn = start.generators.without(self._context.random_state.read())
             start = replace(start, generators=drawn, rates=self._changes.read_rates(start))

@@ -176,7 +176,7 @@ class Steps:
         self.lines = LineQueue(
             context.metrics, context.page, generation_context.generation, generation_context.rank
         )
-        self.body = LoopBody(context.page, context.protected.rank_state)
+        self.body = LoopBody(context.page, context.protected.records)
         self.commits = Commits(context, generation_context, device, self.body, self.lines)
         self.votes = self.commits.votes
         self.sections = Sections(context, self.votes, extensions, self._after_section)

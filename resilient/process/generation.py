@@ -67,7 +67,7 @@ class Generation:
         context.protected.context.node, context.protected.context.rack = start.node, start.rack
         if start.has_next_node:
             connect = functools.partial(client.connect_to_next_node, start.generation)
-            context.protected.rank_state.writer.sender = RecordSender(connect)
+            context.protected.records.send_to(RecordSender(connect))
         for extension in self._extensions:
             extension.enter(start)
 

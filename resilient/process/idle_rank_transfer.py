@@ -45,9 +45,9 @@ def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: Protec
     """
     pair = _pair(store, donor, 0, state)
     parts = state.sources.parts_of(resume_point)
-    offered = Metadata({_RECORDS: state.rank_state.offer(resume_point.step)})
+    offered = Metadata({_RECORDS: state.records.offer(resume_point.step)})
     records = Part(Manifest(resume_point.step), offered, {})
-    state.rank_state.borrowed.clear()  # the agent lends them again
+    state.records.borrowed.clear()  # the agent lends them again
     for part in [*parts, records]:
         copy_parts({0: part}, _ROUTES, pair)
     pair.host.recv([torch.zeros(1, dtype=torch.uint8)], 1, 1).wait()
@@ -65,6 +65,6 @@ def take(store: dist.Store, donor: int, state: Protected, check: Callable[[], No
     while list((part := copy_parts({}, _ROUTES, pair)[0]).metadata.objects) != [_RECORDS]:
         state.sources.borrowed.append(part)
     records = part.metadata.objects[_RECORDS]
-    state.rank_state.borrowed.extend((part.manifest.step, data) for data in records)
+    state.records.borrow((part.manifest.step, data) for data in records)
     pair.host.send([torch.ones(1, dtype=torch.uint8)], 0, 1).wait()
     check()

@@ -99,7 +99,7 @@ def start_again(
                 holder = context.protected.context.holder
                 image_fd, image = holder.write(ImageKind.CONTINUATION, parts, progress)
                 files.callback(os.close, image_fd)
-            records = context.protected.rank_state.borrowed
+            records = context.protected.records.borrowed
             rest = _Continuation(wire.encode(order), context.step, generators, records, image)
             file = files.enter_context(open(memfd_create("resilient-continuation"), "wb"))
             file.write(encode(rest))
@@ -184,7 +184,7 @@ def continue_order(
     context.step, context.first_random_state = rest.step, rest.generators
     start = wire.decode_from_agent(rest.order)
     assert isinstance(start, wire.Start)
-    context.protected.rank_state.borrowed.extend(rest.records)
+    context.protected.records.borrow(rest.records)
     context.protected.sources.borrowed = rest.image.open(fds[1])
     for fd in fds[:2]:
         os.close(fd)

@@ -40,7 +40,7 @@ class Reporter:
         context = self._context
         context.protected.memory.finish()
         copies = context.protected.state_copies()
-        context.protected.rank_state.writer.end_sending()
+        context.protected.records.end_sending()
         persisted = self._persisted_step()
         context.page.act(Activity.FINISHED)
         self._client.send(
@@ -65,7 +65,7 @@ class Reporter:
         if failed.harm is Harm.MEMORY:
             failure.clear(error)  # the next line needs some memory
         copies = self._find_state_copies(call)
-        context.protected.rank_state.writer.end_sending()
+        context.protected.records.end_sending()
         for extension in self._extensions:
             extension.reached("stopping")
         is_open = call is not None and call.steps.body.is_open(context.step, site)
@@ -168,7 +168,7 @@ class Reporter:
         if info.harm is Harm.HARDWARE:
             for extension in self._extensions:
                 extension.distrust_device()
-        context.protected.rank_state.writer.end_sending()
+        context.protected.records.end_sending()
         self._client.send(report)
         exits.show_traceback(error)
         exits.give_up_rank(f"the device is lost ({info.harm.value})")

@@ -164,7 +164,7 @@ class Worker:
         context = self.context
         self._take_rank(start.rank)
         context.protected.sections.include(start.resume_point.version)
-        context.protected.rank_state.borrowed.extend(self._client.take_lent_records())
+        context.protected.records.borrow(self._client.take_lent_records())
         self._error = None  # its traceback may keep the objects of the last call
         self._admission.renew_if_needed(context, start, predecessor)
         leave_groups()  # they still exist if the last call has returned
@@ -208,7 +208,7 @@ class Worker:
         client = self._client
         client.enter(order.generation, (order.store_host, order.store_port), 2)
         client.page.act(Activity.RESTORING)
-        self.context.protected.rank_state.borrowed.extend(client.take_lent_records())
+        self.context.protected.records.borrow(client.take_lent_records())
         check = functools.partial(self.context.check, order.generation)
         try:
             check()

@@ -81,7 +81,8 @@ class Protected:
         self.extensions = context.extensions
         store = None if memory is None else LooseImages(memory)
         self.rank_state = RankState(page, note, has_derived_random=derived_random, store=store)
-        self.rank_state.may_publish = context.may_publish
+        self.records, self.fields = self.rank_state.records, self.rank_state.fields
+        self.records.may_publish = context.may_publish
         self.rank_state.verdict = lambda: context.verdict
         self.live = live = LiveState(context, self.rank_state)
         self.changes = ScriptChanges(live)
@@ -171,7 +172,7 @@ class Protected:
         )
         modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
         place = Placement(mesh or (1, world_size, 1), generation=generation)
-        self.rank_state.local_rank = rank if local_rank is None else local_rank
+        self.records.local_rank = rank if local_rank is None else local_rank
         self.rank_state.attach(
             modules | registry.of_rank,
             registry.replicated(),
@@ -263,7 +264,7 @@ class Protected:
         """
         self.live.settle()
         if (verdict := self.context.verdict) is not None and not verdict.wait():
-            self.rank_state.take_back()
+            self.records.take_back()
             return False
         self.context.verdict = None
         return True

@@ -102,7 +102,7 @@ def a_write_that_the_host_does_not_see_is_restored_and_undone() -> None:
     assert (table.tolist(), constant.item()) == ([0, 7, 0], first) and not new.notes
     rank.restore(rank, 6, rank.page.kept(6))
     new.step(7)
-    third.restore(new, 7, new.state.rank_state.by_step[7])
+    third.restore(new, 7, new.state.records.by_step[7])
     assert rank.model.tables[0].tolist() == third.model.tables[0].tolist() == [0, 7, 0]
 
 
@@ -144,7 +144,7 @@ def a_record_has_a_copy_that_is_on_its_way_to_pinned_memory() -> None:
         state.commit(5)
         side.synchronize()
         last.zero_()
-        state.rank_state.restore(state.live.snapshot(5), state.rank_state.by_step[5])
+        state.rank_state.restore(state.live.snapshot(5), state.records.by_step[5])
         assert last[1] == 5, name
 
 
@@ -175,19 +175,19 @@ def the_digest_shows_a_parameter_and_a_learning_rate() -> None:
 
 def after_a_bad_verdict_only_the_record_of_the_step_before_counts() -> None:
     rank = Rank()
-    sender = rank.state.rank_state.writer.sender = mock.Mock()
+    sender = rank.state.records.writer.sender = mock.Mock()
     with stopped_gpu():
         rank.step(6, verdict=0)
     assert not rank.state.settle()
-    assert rank.page.kept(6) is None and list(rank.state.rank_state.by_step) == [5]
-    assert rank.state.rank_state.digests[-1].step == 5
-    rank.state.rank_state.writer.end_sending()
+    assert rank.page.kept(6) is None and list(rank.state.records.by_step) == [5]
+    assert rank.state.records.digests[-1].step == 5
+    rank.state.records.writer.end_sending()
     sender.send.assert_not_called()
 
 
 def the_next_node_gets_a_record_when_the_device_has_completed_it() -> None:
     rank, peer, (ours, theirs) = Rank(), Page.create(), socket.socketpair()
-    rank.state.rank_state.writer.sender = RecordSender(lambda: ours)
+    rank.state.records.writer.sender = RecordSender(lambda: ours)
     receiver = RecordReceiver(theirs, peer, lambda label, record: None)
 
     def newest() -> bytes | None:
@@ -212,7 +212,7 @@ def a_seal_does_not_wait_and_an_old_snapshot_outlasts_its_area() -> None:
         rank.stats.growing = torch.ones(4 << step, device="cuda")
         rank.step(step)
     assert closed_part(sealed)[:2] == live.part_of(snapshot, 0)[:2]
-    assert record_of(rank.state.rank_state.by_step[13]) == record_of(rank.page.kept(13))
+    assert record_of(rank.state.records.by_step[13]) == record_of(rank.page.kept(13))
 
 
 def a_logged_value_is_written_on_arrival_unless_its_verdict_is_bad() -> None:
@@ -240,5 +240,5 @@ def a_record_follows_a_buffer_to_other_memory() -> None:
         change()
         rank.step(step)
         rank.state.settle()
-        new.restore(rank, step, rank.state.rank_state.by_step[step])
+        new.restore(rank, step, rank.state.records.by_step[step])
         assert all(map(torch.equal, model.buffers(), new.model.buffers()))

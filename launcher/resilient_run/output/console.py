@@ -6,9 +6,6 @@ On a terminal, there is also a progress line. After a failure, the report has th
 
 from __future__ import annotations
 
-from resilient_run.ext.storage.last_write import LastWrite
-from resilient_run.ext.outages.messages import OutageState
-
 import os
 import sys
 from collections import deque
@@ -42,7 +39,9 @@ from resilient_run.decisions.members.placement import advice
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.ext.machines.blame import RENEWED
 from resilient_run.ext.machines.standing import NODE_EXCLUDED
+from resilient_run.ext.outages.messages import OutageState
 from resilient_run.ext.outages.origin import SCOUTED
+from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.ext.updates.policy import OTHER_CODE
 from resilient_run.ext.verify.policy import UNVERIFIED
 from resilient_run.output.journal import JournalWriter
@@ -199,7 +198,9 @@ class Console:
                 f"the last step cannot be written to disk: {new.problem}. The job keeps it in "
                 f"memory, and tries again for {by_s - now_s:.0f} s"
             )
-        elif before.ending and before.ending.is_precaution and not after.ending and now_s >= old.by_s:
+        elif (
+            before.ending and before.ending.is_precaution and not after.ending and now_s >= old.by_s
+        ):
             self.say("the write has not ended within --last-write-timeout, so the job continues")
 
     def _tell_faults(self, before: JobState, decision: Decision, step: int) -> None:
@@ -246,7 +247,11 @@ class Console:
         if isinstance(event, ev.SizeFixed) and event.why and new.keeps_size > old.keeps_size:
             self.say(decision.reason)
         is_abort = before.phase is not Phase.STOPPING and decision.state.phase is Phase.STOPPING
-        if isinstance(event, ev.WorkerFailed) and new.rereading_way > old.rereading_way and not is_abort:
+        if (
+            isinstance(event, ev.WorkerFailed)
+            and new.rereading_way > old.rereading_way
+            and not is_abort
+        ):
             self.say(f"step {event.step}: {event.error.rereading}")
 
     def _tell_hang(self, before: JobState, decision: Decision) -> None:

@@ -36,8 +36,6 @@ time begins with the first call of the train function. The time before it is the
 
 from __future__ import annotations
 
-from resilient_run.ext.updates.messages import CodeHistory
-
 import copy
 import itertools
 import math
@@ -75,6 +73,7 @@ from resilient.protocol.ranks import from_ranks, from_spans
 from resilient_run.decisions.faults import hangs
 from resilient_run.decisions.faults.verdict import root_cause
 from resilient_run.decisions.members.placement import is_chosen, show
+from resilient_run.ext.updates.messages import CodeHistory
 from resilient_run.report.journal import GaveUp, InBucket, Journal, Record, StepSeen, TookOver
 from resilient_run.report.pace import PaceCurve, PaceMarks
 
@@ -725,7 +724,9 @@ class Summarizer:
             self._enter(plan, now_s)
         self.present = set()
         archive = inputs.published.archive if inputs.published else None
-        known = filter(None, [*inputs.announced, CodeHistory.of(archive).newest if archive else None])
+        known = filter(
+            None, [*inputs.announced, CodeHistory.of(archive).newest if archive else None]
+        )
         for update in sorted(known, key=lambda update: update.revision):
             self.updates[update.token] = update
         for joined in inputs.inventories:

@@ -239,7 +239,7 @@ class Recorder:
             file.write(msgspec.json.encode(line) + b"\n")
 
     def write_paths(self, of_rank: Iterable[tuple[str, Ruling]]) -> None:
-        """Write the fate of each path. `of_rank` has the result of `RankState.fates`."""
+        """Write the fate of each path. `of_rank` has the result of `ProtectedFields.fates`."""
         rulings = dict(of_rank)
         for name, value in self._objects.items():
             if isinstance(value, Replicated) and not isinstance(value, BaseLoader):

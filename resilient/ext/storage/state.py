@@ -56,7 +56,7 @@ class DiskSaver(StateExtension):
         self._context, self._live = protected.context, protected.live
         self._memory, self._sources = protected.memory, protected.sources
         self._rank_state, self._extensions = protected.rank_state, protected.extensions
-        self.directory = directory
+        self._records, self.directory = protected.records, directory
         self.start_id = 0
         self._after_checkpoint = protected.after_checkpoint
 
@@ -84,14 +84,14 @@ class DiskSaver(StateExtension):
     # ------------------------------------------------------------ the records of this rank
 
     def leave_records(self, in_memory: Sequence[int], loaded: tuple[int, int]) -> None:
-        for step, records in self._rank_state.newest_records(in_memory):
+        for step, records in self._records.newest_records(in_memory):
             needed = {number: data for number, data in records.items() if (step, number) > loaded}
             if not self._write_records(step, needed):
                 return
 
     def _write_record_in_background(self, step: int) -> None:
         """Write the record of one step. The training does not wait for the storage."""
-        records = {self._rank_state.num_sections: self._rank_state.own_record(step)}
+        records = {self._records.num_sections: self._records.own_record(step)}
         threading.Thread(target=self._write_records, args=(step, records), daemon=True).start()
 
     def _write_records(self, step: int, records: Mapping[int, bytes]) -> bool:
@@ -181,7 +181,7 @@ class DiskSaver(StateExtension):
             attempt=attempt_name(self.start_id, live.placement.generation),
             keep=keep,
             keep_every=keep_every,
-            num_sections=self._rank_state.num_sections,
+            num_sections=self._records.num_sections,
         )
         for extension in self._extensions.each:
             extension.checkpoint_begins()

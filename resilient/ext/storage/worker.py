@@ -65,7 +65,7 @@ class StorageWorker(WorkerExtension):
             due = max(checkpoints.newest_regular(point.step), timed)
             if due > (self._persisted_step() or 0) and predecessor is not None:
                 self._write_records(due, predecessor.all_kept(due))
-                stored = self.context.protected.rank_state.stored(due, start.local_rank)
+                stored = self.context.protected.records.stored(due, start.local_rank)
                 self._write_records(due, stored, replaces=False)
 
     def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
@@ -113,7 +113,7 @@ class StorageWorker(WorkerExtension):
 
     def _leave_records(self, order: wire.LeaveRandom, page: Page | None) -> None:
         if page is None:
-            stored = self.context.protected.rank_state.stored(order.step)
+            stored = self.context.protected.records.stored(order.step)
             self._write_records(order.step, stored, replaces=False)
         else:
             records = page.all_kept(order.step)

@@ -78,7 +78,7 @@ class RepeatedSteps(CallExtension):
         self._context, self._generation_context, self._protected = context, place, context.protected
         self._precautions = place.resume_point.precautions
         self._repetitions = context.extensions[VerifyWorker].repetitions
-        generators = self._protected.rank_state.generators
+        generators = self._protected.fields.generators
         self._place = CheckSite(place, call.device, context.node_directory, generators)
         self._must_repeat = False  # the step in progress is computed again
         self._is_on = call.device.type == "cpu" or torch.are_deterministic_algorithms_enabled()

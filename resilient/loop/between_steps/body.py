@@ -19,14 +19,14 @@ from resilient.loop.between_steps.call_sites import (
     within,
 )
 from resilient.protocol.page import Page
-from resilient.state.small_state.rank_state import RankState
+from resilient.state.small_state.record_log import RecordLog
 
 
 class LoopBody:
     """The place of the script in the body of its loop. Steps are counted as `job.step` does."""
 
-    def __init__(self, page: Page, rank_state: RankState) -> None:
-        self._page, self._rank_state = page, rank_state
+    def __init__(self, page: Page, records: RecordLog) -> None:
+        self._page, self._records = page, records
         self._open_step = self._doubted_step = 0  # 0: none
         self._origin = site_of(sys._getframe())  # the loops around it do not train
         self._commit: tuple[int, CallSite] = -1, ()  # of the newest `job.commit`
@@ -41,7 +41,7 @@ class LoopBody:
         self._open_step = step
         self._page.set_open_step(step)
         if step:
-            self._rank_state.note_open(step)
+            self._records.note_open(step)
 
     def end(self) -> None:
         """Note that the body has ended."""

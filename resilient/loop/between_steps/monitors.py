@@ -116,7 +116,7 @@ class Monitors(StepHooks):
         """Compare the ranks if it is time, or if a checkpoint would take them for replicas."""
         step = self._context.step
         # A rank comes here again if it alone looks at a batch, and the others would not answer.
-        if (version := (step, self._protected.rank_state.num_sections)) == self._seen_version:
+        if (version := (step, self._protected.records.num_sections)) == self._seen_version:
             return
         self._seen_version = version
         is_saved = self.durable.may_write(step) or self._protected.memory.is_due(step)

@@ -75,7 +75,7 @@ class LiveState:
         committed: the last committed step, which is kept between two generations, or None.
         placements: the placement of each shard with which this process has trained last. The main
             shard comes first.
-        rank_state: the small state of this rank.
+        rank_state, records, fields: the small state of this rank, and two of its parts.
         registry: the objects of the current generation. It is None between two generations.
         num_commits: in the current generation.
         withheld_step: the step whose update the gate has withheld in the last generation, or -1.
@@ -86,6 +86,7 @@ class LiveState:
         self.committed: CommittedState | None = None
         self.placements: tuple[Placement, ...] = (Placement(),)
         self.rank_state = rank_state
+        self.records, self.fields = rank_state.records, rank_state.fields
         self.known_writes = KnownWrites()
         self.frozen = FrozenParameters()
         self._names = Manifest()  # with only the further names of the tensors
@@ -388,7 +389,7 @@ class LiveState:
         # its tensors would lose the end of its step.
         of_rank = self.rank_state.commit(step, is_final=not self.takes_digests)
         state = self._record(step, of_rank)
-        self.rank_state.amend(step, self.add_digest(state, of_rank))
+        self.records.amend(step, self.add_digest(state, of_rank))
         return state.snapshot
 
     @property
@@ -408,7 +409,7 @@ class LiveState:
         if not self.takes_digests:
             return record
         owned = self.placement.owned_names
-        large = self.rank_state.large_buffers(owned)
+        large = self.fields.large_buffers(owned)
         large |= {key: one for key, one in of_rank.tensors.items() if object_of(key) not in owned}
         fields = {key: one for key, one in metadata.fields.items() if object_of(key) not in owned}
         optimizers = sorted(metadata.optimizers.items())
@@ -454,7 +455,7 @@ class LiveState:
             or fresh.read_buffers().keys() != old.read_buffers().keys()
         ):
             self.registry, self._late_writes = fresh, LateWrites(fresh, self.known_writes)
-            self.rank_state.follow_modules(fresh.replicated())
+            self.fields.follow_modules(fresh.replicated())
             self._keep_names()
 
     def _keep_names(self) -> None:

@@ -235,8 +235,8 @@ class MemorySaver:
         self._context.settle()  # each copy begins here
         if self._context.memory_checkpoints is None or self._newest_step == step:
             return False
-        self._newest_step, rank_state = step, self._live.rank_state
-        rank_state.store(self._live.placement.state_copy(step, "memory", rank_state.num_sections))
+        self._newest_step, records = step, self._live.records
+        records.store(self._live.placement.state_copy(step, "memory", records.num_sections))
         return True
 
     def _wait_if_written_early(self, step: int) -> None:

@@ -150,7 +150,7 @@ class Replicas:
         if not self._is_whole or not live.takes_digests:
             return False
         self._context.settle()
-        own = live.rank_state.digests[-1].value if live.rank_state.digests else 0
+        own = live.records.digests[-1].value if live.records.digests else 0
         highest, inverted_lowest = self._context.reduce([own, ~own] if own else [-(1 << 63)] * 2)
         return highest > ~inverted_lowest
 

@@ -122,7 +122,7 @@ class KeptResult:
         """Let the result, if there is one, replace the state that was just committed."""
         if self._result is not None:
             state = self._live.committed = self.in_place_of(snapshot)
-            self._live.rank_state.accept(state.step, state.snapshot.metadata.record)
+            self._live.records.accept(state.step, state.snapshot.metadata.record)
 
     def in_place_of(self, snapshot: StateSnapshot) -> CommittedState:
         """Return the result in place of this later state of the same step.

@@ -115,7 +115,7 @@ class Resumption:
         if (checkpoints := context.memory_checkpoints) is not None:
             checkpoints.erase_after(point.version)
         self._memory.enter(place.generation, point.step)
-        rank_state.begin_sending(point.step, predecessor)
+        self._live.records.begin_sending(point.step, predecessor)
         if is_initial:
             restoration.begin(equalizes=context.own_axes is None)
         else:
@@ -178,7 +178,7 @@ class Resumption:
         if of_some := {*owners, *(on_disk.owners if on_disk else ())}:
             registry = ProtectedObjects(objects, sharded=is_sharded, of_some=of_some)
         # The restore adds the names of the old state.
-        self._live.rank_state.of_some = registry.of_some
+        self._live.rank_state.set_of_some(registry.of_some)
         return registry, owners
 
     def _restore(
@@ -191,7 +191,7 @@ class Resumption:
         num_sections = num_sections_in(snapshot.metadata)
         if point.kind is ResumeKind.MEMORY:
             record = self._find_record(predecessor, num_sections)
-            others = live.rank_state.offer(point.step, predecessor)
+            others = live.records.offer(point.step, predecessor)
         else:
             self.loaded = point.step, num_sections
             if (old := restoration.heirs.get(context.rank, context.rank)) != context.rank:
@@ -241,7 +241,7 @@ class Resumption:
         return part
 
     def _find_record(self, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
-        """Return this rank's `RankRecord` of the resume point, or None; see `RankState.find`.
+        """Return this rank's `RankRecord` of the resume point, or None; see `RecordLog.find`.
 
         The record on disk is also needed if a fault has interrupted this rank while it loaded the
         checkpoint. The other ranks then send it the state, but they do not have its record.
@@ -249,7 +249,7 @@ class Resumption:
         context = self._context
         step, data = context.resume_point.step, None
         if context.resume_point.kind is ResumeKind.MEMORY:
-            data = self._live.rank_state.find(step, predecessor, num_sections)
+            data = self._live.records.find(step, predecessor, num_sections)
         if context.resume_point.kind is ResumeKind.DISK:
             data = self._stored().read_record(step, context.rank)
         elif data is None and context.stores_checkpoints:

@@ -80,7 +80,7 @@ class SectionCommit:
             state = self._result.in_place_of(state.snapshot) if has_result else state
         record = of_rank.record.data() if state is None else state.snapshot.metadata.record
         self._section = _Section(committed.step, record, state)
-        live.rank_state.prepare(committed.step, record)
+        live.records.prepare(committed.step, record)
 
     def end(self, *, is_complete: bool = True, is_copied: bool = False) -> None:
         """Add the changes of the prepared section to the newest step, because all ranks have voted.
@@ -100,9 +100,9 @@ class SectionCommit:
         if section is None:
             return
         if not is_complete:  # the newest record on the page must be a valid one
-            live.rank_state.accept(section.step, live.rank_state.by_step[section.step])
+            live.records.accept(section.step, live.records.by_step[section.step])
             return
-        live.rank_state.accept(section.step, section.record)
+        live.records.accept(section.step, section.record)
         if section.state is not None:
             before, live.committed = live.committed, section.state
             self._context.extensions.recorded()
@@ -130,7 +130,7 @@ class SectionCommit:
     def include(self, version: Version) -> None:
         """End the prepared section if the job continues with its version. Otherwise forget it."""
         if self._section is not None and self.has_prepared(version):
-            self._live.rank_state.accept(version.step, self._section.record)
+            self._live.records.accept(version.step, self._section.record)
             if self._live.has_step(version.step):
                 self._live.committed = self._section.state
         self._section = None

@@ -667,7 +667,7 @@ class Restoration:
         Args:
             snapshot: the result of `load`.
             own: the record of this process or of its predecessor, if there is one.
-            others: the result of `RankState.offer`.
+            others: the result of `RecordLog.offer`.
             own_axes: see `RankContext`.
         """
         mesh, rank = self._place.mesh, self._rank

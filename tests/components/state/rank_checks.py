@@ -296,13 +296,13 @@ def gets_its_newest_record(rank: int, world_size: int) -> bool:
     torch.manual_seed(rank)
     protected = Protected()
     objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
-    old = encode(replace(record_of(protected.rank_state.by_step[0]), generation=-2))
+    old = encode(replace(record_of(protected.records.by_step[0]), generation=-2))
     _step(objects, protected, 1, world_size)
     found: list = [None] * world_size
-    dist.all_gather_object(found, (torch.get_rng_state(), old, protected.rank_state.by_step[1]))
+    dist.all_gather_object(found, (torch.get_rng_state(), old, protected.records.by_step[1]))
     protected.state_copies()
     if rank == 0:
-        protected.rank_state.borrowed = [(1, found[1][1]), (1, found[1][2])]
+        protected.records.borrowed = [(1, found[1][1]), (1, found[1][2])]
     elif rank == 1:
         protected = Protected()
     page = Page.create()
@@ -311,7 +311,7 @@ def gets_its_newest_record(rank: int, world_size: int) -> bool:
     group, new_rank = dist.new_group([0, 2, 1], sort_ranks=False), [0, 2, 1][rank]
     place = {"rank": new_rank, "world_size": 3, "group": group, "predecessor": page}
     protected.protect(_build(), resume_point=ResumePoint.in_memory(1, (0, 1)), **place)
-    assert protected.rank_state.borrowed == []
+    assert protected.records.borrowed == []
     page.close()
     dist.barrier()
     return torch.equal(torch.get_rng_state(), found[new_rank][0])
@@ -415,7 +415,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     for step in (1, 2):
         _step(objects, protected, step, world_size)
     objects["optimizer"].zero_grad()
-    mine = protected.rank_state.by_step[2]
+    mine = protected.records.by_step[2]
     disk_of(protected, target).persist(2)
     wait_at_gate(lambda: rank != 1 or began)  # the thread that writes begins
     protected.state_copies()

@@ -1023,10 +1023,10 @@ def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     Run(protected, BUILDS["SGD"]).train(7)
     disk_of(protected, tmp_path).persist(7)
     first = torch.rand(3)
-    protected.rank_state._records.clear()
+    protected.records._records.clear()
     Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
     assert torch.equal(torch.rand(3), first)
-    protected.rank_state._records.clear()
+    protected.records._records.clear()
     disk_of(protected, tmp_path / "empty")
     with pytest.raises(RecordsLost, match="rank 0 at step 7"):
         Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
@@ -1057,9 +1057,9 @@ def test_the_records_of_a_predecessor():
     page = Page.create()
     protected = Protected(page)
     Run(protected, BUILDS["SGD"]).train(3).half_step()
-    successor = Protected().rank_state
+    successor = Protected().records
     for step in (2, 3):
-        assert successor.find(step, page) == protected.rank_state.by_step[step]
+        assert successor.find(step, page) == protected.records.by_step[step]
     assert successor.find(4, page) is None
     page.close()
 

@@ -35,7 +35,7 @@ from resilient.state.manifest import Metadata
 from resilient.state.objects.attributes import Attributes
 from resilient.state.objects.values import _KIND, Converter
 from resilient.state.protect import Protected
-from resilient.state.small_state import rank_state
+from resilient.state.small_state import comparison
 from resilient.state.small_state.rank_state import RankState, RecordsLost
 from resilient.state.small_state.record import record_of
 from resilient.state.snapshot import StateSnapshot
@@ -82,7 +82,7 @@ def restored(make, change):
     before = attached({"x": old})
     change(old)
     snapshot = committed(before)
-    attached({"x": new}).restore(snapshot, before.by_step[5])
+    attached({"x": new}).restore(snapshot, before.records.by_step[5])
     return old, new
 
 
@@ -127,9 +127,9 @@ def test_a_value_of_an_unusual_size_comes_back_with_a_record_that_fits(make):
     before = attached({"stats": old})
     old.x = make()
     snapshot = committed(before)
-    attached({"stats": new}).restore(snapshot, before.by_step[5])
+    attached({"stats": new}).restore(snapshot, before.records.by_step[5])
     is_same = new.x == make()  # pytest would print the values
-    assert is_same and len(before.by_step[5]) < AREA_BYTES
+    assert is_same and len(before.records.by_step[5]) < AREA_BYTES
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ def test_a_restored_value_beyond_the_limit_continues(monkeypatch):
     snapshot = committed(before)
     monkeypatch.setattr("resilient.state.objects.values.MAX_ENCODED_BYTES", 16 << 20)
     after = attached({"stats": new})
-    after.restore(snapshot, before.by_step[5])
+    after.restore(snapshot, before.records.by_step[5])
     assert len(committed(after, 6).metadata.fields["stats.x"]) == 17 << 20
 
 
@@ -202,7 +202,7 @@ def test_objects_are_filled_in_place():
     meter = new["loss"]
     before, values = attached({"x": old}), meter.values
     change(old)
-    attached({"x": new}).restore(committed(before), before.by_step[5])
+    attached({"x": new}).restore(committed(before), before.records.by_step[5])
     assert new["loss"] is meter and meter.values is values and values == [1.0]
     assert (new["accuracy"].total, new["other"].total) == (2.0, 0.0)
 
@@ -224,7 +224,7 @@ def test_a_value_has_the_identity_that_it_would_have_without_the_fault():
     counts += 1
     array += 2
     old.last, old.batch = {"loss": 1.0}, torch.zeros(2)
-    attached({"stats": new}).restore(committed(before), before.by_step[5])
+    attached({"stats": new}).restore(committed(before), before.records.by_step[5])
     counts, array, start, data = names
     assert new.counts is counts and new.array is array and (counts.sum(), array.sum()) == (2, 4)
     assert new.first is start and (start, new.last) == ({"loss": 9.0}, {"loss": 1.0})
@@ -240,7 +240,7 @@ def test_references_to_other_protected_objects_stay():
     (_, old, before), (model, new, after) = make(), make()
     weight = model.weight.detach().clone()
     old.pairs[0][1].zero_()
-    after.restore(committed(before), before.by_step[5])
+    after.restore(committed(before), before.records.by_step[5])
     assert new.pairs[0][0].data_ptr() == model.weight.data_ptr() and not new.pairs[0][1].any()
     assert torch.equal(model.weight, weight)
 
@@ -260,11 +260,11 @@ def test_only_changed_attributes_of_a_plain_object_are_kept():
     before = attached({"reader": old})
     old.position = 7
     snapshot = committed(before)
-    assert len(before.by_step[5]) < 20_000 and not snapshot.metadata.fields
-    attached({"reader": new}).restore(snapshot, before.by_step[5])
+    assert len(before.records.by_step[5]) < 20_000 and not snapshot.metadata.fields
+    attached({"reader": new}).restore(snapshot, before.records.by_step[5])
     assert (new.rank, new.position) == (0, 7)
     old.tokens = numpy.ones(1 << 20)  # the next file
-    attached({"reader": new}).restore(committed(before, 6), before.by_step[6])
+    attached({"reader": new}).restore(committed(before, 6), before.records.by_step[6])
     assert new.tokens.all()
 
 
@@ -292,7 +292,7 @@ def test_an_object_that_outlives_the_call_forgets_the_interrupted_step():
     state = attached({"meter": meter, "model": model})
     meter.values.append(1.0)
     meter.best, model.p = 2.0, 0.5
-    state.detach(resets=True)
+    state.fields.detach(resets=True)
     assert (vars(meter), model.p) == ({"total": 0.0, "values": []}, 0.1)
 
 
@@ -340,7 +340,7 @@ def test_state_in_a_thread_or_in_fabric_is_suspected(kind, holder, part, is_prot
         saver.helper.join()
     meter.total += 1
     state.commit(1)
-    state.detach(resets=True)
+    state.fields.detach(resets=True)
     assert suspects == ([] if is_protected else [f"saver.helper.{part}.total"])
 
 
@@ -349,7 +349,7 @@ def test_state_in_a_thread_that_is_created_later_is_suspected(has_state, suspect
     state = attached({"saver": (saver := Meter())})
     saver.helper = Uploader(Meter()) if has_state else threading.Timer(1, print)
     state.commit(1)
-    state.detach(resets=True)
+    state.fields.detach(resets=True)
     assert ("saver.helper.meter" in suspects) == bool(suspects) == has_state
 
 
@@ -364,7 +364,7 @@ def test_a_patch_is_left_out_only_if_it_outlasts_a_step(is_committed):
     owner.forward = lambda: None
     if is_committed:
         state.commit(2)
-    values = record_of(state.rank_state.by_step[1 + is_committed]).values
+    values = record_of(state.records.by_step[1 + is_committed]).values
     assert ("x.(left out)" in values) == is_committed
 
 
@@ -379,7 +379,7 @@ def test_an_alias_of_a_parameter_or_a_buffer_follows_the_new_model():
     old.values = [model.weight, model.bias.data, model.running_mean.detach(), model.running_var]
     model.running_var = torch.zeros(2)  # the old tensor is no alias any more
     model, new, after = make()
-    after.restore(committed(before), before.by_step[5])
+    after.restore(committed(before), before.records.by_step[5])
     for tensor in model.state_dict().values():
         tensor.fill_(7)
     assert new.sums == {model.weight: 1, id(model.bias): 2} and new.values[0] is model.weight
@@ -438,7 +438,7 @@ class Ranks:
 
     def together(self, collective) -> None:
         """Run a collective twice: first to learn what each rank sends."""
-        self._monkeypatch.setattr(rank_state.dist, "is_initialized", lambda: True)
+        self._monkeypatch.setattr(comparison.dist, "is_initialized", lambda: True)
         sent: list[bytes] = []
 
         def stop(data, group, merge):
@@ -448,11 +448,11 @@ class Ranks:
         def merged(data, group, merge):
             return [reduce(lambda one, other: merge([one, other]), sent)]  # as in a large group
 
-        self._monkeypatch.setattr(rank_state, "gather_merged", stop)
+        self._monkeypatch.setattr(comparison, "gather_merged", stop)
         for state in self.states:
             with pytest.raises(InterruptedError):
                 collective(state, "group")
-        self._monkeypatch.setattr(rank_state, "gather_merged", merged)
+        self._monkeypatch.setattr(comparison, "gather_merged", merged)
         self.errors = []
         for state in self.states:
             try:
@@ -482,7 +482,7 @@ def trained(monkeypatch, world_size: int, *, compares: bool = True):
     old.step(1)
     if compares:
         old.together(RankState.compare)
-    return old.step(2)[0], [state.by_step[2] for state in old.states]
+    return old.step(2)[0], [state.records.by_step[2] for state in old.states]
 
 
 def test_what_a_rank_sends_does_not_grow_with_the_job():
@@ -492,7 +492,7 @@ def test_what_a_rank_sends_does_not_grow_with_the_job():
         page, (ours, theirs) = Page.create(), socket.socketpair()
         state = RankState(page, print)
         state.attach({"stats": resilient.State(total=0.0)}, (), 1, (1, world_size, 1))
-        state.writer.sender = RecordSender(lambda ours=ours: ours)
+        state.records.writer.sender = RecordSender(lambda ours=ours: ours)
         state.begin()
         wait_until(lambda theirs=theirs: select.select([theirs], [], [], 0)[0], "the connection")
         theirs.recv(1 << 20)
@@ -501,7 +501,7 @@ def test_what_a_rank_sends_does_not_grow_with_the_job():
             state.commit(step)
             sizes.append(len(theirs.recv(1 << 20, socket.MSG_DONTWAIT)))
         sent[world_size] = sizes
-        state.writer.end_sending()
+        state.records.writer.end_sending()
         theirs.close()
         page.close()
     assert sent[256] == sent[65535] and 5000 < min(sent[256]) <= max(sent[256]) < 11_000
@@ -556,7 +556,7 @@ def test_a_record_that_is_too_large_for_the_page_is_not_lost_silently(has_derive
     old, new = begin(page), begin(None)
     stats.first = stats.second = bytes(AREA_BYTES * 2 // 3)
     snapshot = committed(old)
-    new.restore(snapshot, new.find(5, page))
+    new.restore(snapshot, new.records.find(5, page))
     page.close()
     with nullcontext() if has_derived_random else pytest.raises(RecordsLost):
         new.settle(None)
@@ -581,7 +581,7 @@ def test_a_large_value_that_is_lost_before_the_next_comparison_is_suspected(monk
     old.stats[1].total = torch.zeros(1 << 19)
     snapshot = old.step(2)[0]
     suspicions.clear()
-    new.restore(snapshot, [state.by_step[2] for state in old.states])
+    new.restore(snapshot, [state.records.by_step[2] for state in old.states])
     assert list(suspicions.found) == ["stats.total"] and not new.notes
 
 
@@ -634,12 +634,12 @@ def buffers_in_records(rank: int) -> list:
         if step in (1, 2):
             state.compare(torch.distributed.group.WORLD)
         snapshot = committed(state, step)
-        values = rank_state.record_of(state.by_step[step]).values
+        values = record_of(state.records.by_step[step]).values
         names.append({key.split(".")[1].split()[0] for key in values})
     of_rank_0 = [snapshot, model.state_dict()]
     torch.distributed.broadcast_object_list(of_rank_0)
     (new := Counting()).load_state_dict(of_rank_0[1])
-    attached({"model": new}, rank).restore(of_rank_0[0], state.by_step[5])
+    attached({"model": new}, rank).restore(of_rank_0[0], state.records.by_step[5])
     return [names, [float(buffer[0]) for buffer in new.buffers()]]
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from resilient_run.ext.storage.last_write import LastWrite
-
 import os
 from pathlib import Path
 
@@ -15,6 +13,7 @@ from resilient.protocol.anomalies import FirstResult
 from resilient.protocol.model import Config, ErrorInfo, NodeStanding, Outcome, Status, WorkerReport
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.job import failover
+from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.report import history
 from resilient_run.report.history import History
 from resilient_run.report.incidents import incidents_of

@@ -221,7 +221,7 @@ class Evidence(CallExtension):
             RecomputationStage.REQUESTED,
             point.step,
             known.suspicions[:MAX_IN_PLAN],
-            num_sections=self._protected.rank_state.num_sections,
+            num_sections=self._protected.records.num_sections,
             checksums=tuple(pair for pair in sums if pair[0] not in self.history.clocks),
             mesh=place.sizes,
             first_step=known.first_step,
@@ -310,11 +310,11 @@ class Evidence(CallExtension):
         """Read the committed state, if it is the one to be compared, or comes just before it."""
         running, live = self._running, self._protected.live
         is_due = running is not None and live.has_step(running.step)
-        if running is not None and is_due and live.rank_state.num_sections <= running.num_sections:
+        if running is not None and is_due and live.records.num_sections <= running.num_sections:
             self._values = checksums.read(live)
 
     def between_steps(self) -> None:
-        running, num_sections = self._running, self._protected.rank_state.num_sections
+        running, num_sections = self._running, self._protected.records.num_sections
         if running and (self._context.step, num_sections) >= (running.step, running.num_sections):
             self._compare(running)
 

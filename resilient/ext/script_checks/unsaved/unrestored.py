@@ -108,7 +108,7 @@ class UnrestoredValues:
     def __init__(self, rank_state: RankState) -> None:
         self.variables: GlobalVariables | None = None
         self._rank_state = rank_state
-        rank_state.watchers.append(self)
+        rank_state.fields.watch(self)
         self._until_step = ExitStack()
         self._call: _WatchedCall | None = None
         self._has_looked = False  # at the end of the last call

@@ -114,14 +114,14 @@ def test_only_the_rank_of_a_slot_takes_its_record_for_its_own(memory):
     for local_rank, record in enumerate(records):
         store.keep_record(label(5), 8 + local_rank, local_rank, record)
     state = RankState(None, print, store=store)
-    found = dict(state.newest_records([5]))
+    found = dict(state.records.newest_records([5]))
     assert found == {5: {}}, "a process that is interrupted in its set-up does not know its rank"
 
     with closing(Page.create()) as of_old_rank_8:
         of_old_rank_8.keep(5, records[0])
-        state.local_rank = 1
-        assert state.find(5, of_old_rank_8) == records[1]
-        assert set(state.offer(5)) == set(records)
+        state.records.local_rank = 1
+        assert state.records.find(5, of_old_rank_8) == records[1]
+        assert set(state.records.offer(5)) == set(records)
 
 
 def keep_records_for_ever(rank: int, memory_fd: int) -> int:

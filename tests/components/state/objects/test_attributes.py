@@ -45,13 +45,13 @@ class Rank:
 
     def take_over(self, old: Rank, step: int = 5) -> None:
         """Restore a step of a rank that was killed."""
-        self.state.restore(committed(old.state, step), old.state.by_step[step])
+        self.state.restore(committed(old.state, step), old.state.records.by_step[step])
         self.state.settle(None)
-        self.state.watchers[0].restored()
+        self.state.fields.watchers[0].restored()
 
     def interrupt(self) -> None:
         self.state.commit(5)
-        self.state.detach(resets=True)
+        self.state.fields.detach(resets=True)
 
     def names(self, suspects: list[str]) -> list[str]:
         return [path.removeprefix(f"{self.path}.") for path in suspects]
@@ -135,7 +135,7 @@ def test_large_data_is_read_only_when_it_matters(kind, moment, monkeypatch, susp
         rank.state.commit(5)
         rank.holder.data[7] = 1
         rank.state.commit(6)
-    rank.state.detach(resets=True) if moment == "fault" else rank.state.commit(8)
+    rank.state.fields.detach(resets=True) if moment == "fault" else rank.state.commit(8)
     assert rank.names(suspects) == ["data"]
 
 
@@ -228,10 +228,10 @@ def test_a_growing_list_in_a_module_is_copied_only_up_to_the_limit(make, num_kep
     rank = Rank("module", outputs=[], total=None)
     rank.holder.outputs += [make() for _ in range(num_kept)]
     rank.state.commit(1)
-    assert list(rank.state._objects["x"].read()) == ["outputs"]
+    assert list(rank.state.fields._objects["x"].read()) == ["outputs"]
     rank.holder.total = torch.zeros(1 << 16)  # only both together are too much
     rank.state.commit(2)
-    assert list(rank.state._objects["x"].read()) == ["total", "(left out)"]
+    assert list(rank.state.fields._objects["x"].read()) == ["total", "(left out)"]
 
 
 def test_the_module_of_a_framework_has_the_limit_except_for_its_public_tensors():
@@ -243,7 +243,7 @@ def test_the_module_of_a_framework_has_the_limit_except_for_its_public_tensors()
     assert fields.read()["(left out)"] == [("0", "_batch"), ("0", "output")]
     module.queue, module.losses = torch.ones(1 << 19), [torch.ones(()) for _ in range(300)]
     assert list(state.commit(2).fields) == ["x.0.queue"]
-    assert len(state._objects["x"].read()["0.losses"]) == 300
+    assert len(state.fields._objects["x"].read()["0.losses"]) == 300
 
 
 def test_a_step_reads_about_one_mebibyte_of_constant_arrays(monkeypatch):
@@ -288,7 +288,7 @@ def test_a_submodule_of_another_class_is_suspected(suspects):
     state = attached({"model": (model := nn.Sequential(nn.Dropout()))})
     state.commit(1)
     model[0] = nn.Identity()
-    state.follow_modules([])
+    state.fields.follow_modules([])
     state.commit(2)
     assert suspects == ["model.0"]
 
@@ -318,10 +318,10 @@ def test_the_modules_of_torch_need_no_field_and_no_suspicion(suspects):
         model.zero_grad()
         model.train(step != 2)
         snapshot = committed(state, step)
-    state.restore(snapshot, state.by_step[3])
+    state.restore(snapshot, state.records.by_step[3])
     state.settle(None)
-    state.watchers[0].restored()
-    assert not suspects and state._objects["model"].read() == {}
+    state.fields.watchers[0].restored()
+    assert not suspects and state.fields._objects["model"].read() == {}
 
 
 def test_a_step_makes_no_call_for_each_submodule():
@@ -330,7 +330,7 @@ def test_a_step_makes_no_call_for_each_submodule():
         for layer in model:
             layer.options = {"scale": [1.0]}
         state, events = attached({"model": model}), []
-        fields = state._objects["model"]
+        fields = state.fields._objects["model"]
         fields.read()
         sys.setprofile(lambda frame, event, argument: events.append(event))
         fields.read()
@@ -372,7 +372,7 @@ def test_the_table_of_paths():
     owner = types.SimpleNamespace(count=0, act=print, model=model, weights=[model.weight.detach()])
     owner.thread, owner.data = threading.Thread(), numpy.zeros(1 << 22)
     state = attached({"model": model, "x": owner}, others=model.parameters())
-    assert {path: ruling.fate.value for path, ruling in state.fates() if path[0] == "x"} == {
+    assert {path: ruling.fate.value for path, ruling in state.fields.fates() if path[0] == "x"} == {
         "x.count": "copied",
         "x.act": "left out",
         "x.model": "by reference",

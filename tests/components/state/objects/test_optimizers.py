@@ -189,7 +189,7 @@ def test_what_is_not_restored_is_suspected(suspects):
     train(protected := Protected(), *enter(protected, WithLeftOut), range(3))
     assert suspects == ["optimizer.group", "optimizer.is_ready", "optimizer.lock"]
     protected.state_copies()
-    protected.rank_state.detach(resets=True)
+    protected.fields.detach(resets=True)
     assert suspects[3:] == ["optimizer.logbook.num_lines", "optimizer.tick.times"]
 
 
@@ -210,7 +210,7 @@ def test_state_that_only_state_dict_knows_is_suspected(is_survivor, suspects):
 
     train(protected := Protected(), *enter(protected, Outside), range(2))
     protected.state_copies()
-    protected.rank_state.detach(resets=is_survivor)
+    protected.fields.detach(resets=is_survivor)
     enter(protected, Outside, ResumePoint.in_memory(2, (0,)))
     names = sorted(name.rpartition("Outside.")[2] for name in suspects)
     seen = "total" if is_survivor else "optimizer.state_dict()"

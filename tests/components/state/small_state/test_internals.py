@@ -41,7 +41,7 @@ def test_small_values_return_and_a_late_set_up_stays(suspects):
     old.data._limit, old.data.size, old.data.inner.level, new.data.length = 2, 3, 4, 5
     new.take_over(old)
     new.state.commit(6)
-    new.state.detach(resets=False)
+    new.state.fields.detach(resets=False)
     assert (new.data._limit, new.data.size, new.data.inner.level, new.data.length) == (2, 3, 4, 5)
     assert not suspects
 
@@ -50,5 +50,5 @@ def test_the_script_can_free_what_it_replaces():
     call = Call(set_up)
     samples, call.data.samples = weakref.ref(call.data.samples), None
     is_freed = samples() is None
-    call.state.detach(resets=False)
+    call.state.fields.detach(resets=False)
     assert is_freed

@@ -49,12 +49,12 @@ class Call:
 
     def interrupt(self) -> None:
         self.state.commit(7)
-        self.state.detach(resets=True)
+        self.state.fields.detach(resets=True)
 
     def take_over(self, old: Call, *, is_survivor: bool = True, is_start: bool = False) -> None:
         """Restore step 5. The old call ends with an interruption in this process, or is killed."""
-        snapshot, record = committed(old.state, 5), old.state.by_step[5]
-        old.state.detach(resets=is_survivor)
+        snapshot, record = committed(old.state, 5), old.state.records.by_step[5]
+        old.state.fields.detach(resets=is_survivor)
         if is_survivor:
             for name in "_has_looked", "_expected":
                 setattr(self.unrestored, name, getattr(old.unrestored, name))
@@ -214,7 +214,7 @@ def test_a_hook_after_protect_is_suspected_before_the_optimizer_unless_it_return
         assert suspects == ["model.<hooks>"] * (point.step and not is_repeated)
         protected.commit(point.step + 1)
         protected.state_copies()
-        protected.rank_state.detach(resets=True)
+        protected.fields.detach(resets=True)
 
     protected = Protected()
     call(ResumePoint(ResumeKind.INITIAL, 0))
@@ -283,7 +283,7 @@ def restored_in_wrappers(rank: int) -> tuple[int, dict]:
         wrapper(torch.ones(2))
     wrapper.count = 1
     new.take_over(old)
-    return again.count, new.state._objects["first"].read()
+    return again.count, new.state.fields._objects["first"].read()
 
 
 def test_only_the_attributes_that_the_script_gives_to_ddp_are_restored(tmp_path):

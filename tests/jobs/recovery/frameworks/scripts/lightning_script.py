@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy
 
 import resilient
-from resilient.state.small_state.rank_state import RankState
+from resilient.state.small_state.record_log import RecordLog
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
@@ -46,9 +46,9 @@ script_parts.add_arguments(parser)
 ARGS = parser.parse_args()
 
 if ARGS.lose_node:
-    RankState.offer = lambda *_: []
-    find = RankState.find
-    RankState.find = lambda state, step, predecessor, *more: find(state, step, None, *more)
+    RecordLog.offer = lambda *_: []
+    find = RecordLog.find
+    RecordLog.find = lambda state, step, predecessor, *more: find(state, step, None, *more)
 
 
 def die_once(place: str) -> None:
