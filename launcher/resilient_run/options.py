@@ -9,65 +9,51 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import glob
-import hashlib
-import math
 import os
 import re
 import shlex
 import textwrap
 from argparse import ArgumentParser, Namespace
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from torch.distributed.argparse_util import env
-from torch.distributed.elastic.multiprocessing import LogsSpecs, Std
+from torch.distributed.elastic.multiprocessing import Std
 from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
 
-from resilient import __version__, migration
+from resilient import __version__, extensions
 from resilient.errors import ConfigError
-from resilient.ext.storage.places import is_url, place_of
 from resilient.protocol.anomalies import StepSpans, describe_steps, joined_steps
-from resilient.protocol.model import Config
-from resilient.protocol.startup import CheckpointOptions
 from resilient.torch_private.elastic import logs_specs_class
 from resilient_run import rendezvous_options, values
-from resilient_run.decisions.cluster.hang_detector import Limits
-from resilient_run.decisions.cluster.node_state import NodeConfig
+from resilient_run.agent_options import AgentOptions
 from resilient_run.durations import EXAMPLES, seconds_in
-from resilient_run.ext.machines.health import custom_checks
-from resilient_run.ext.machines.health.custom_checks import LONG_TIMEOUT_S
-from resilient_run.ext.services.specs import InstanceSpec
 from resilient_run.network import addresses
 from resilient_run.network.endpoints import split_host_port
-from resilient_run.network.names import NodeName
 from resilient_run.values import positive_time_s, time_s
-from resilient_run.zygote.zygote import Launch, die_with_parent
+from resilient_run.zygote.zygote import die_with_parent
+
+if TYPE_CHECKING:
+    from resilient_run.ext.services.specs import InstanceSpec, ServiceFault
+
+LONG_TIMEOUT_S = 300
+"""The default limit of a long check. It is half of the time for which other nodes wait."""
 
 
 @dataclass(frozen=True)
-class Options:
-    """The options of one node.
+class Options(AgentOptions):
+    """The options of one node, with those of the extensions and of the built-in services.
 
     An attribute with the name of an option has the value of this option, and `TABLE` describes it.
 
     Attributes:
-        node: the name of the node, which is unique in the job.
         machine: the name of its machine for the scheduler. "": the machine has no record.
         machine_file: the absolute path of the machine file. "": there is none.
-        held_name: the `NodeName` that reserves this name on the host.
-        host: the address at which other nodes reach this one. The stores also use it (MASTER_ADDR).
-        master_port: the port of the first store. 0: any port.
-        ports: the ports on which this agent may listen. None: any port.
-        interface: the network interface with this address. "": it is not known, or there is no
-            other node.
         injections: the faults to inject, as given with `--inject`.
         service_injections: those that hit a service. They are not among `injections`.
         instances: those of all services of this node.
-        signals: the numbers of the signals in `signals_to_handle`.
-        error_file: the file for the first failure of the job. "": none.
         dashboard: host and port of the page of the job. None: there is no page.
         farewell_path: see `Farewell`. "": `resilient adapt` has not started this agent.
         metrics: host and port of the metrics for Prometheus. None: there are no metrics.
@@ -77,28 +63,10 @@ class Options:
         may_use_cuda: False if the ranks run a build of torch without CUDA.
     """
 
-    launch: Launch
-    config: Config
-    num_slots: int
-    logs: LogsSpecs
-    limits: Limits
-    run_id: str
-    role: str = "default"
-    node: str = "localhost"
     machine: str = ""
     machine_file: str = ""
-    rack: str = ""
-    node_rank: int = 0
-    held_name: NodeName | None = None
-    host: str = "127.0.0.1"
-    ports: range | None = None
-    interface: str = ""
-    rendezvous: rendezvous_options.RendezvousOptions = field(
-        default_factory=rendezvous_options.RendezvousOptions
-    )
-    master_port: int = 0
     injections: tuple[str, ...] = ()
-    service_injections: tuple[str, ...] = ()
+    service_injections: tuple[ServiceFault, ...] = ()
     instances: tuple[InstanceSpec, ...] = ()
     service_timeout: float = 60.0
     checkpoint_dir: str = ""
@@ -111,24 +79,14 @@ class Options:
     skip_steps: StepSpans = ()
     verify_every: int = 0
     on_nan: str = "stop"
-    memory_checkpoint_every: int | None = None
-    signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
-    signals: tuple[int, ...] = field(default=(15, 2, 1, 3))
-    virtual_local_rank: bool = False
     health_check: Sequence[str] = ()
     health_interval: float = 10.0
     long_check: Sequence[str] = ()
     long_check_timeout: float = LONG_TIMEOUT_S
-    log_line_prefix_template: str = ""
-    duplicate_stdout_filters: Sequence[str] = ()
-    duplicate_stderr_filters: Sequence[str] = ()
-    error_file: str = ""
     dashboard: tuple[str, int] | None = None
     metrics: tuple[str, int] | None = None
     slow_ranks: str = "report"
     rehearse: bool = False
-    new_processes: bool = False
-    adapt: bool = False
     farewell_path: str = ""
     arena: str = "auto"
     earlier_copies: tuple[tuple[str, str], ...] = ()
@@ -137,82 +95,32 @@ class Options:
     has_sequel: bool = False
     may_use_cuda: bool = True
 
-    @property
-    def checkpoints(self) -> CheckpointOptions:
-        """The options for the checkpoints on disk. They mean nothing without a directory."""
-        back = (self.roll_back, self.skip_steps) if self.roll_back else self.resume_from
-        command = repr((self.launch.target, self.launch.arguments, back))
-        every = self.checkpoint_every
-        every_s = every.total_seconds() if isinstance(every, timedelta) else 0.0
-        return CheckpointOptions(
-            str(place_of(self.checkpoint_dir)),
-            every if isinstance(every, int) else 0,
-            self.checkpoint_keep,
-            self.checkpoint_keep_every,
-            self.resume_from,
-            hashlib.sha256(command.encode()).hexdigest(),
-            self.roll_back,
-            self.skip_steps or (),
-            bool(self.checkpoint_copy_to),
-            self.has_sequel,
-            every_s=None if every is None else every_s,
-        )
-
-    @property
-    def node_config(self) -> NodeConfig:
-        """The options that `node.step` needs."""
-        return NodeConfig(
-            self.node,
-            self.num_slots,
-            fence_margin_s=min(2.0, self.rendezvous.ttl_s / 4),
-            interrupt_timeout_s=self.config.interrupt_timeout_s,
-            orphan_timeout_s=self.config.orphan_timeout_s,
-            give_up_s=self.config.min_nodes_timeout_s if self.rendezvous.has_peers else math.inf,
-            grace_s=self.config.grace_s,
-            persists=self.config.persists,
-            kill_timeout_s=self.config.kill_timeout_s,
-            has_peers=self.rendezvous.has_peers,
-            ttl_s=self.rendezvous.ttl_s,
-            connect_timeout_s=self.rendezvous.connect_timeout_s,
-            detects_hangs=not self.limits.is_off,
-            rack=self.rack,
-            node_rank=self.node_rank,
-            start_timeout_s=self.config.start_timeout_s,
-        )
-
 
 # ---------------------------------------------------------------- the values of single options
 
 
 def _checkpoint_dir(text: str) -> str:
-    location, folder = _location(text), migration.folder_for(text)
-    if location != folder and glob.glob("step-*", root_dir=folder):
-        raise ValueError(
-            f"an earlier release has written these checkpoints to the local folder ./{folder}. "
-            f"Move its content to {location}, or give this folder instead"
-        )
-    return location
+    from resilient_run.ext.storage.options import read_directory
+
+    return read_directory(text)
 
 
 def _location(text: str) -> str:
-    """Return a URL, or the path that the text means."""
-    if re.search("//[^/]*:[^/]*@", text):
-        raise ConfigError(
-            "all users of this machine can see the password in a URL on the command line. Use the "
-            "environment variables of the storage's client"
-        )
-    if found := re.fullmatch(r"(\w+):/([^/].*)", text):  # pathlib makes this of a URL
-        raise ValueError(f"write {found[1]}://{found[2]} for a URL, or ./{text} for a directory")
-    protocol, separator, rest = text.strip().partition("://")
-    if not separator:
-        return values.path(text)
-    if protocol.lower() == "memory":
-        raise ValueError("what a process writes there ends with this process")
-    if not rest.strip("/"):
-        raise ValueError("the URL lacks a bucket or a path")
-    if protocol.lower() == "file":
-        return values.path(rest)
-    return f"{protocol.lower()}://{rest.rstrip('/')}"
+    from resilient_run.ext.storage.options import read_location
+
+    return read_location(text)
+
+
+def _check_name(text: str) -> str:
+    from resilient_run.ext.machines.health.custom_checks import read_name
+
+    return read_name(text)
+
+
+def _fault(text: str) -> str:
+    from resilient_run.ext.inject.options import read_fault
+
+    return read_fault(text)
 
 
 def _hang_timeout(text: str) -> float | str:
@@ -486,12 +394,12 @@ TABLE = {
            "recomputing a step on another device and comparing the replicas. By default there are "
            "no checks.", default=0, minimum=0),
     Option("--health-check WHAT", NODE, "Run your own check: module:function or ./script.",
-           default=[], read=custom_checks.read_name),
+           default=[], read=_check_name),
     Option("--health-interval TIME", NODE, "The time between two health checks of this node. "
            "With 0, the node is checked only at the start.", default=10, read=time_s),
     Option("--long-check WHAT", NODE, "Run your own check that takes minutes or needs the GPUs, "
            "before this node joins and while it stands by.", default=[],
-           read=custom_checks.read_name),
+           read=_check_name),
     Option("--long-check-timeout TIME", NODE, "The time limit of each long check.",
            default=LONG_TIMEOUT_S, minimum=1, read=time_s),
     Option("--machine-file FILE", NODE, "The file that records excluded machines and their faults, "
@@ -499,7 +407,7 @@ TABLE = {
            "/dev/null disables it.", default="", read=values.path),
     Option("--inject FAULT", NODE, "Inject a fault to test the recovery, such as "
            "kill:rank=2,step=40. Other kinds include stop, raise, slow and nan-gradient.",
-           default=[], read=values.fault, is_common=True),
+           default=[], read=_fault, is_common=True),
   ),
   "Services": (
     Option("--service NAME=COMMAND", NODE, "Run an instance of a service, such as an inference "
@@ -611,6 +519,15 @@ TABLE = {
 }
 # fmt: on
 OPTIONS = tuple(option for section in TABLE.values() for option in section)
+_TURNED_ON_BY = {
+    "inject": ("--inject",),
+    "machines": ("--health-check", "--long-check", "--machine-file"),
+    "nan": ("--skip-steps",),
+    "rehearsal": ("--rehearse",),
+    "services": ("--service", "--service-gpus", "--service-port", "--service-probe"),
+    "storage": ("--checkpoint-dir", "--checkpoint-copy-to"),
+    "verify": ("--verify-every",),
+}
 
 _INTRODUCTION = """\
 usage: resilient-run [OPTION ...] SCRIPT [ARGUMENT ...]
@@ -654,6 +571,7 @@ def help_text(shows_all: bool) -> str:
 
 def read_values(args: Namespace) -> None:
     """Check and convert the values in `args`. A mistake raises a ConfigError."""
+    _check_extensions(args)
     for option in OPTIONS:
         setattr(args, option.attribute, option.value_in(args))
     if args.standalone and args.nnodes.startswith("1:"):
@@ -669,7 +587,7 @@ def job_spec(args: Namespace) -> dict[str, str]:
     for option in OPTIONS:
         value = getattr(args, option.attribute)
         if option.scope == JOB_EXCEPT_PATH and value:
-            spec[option.name] = value if is_url(value) else "a directory"
+            spec[option.name] = value if "://" in value else "a directory"
         elif option.scope == JOB and value not in (None, ""):
             spec[option.name] = describe_steps(value) if option.read is _steps else _shown(value)
     return spec
@@ -677,6 +595,14 @@ def job_spec(args: Namespace) -> dict[str, str]:
 
 def _shown(value: Any) -> str:
     return f"{value:.15g}" if isinstance(value, float) else str(value)
+
+
+def _check_extensions(args: Namespace) -> None:
+    """Refuse an option that turns on an extension whose folder has been deleted."""
+    for name, options in _TURNED_ON_BY.items():
+        given = [option for option in options if getattr(args, option[2:].replace("-", "_"))]
+        if given and name not in extensions.installed(extensions.LAUNCHER):
+            raise ConfigError(f"{given[0]} needs the extension {name}, which is not installed")
 
 
 def _check_checkpoints(args: Namespace) -> None:
@@ -687,9 +613,10 @@ def _check_checkpoints(args: Namespace) -> None:
     name, num_steps = ("every", every) if counts_steps else ("keep-every", keep_every)
     if args.verify_every and num_steps % args.verify_every:  # a checkpoint has a verified step
         raise ConfigError(f"--checkpoint-{name} must be a multiple of --verify-every")
-    copy_to = args.checkpoint_copy_to
-    if copy_to and place_of(copy_to) == place_of(args.checkpoint_dir):
-        raise ConfigError("--checkpoint-copy-to must be another place than --checkpoint-dir")
+    if args.checkpoint_copy_to:
+        from resilient_run.ext.storage.options import check_places
+
+        check_places(args)
 
 
 def _check_exclusions(args: Namespace) -> None:

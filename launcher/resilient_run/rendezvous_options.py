@@ -23,7 +23,7 @@ from resilient.torch_private.elastic import parse_rendezvous_config
 from resilient_run.durations import EXAMPLES, seconds_in
 from resilient_run.network.endpoints import join_host_port, split_host_port
 from resilient_run.rendezvous import secret as job_secret
-from resilient_run.rendezvous.etcd import options as etcd_options
+from resilient_run.rendezvous.conf import DEFAULT_TTL_S, ETCD_KEYS, parse_lease
 
 DEFAULT_PORT = 29400  # the default of torchrun's backend c10d
 DEFAULT_MASTER_PORT = 29500  # the default of torchrun's backend static
@@ -53,7 +53,7 @@ _TIMES = {
 }
 """The field of `Config` that each time in --rdzv-conf sets. A later key counts more."""
 _WAITS = ("connect_timeout", "read_timeout")
-KEYS = {*_TIMES, *_WAITS, *_IGNORED, *_C10D_KEYS, *etcd_options.KEYS, *job_secret.KEYS}
+KEYS = {*_TIMES, *_WAITS, *_IGNORED, *_C10D_KEYS, *ETCD_KEYS, *job_secret.KEYS}
 
 
 @dataclass(frozen=True)
@@ -124,7 +124,7 @@ def read(args: Any, secret: str | None) -> RendezvousOptions:
     _check_run_id(options.run_id)
     return replace(
         options,
-        ttl_s=etcd_options.parse_lease(conf.get("lease", str(etcd_options.DEFAULT_TTL_S))),
+        ttl_s=parse_lease(conf.get("lease", str(DEFAULT_TTL_S))),
         connect_timeout_s=_connect_timeout_s(backend, conf),
         secret=job_secret.read(conf, secret, uses_home=backend != "etcd3"),
     )
@@ -149,7 +149,9 @@ def _new_run_id(args: Any) -> str:
 def _etcd(args: Any, conf: Mapping[str, str], run_id: str) -> RendezvousOptions:
     if not args.rdzv_endpoint:
         raise ConfigError("--rdzv-backend etcd3 needs --rdzv-endpoint HOST:PORT[,HOST:PORT...]")
-    etcd, _ = etcd_options.etcd_options(args.rdzv_endpoint, conf)
+    from resilient_run.rendezvous.etcd.options import etcd_options
+
+    etcd, _ = etcd_options(args.rdzv_endpoint, conf)
     if not run_id:  # two jobs in one etcd would have the same id
         raise ConfigError("give the job an --rdzv-id of its own, and use it on all nodes")
     _refuse_keys(conf, _C10D_KEYS)
@@ -182,7 +184,7 @@ def _c10d(args: Any, conf: Mapping[str, str], run_id: str) -> RendezvousOptions:
         raise ConfigError(f"{what}: must be HOST or HOST:PORT") from None
     if "is_host" in conf:
         is_host = _yes_or_no("is_host", conf["is_host"])
-    _refuse_keys(conf, [key for key in etcd_options.KEYS if key != "lease"])
+    _refuse_keys(conf, [key for key in ETCD_KEYS if key != "lease"])
     return RendezvousOptions("c10d", run_id, host=host, port=port, is_host=is_host)
 
 

@@ -1,7 +1,4 @@
-"""Takes the rendezvous from a Slurm allocation, and runs a job in a batch script.
-
-`srun resilient-run train.py` needs no options for the rendezvous. The nodes of the step meet at the
-first of them, and `complete_options` fills in what each agent needs for this.
+"""The command `resilient-srun`, which runs a job in a batch script of Slurm.
 
 `resilient-srun` calls `srun` in a batch script. Plain `srun` ends with the highest exit code of all
 nodes, which makes a job fail that has survived the loss of a node. So each agent that sees the end
@@ -18,19 +15,15 @@ import signal
 import subprocess
 import sys
 import time
-from argparse import Namespace
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from resilient.errors import ConfigError
 from resilient.protocol.model import Outcome
-from resilient.stderr import one_line, write
+from resilient.stderr import write
 from resilient_run.exit_codes import EXIT_CODES, of_status
-from resilient_run.ext.machines.health import machine_file
+from resilient_run.slurm_step import NEXT_JOB, ask
 
-FIRST_PORT, NUM_PORTS = 20000, 9000
-"""The job id selects one of these ports, because two jobs may share a node. They lie below the
-ports of torchrun, and below those that Linux gives to outgoing connections."""
 SRUN_OPTIONS = ("--ntasks-per-node=1", "--no-kill", "--kill-on-bad-exit=0", "--wait=0")
 """The last three options keep the other nodes running when one is down, has failed, or has left."""
 MARGIN_S = 5
@@ -41,109 +34,9 @@ REQUEUE_TRIES = 12
 _END = re.compile(
     rb"resilient-run: the job (ends|has ended with code (?P<code>\d+)(?P<stop> after a stop)?)\n"
 )
-_NEXT_JOB = b"resilient-run: the program starts its next job\n"
 _MACHINE_FILE = re.compile(rb"resilient-run: the machine file is (.*)\n")
 _USABLE = ("idle", "mix", "alloc", "comp", "plnd")
 """The states in which a node can get a job, now or later."""
-
-
-# ---------------------------------------------------------------- in each agent
-
-
-def complete_options(args: Namespace, environ: Mapping[str, str], *, has_nnodes: bool) -> None:
-    """Fill in `--nnodes` and the rendezvous from the Slurm step, unless the user has given them.
-
-    Args:
-        args: the values of all options, after `options.read_values`.
-
-    Raises:
-        ConfigError: the step does not fit the options.
-    """
-    if "SLURM_STEP_NODELIST" not in environ or args.standalone:
-        return
-    num_nodes = int(environ["SLURM_STEP_NUM_NODES"])
-    if not has_nnodes:
-        if int(environ["SLURM_STEP_NUM_TASKS"]) > num_nodes:
-            raise ConfigError(
-                "srun has started several tasks on a node, but resilient-run starts the ranks "
-                "itself: give srun --ntasks-per-node=1, and give resilient-run --nproc-per-node"
-            )
-        args.nnodes = f"{num_nodes}:{num_nodes}"
-    is_given = args.rdzv_endpoint or args.master_addr != "127.0.0.1"
-    if is_given or args.rdzv_backend not in ("static", "c10d") or args.nnodes == "1:1":
-        return
-    job, host = environ["SLURM_JOB_ID"], first_host(environ["SLURM_STEP_NODELIST"])
-    if other := environ.get("RESILIENT_JOIN"):
-        job, host = _running_job(other)
-    elif int(args.nnodes.partition(":")[0]) > num_nodes:
-        raise ConfigError(f"--nnodes {args.nnodes} needs more nodes than the {num_nodes} of srun")
-    args.rdzv_backend = "c10d"
-    args.rdzv_endpoint = f"{host}:{FIRST_PORT + int(job) % NUM_PORTS}"
-    args.rdzv_id = f"slurm-{job}" if args.rdzv_id == "none" else args.rdzv_id
-    is_host = not other and host == environ["SLURMD_NODENAME"]
-    args.rdzv_conf = {"is_host": str(is_host), **(args.rdzv_conf or {})}
-
-
-def switch() -> str:
-    """Return the switches or the block above this node, or "" if Slurm knows no topology."""
-    # The name of the node comes last, and may contain dots. The pattern is "switch.switch.node".
-    depth = os.environ.get("SLURM_TOPOLOGY_ADDR_PATTERN", "").count(".")
-    return ".".join(os.environ.get("SLURM_TOPOLOGY_ADDR", "").split(".")[:depth])
-
-
-def first_host(hosts: str) -> str:
-    """Return the first name in a host list of Slurm: "n07" for "n[07-09,12],m1"."""
-    return re.sub(r"\[(\d+)[^]]*]", r"\1", hosts).partition(",")[0]
-
-
-def _running_job(job: str) -> tuple[str, str]:
-    """Return the number and the first host of the job with this number or name.
-
-    For the number of an array, Slurm lists all of its tasks.
-    """
-    found = _ask("squeue", "--noheader", "--states=RUNNING", "--format=%A %i %N", f"--jobs={job}")
-    for number, name, hosts in map(str.split, found.splitlines()):
-        if job in (number, name):
-            return number, first_host(hosts)
-    raise ConfigError(
-        f"RESILIENT_JOIN={job}: this job does not run. Name it as squeue does, such as 1234, or "
-        "1234_5 for a task of an array"
-    )
-
-
-def code_after_drain(code: int) -> int:
-    """Return the exit code of an agent that `resilient drain` has taken out of its job.
-
-    `srun` ends with the highest code of its tasks, and may kill all of them if one has not ended
-    with 0. Other schedulers replace a node only if its code is not 0.
-    """
-    return 0 if "SLURM_STEP_NODELIST" in os.environ else code
-
-
-def tell_machine_file(path: str) -> None:
-    """Tell `resilient-srun` where the machine file is. "": there is none."""
-    if "RESILIENT_SRUN" in os.environ and path:
-        write(f"resilient-run: the machine file is {path}")
-
-
-def tell_end(code: int | None = None, *, was_stopped: bool = False) -> None:
-    """Tell `resilient-srun` that the whole job ends.
-
-    An agent calls this twice: when it learns of the end, and with its exit code when it has
-    finished its last work, such as an upload.
-    """
-    if "RESILIENT_SRUN" in os.environ:
-        what = "ends" if code is None else f"has ended with code {code}"
-        write(f"resilient-run: the job {what}" + " after a stop" * was_stopped)
-
-
-def tell_next_job() -> None:
-    """Tell `resilient-srun` that a job has ended, but not its script or its program."""
-    if "RESILIENT_SRUN" in os.environ:
-        write(_NEXT_JOB.decode().rstrip())
-
-
-# ---------------------------------------------------------------- in the batch script
 
 
 def main() -> int:
@@ -178,10 +71,19 @@ def main() -> int:
                 write(f"resilient-srun: the job is not requeued yet: {error}")
                 time.sleep(MARGIN_S)
         try:
-            _avoid(job, machine_file.listed(path) if path else [])
+            _avoid(job, _listed_machines(path))
         except ConfigError as error:
             write(f"resilient-srun: the next start may get excluded machines: {error}")
     return code
+
+
+def _listed_machines(path: str) -> list[str]:
+    """Return the machines in a machine file. "": the agents have named none."""
+    if not path:
+        return []
+    from resilient_run.ext.machines.health import machine_file
+
+    return machine_file.listed(path)
 
 
 def _own_job() -> str | None:
@@ -199,7 +101,7 @@ def _fields_of(job: str) -> dict[str, str]:
 
     The first value of a name counts, because free texts follow, such as the comment of the job.
     """
-    return dict(reversed(re.findall(r"(\w+)=(\S*)", _ask("scontrol", "show", "job", job))))
+    return dict(reversed(re.findall(r"(\w+)=(\S*)", ask("scontrol", "show", "job", job))))
 
 
 def _run_step(arguments: list[str]) -> tuple[int, bool, str]:
@@ -207,7 +109,7 @@ def _run_step(arguments: list[str]) -> tuple[int, bool, str]:
     no agent has seen the job end, the code is that of `srun`."""
     environ = {**os.environ, "RESILIENT_SRUN": "1"}
     # After a preemption or `scancel`, Slurm waits for KillWait between SIGTERM and SIGKILL.
-    if wait := re.search(r"KillWait\s*= (\d+)", _ask("scontrol", "show", "config")):
+    if wait := re.search(r"KillWait\s*= (\d+)", ask("scontrol", "show", "config")):
         environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(max(1, int(wait[1]) - MARGIN_S)))
     # Otherwise --ntasks of the allocation would count, and not --ntasks-per-node.
     num_tasks = f"--ntasks={environ['SLURM_JOB_NUM_NODES']}"
@@ -224,13 +126,13 @@ def _run_step(arguments: list[str]) -> tuple[int, bool, str]:
                 ends += [(int(end["code"]), bool(end["stop"]))] if end["code"] else []
                 num_finishing += -1 if end["code"] else 1
                 signal.alarm(0 if num_finishing else MARGIN_S)
-            elif line.endswith(_NEXT_JOB):
+            elif line.endswith(NEXT_JOB):
                 num_finishing -= 1
                 signal.alarm(0)
             elif named := _MACHINE_FILE.search(line):
                 path = os.fsdecode(named[1])
             sys.stderr.buffer.write(
-                _MACHINE_FILE.sub(b"", _END.sub(b"", line.removesuffix(_NEXT_JOB)))
+                _MACHINE_FILE.sub(b"", _END.sub(b"", line.removesuffix(NEXT_JOB)))
             )
             sys.stderr.flush()
         signal.alarm(0)
@@ -251,7 +153,7 @@ def _requeue(job: str) -> None:
         return
     if not fields.get("PreemptTime", "")[:1].isdigit():
         write("resilient-srun: the job was asked to stop, and is requeued")
-        _ask("scontrol", "requeue", job)
+        ask("scontrol", "requeue", job)
         return
     # If the job ended in its GraceTime, Slurm 22.05 would not requeue it. If it requeued itself,
     # Slurm 24.11 would requeue it once more.
@@ -272,13 +174,13 @@ def _avoid(job: str, listed: Sequence[str]) -> None:
     if fields["Restarts"] == os.environ.get("SLURM_RESTART_COUNT", "0") or is_bound:
         return  # the job was not requeued, or the user has chosen its nodes
     before = _hosts(fields["ExcNodeList"])
-    nodes = _ask(
+    nodes = ask(
         "sinfo", "--noheader", "--Node", f"--partition={fields['Partition']}",
         "--format=%N %t %c %m %G %f",
     )  # fmt: skip
     names = avoidable(listed, nodes, _hosts(os.environ["SLURM_JOB_NODELIST"]), before)
     if names:
-        _ask("scontrol", "update", f"JobId={job}", f"ExcNodeList={','.join(before + names)}")
+        ask("scontrol", "update", f"JobId={job}", f"ExcNodeList={','.join(before + names)}")
         write(f"resilient-srun: the next start avoids {', '.join(names)}")
 
 
@@ -308,15 +210,4 @@ def avoidable(
 
 def _hosts(hosts: str) -> list[str]:
     """Return the names in a host list of Slurm."""
-    return [] if hosts in ("", "(null)") else _ask("scontrol", "show", "hostnames", hosts).split()
-
-
-def _ask(*command: str) -> str:
-    """Return the output of a command of Slurm. Raise ConfigError if it fails."""
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, errors="replace")
-    except OSError as error:
-        raise ConfigError(f"{command[0]} cannot be run: {error.strerror}") from None
-    if done.returncode:
-        raise ConfigError(f"{' '.join(command)}: {one_line(done.stderr.strip())}")
-    return done.stdout
+    return [] if hosts in ("", "(null)") else ask("scontrol", "show", "hostnames", hosts).split()

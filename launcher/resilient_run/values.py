@@ -10,10 +10,7 @@ import os
 import re
 from argparse import ArgumentTypeError
 
-from resilient.protocol.injections import KINDS
 from resilient_run.durations import EXAMPLES, seconds_in
-
-_KINDS = {kind.lower(): kind for kind in KINDS}
 
 
 def one_of(choices: list[str], text: str) -> str:
@@ -61,23 +58,3 @@ def size_bytes(text: str) -> float:
         raise ArgumentTypeError("must be a size such as 94MB, 12GB or 1.5GiB")
     power = " kmgt".index(found[2] or " ")
     return float(found[1]) * float((1024 if found[3] else 1000) ** power)
-
-
-def fault(text: str) -> str:
-    """Return a value of `--inject` in the strict form that `injections.parse` checks.
-
-    This drops spaces and empty items, ignores the letter case, and converts a time to seconds.
-    """
-    kind, _, rest = map(str.strip, text.partition(":"))
-    items = []
-    for item in filter(str.strip, rest.split(",")):
-        key, equals, value = map(str.strip, item.partition("="))
-        key = key.lower()
-        if key == "seconds":
-            if (seconds := seconds_in(value)) is None:
-                raise ArgumentTypeError(f"seconds= must be a time such as {EXAMPLES}")
-            value = f"{seconds:.15g}"
-        elif re.fullmatch(r"[0-9]+(_[0-9]+)*", value) and key != "service":
-            value = str(int(value))
-        items.append(key + equals + (value if key == "service" else value.lower()))
-    return _KINDS.get(kind.lower(), kind) + ":" * bool(items) + ",".join(items)

@@ -11,10 +11,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from typing import Any, TypeVar
 
 from resilient_run.workers import diagnostics
+
+_Result = TypeVar("_Result")
 
 POLL_S = 1.0
 PATIENCE_S = 30.0
@@ -91,3 +94,23 @@ def _work_of(pid: int) -> list[bytes]:
     with suppress(OSError), open(f"/proc/{pid}/stat", "rb") as file:
         return file.read().rpartition(b")")[2].split()[7:15]
     return []
+
+
+async def within(bound_s: float, work: Coroutine[Any, Any, _Result]) -> _Result:
+    """Return the result of `work`, or raise asyncio.TimeoutError after `bound_s` seconds.
+
+    Use this function instead of asyncio.wait_for. On Python 3.10 and 3.11, asyncio.wait_for ignores
+    a cancellation that arrives together with the result, so the cancelled task goes on for ever.
+    """
+    task = asyncio.ensure_future(work)
+    try:
+        await asyncio.wait([task], timeout=bound_s)
+        if not task.done():
+            raise asyncio.TimeoutError
+        return task.result()
+    finally:
+        if not task.done():
+            task.cancel()
+            await asyncio.wait([task])
+        if not task.cancelled():
+            task.exception()  # mark the exception as retrieved, so that asyncio does not log it

@@ -36,15 +36,16 @@ from resilient_run.agent.new_zygote import ZygoteKeeper
 from resilient_run.agent.pump import EventPump
 from resilient_run.agent.service import AgentResult, AgentService, Preparation
 from resilient_run.agent.stores import Stores
+from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.cluster.parts import PlanPart
 from resilient_run.exit_codes import SUCCESSFUL, exit_code
-from resilient_run.options import Options
-from resilient_run.output.journal import JournalWriter
+from resilient_run.output.journal import JournalWriter, digest_of
 from resilient_run.output.warnings import NodeWarnings
+from resilient_run.report.journal import VERSION, Header
 from resilient_run.waits import Reminder
 from resilient_run.workers.diagnostics import write_error_file
 from resilient_run.workers.logs import Logs
@@ -67,7 +68,7 @@ class AgentOutput(Protocol):
 class Agent:
     """Runs one node of one job to its end. Add the services, run `serve`, and call `close`."""
 
-    def __init__(self, options: Options, host: AgentHost, output: AgentOutput) -> None:
+    def __init__(self, options: AgentOptions, host: AgentHost, output: AgentOutput) -> None:
         self._options, self._host, self._output = options, host, output
         self.services: list[AgentService] = []
         self._has_seen_end = self._was_stopped = False
@@ -187,15 +188,13 @@ class Agent:
         for service in self.services:  # first, so that each job with a journal answers commands
             await service.open()
         start_s = self.context.start_s
-        self._journal.begin(
-            options.config,
-            start_s,
-            time.time() - (time.monotonic() - start_s),
-            os.path.basename(options.launch.target),
-            node=options.node,
-            run_id=options.run_id,
-            checkpoint_dir=options.checkpoint_dir,
-        )
+        unix_s = time.time() - (time.monotonic() - start_s)
+        script = os.path.basename(options.launch.target)
+        job = options.run_id and digest_of(f"{options.run_id}/1")  # the first job with this id
+        header = Header(VERSION, options.config, unix_s, start_s, script, options.node, job)
+        for service in self.services:
+            header = service.add_to_header(header)
+        self._journal.begin(header)
 
     def _begin_preparations(self) -> list[tuple[str, asyncio.Task[None]]]:
         """Start the preparations of all services, and return each task with what it is for."""

@@ -16,11 +16,11 @@ from resilient_run.agent import backends, next_node
 from resilient_run.agent.pump import EventPump
 from resilient_run.agent.service import AgentService, Handlers
 from resilient_run.agent.session import Presence, RendezvousSession
+from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.contacts import Contacts
 from resilient_run.network import addresses, names, peers
 from resilient_run.network.neighbours import Neighbours
-from resilient_run.options import Options
 from resilient_run.rendezvous.tcp.handshake import job_key
 from resilient_run.workers.pool import WorkerPool
 
@@ -60,7 +60,7 @@ class JobNetwork:
 
     def __init__(
         self,
-        options: Options,
+        options: AgentOptions,
         pump: EventPump,
         pool: WorkerPool,
         services: Sequence[AgentService],

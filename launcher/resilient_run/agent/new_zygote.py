@@ -16,7 +16,7 @@ from collections.abc import Callable
 
 from resilient.system_calls import pidfd_open
 from resilient_run.agent import init_reaper
-from resilient_run.options import Options
+from resilient_run.agent_options import AgentOptions
 from resilient_run.waits import wait_until_stuck
 from resilient_run.workers.pool import WorkerPool
 from resilient_run.workers.process import ZygoteChannel
@@ -35,7 +35,7 @@ class ZygoteKeeper:
 
     def __init__(
         self,
-        options: Options,
+        options: AgentOptions,
         zygote: ZygoteChannel,
         pool: WorkerPool,
         *,
@@ -89,7 +89,7 @@ class ZygoteKeeper:
 
 
 async def keep_starting(
-    zygote: ZygoteChannel, theirs: socket.socket, options: Options, until_s: float
+    zygote: ZygoteChannel, theirs: socket.socket, options: AgentOptions, until_s: float
 ) -> str:
     """Start zygotes until this time. Cancel this when one of them has completed its imports.
 

@@ -19,6 +19,7 @@ from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.analysis import Analysis
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.report.copies import NodeCopies
+from resilient_run.report.journal import Header
 from resilient_run.workers.hooks import PoolHooks
 
 Handlers = Mapping[type[Any], Callable[[Any], None]]
@@ -123,6 +124,10 @@ class AgentService(PoolHooks):
         return False
 
     # ------------------------------------------------------------ for people
+
+    def add_to_header(self, header: Header) -> Header:
+        """Return the first line of the journal, with the part of this service."""
+        return header
 
     def add_to_status(self, status: dict[str, Any]) -> None:
         """Add JSON values to what `resilient status`, the dashboard and the metrics show."""

@@ -31,6 +31,7 @@ from resilient.errors import ConfigError
 from resilient_run.network.addresses import listen
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote import store_process
+from resilient_run.zygote.zygote import ForkStore
 
 LOOK_S = 0.25
 """Seconds between two looks at a store. The first look starts its process: a store is opened during
@@ -163,7 +164,9 @@ class _Store:
         if problem:
             self._end_process()
         if self._channel is None:
-            self._channel = self._zygote.fork_store(self._listening.fileno(), self._max_bytes)
+            self._channel = self._zygote.fork_helper(
+                ForkStore(self._max_bytes), [self._listening.fileno()]
+            )
             self._channel.setblocking(False)
         if problem:
             self._tell(f"{problem}. An empty store takes its place")

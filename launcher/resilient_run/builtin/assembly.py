@@ -53,7 +53,7 @@ def create_services(options: Options, agent: AgentContext, console: Console) -> 
     if "RESILIENT_SRUN" in os.environ:
         from resilient_run.builtin.srun import SrunService
 
-        services.append(SrunService())
+        services.append(SrunService(agent.host))
     services += extensions.create(extensions.LAUNCHER, "agent_service", options, agent)
     if options.rendezvous.has_peers:
         from resilient_run.builtin.compiler_cache.service import CacheService

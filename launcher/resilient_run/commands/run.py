@@ -17,7 +17,6 @@ import difflib
 import gc
 import importlib.util
 import os
-import re
 import shutil
 import signal
 import socket
@@ -27,35 +26,32 @@ from collections.abc import Collection, Sequence
 from dataclasses import fields, replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from msgspec import structs
+
+from resilient import extensions
 from resilient.errors import ConfigError
-from resilient.ext.storage.places import is_url
-from resilient.ext.updates.loading import CODE
 from resilient.host_memory import save_addresses
 from resilient.imports import find_main_spec, imports_resilient
 from resilient.patches import around, patch
-from resilient.protocol import injections
 from resilient.protocol.model import START_S, Config, Outcome
 from resilient.protocol.startup import Handover
 from resilient.stderr import one_line, write
 from resilient.system_calls import pidfd_open
 from resilient.torch_private.names import check_torch
-from resilient_run import slurm
-from resilient_run.commands.adapt import jobs
-from resilient_run.commands.adapt.link import JOB_VARIABLE, Farewell
+from resilient_run.commands.adapt import JOB_VARIABLE
 from resilient_run.decisions.cluster.hang_detector import Limits
 from resilient_run.durations import EXAMPLES, seconds_in
 from resilient_run.exit_codes import EXIT_CODES, CannotBegin
-from resilient_run.ext.machines.health import custom_checks, host_lists, machine_file
-from resilient_run.ext.machines.health.link_verdicts import retry_s
-from resilient_run.ext.services import specs
 from resilient_run.network import addresses, nccl_files
 from resilient_run.network.names import NodeName
+from resilient_run.network.nccl_variables import retry_s
 from resilient_run.rendezvous import secret
 from resilient_run.waits import Reminder
 from resilient_run.workers.diagnostics import write_error_file
-from resilient_run.zygote import affinity, scratch, zygote
+from resilient_run.zygote import affinity, scratch, sources, zygote
 
 if TYPE_CHECKING:
+    from resilient_run.agent.service import AgentResult
     from resilient_run.options import Options
 
 DEFAULT_GRACE_S = 30.0
@@ -122,17 +118,7 @@ def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int
         host = AgentHost(ZygoteChannel(zygote_pid, channel), options.launch.scratch)
         with contextlib.closing(host):
             result = run_jobs(options, host)
-        code, was_drained = result.code, result.end.by_command
-        if result.has_seen_end:
-            slurm.tell_machine_file(options.machine_file)
-        if options.farewell_path:  # `resilient adapt` speaks to Slurm when its program has ended
-            end = Farewell.STOPPED if result.was_stopped else Farewell.ENDED
-            farewell = end if result.has_seen_end else Farewell.NONE
-            (Farewell.DRAINED if was_drained else farewell).write(options.farewell_path)
-            return code
-        if result.has_seen_end:
-            slurm.tell_end(code, was_stopped=result.was_stopped)
-        return slurm.code_after_drain(code) if was_drained else code
+        return _say_farewell(options, result)
     except ConfigError as error:
         return _fail(error)
     except Exception:
@@ -140,6 +126,32 @@ def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int
         write("resilient-run: error: this is a bug in resilient-run. Please report the traceback")
         has_peers = options.rendezvous.has_peers  # they continue without this node
         return EXIT_CODES[Outcome.NODE_LOST if has_peers else Outcome.UNRECOVERABLE]
+
+
+def _say_farewell(options: Options, result: AgentResult) -> int:
+    """Tell the command that has started this agent how the job has ended. Return the exit code."""
+    code, was_drained = result.code, result.end.by_command
+    if options.farewell_path:
+        from resilient_run.commands.adapt.link import Farewell
+
+        end = Farewell.STOPPED if result.was_stopped else Farewell.ENDED
+        farewell = end if result.has_seen_end else Farewell.NONE
+        (Farewell.DRAINED if was_drained else farewell).write(options.farewell_path)
+    if not _is_under_slurm():
+        return code
+    from resilient_run import slurm_step
+
+    if result.has_seen_end:
+        slurm_step.tell_machine_file(options.machine_file)
+    if options.farewell_path:  # `resilient adapt` speaks to Slurm when its program has ended
+        return code
+    if result.has_seen_end:
+        slurm_step.tell_end(code, was_stopped=result.was_stopped)
+    return slurm_step.code_after_drain(code) if was_drained else code
+
+
+def _is_under_slurm() -> bool:
+    return any(name.startswith(("SLURM_", "RESILIENT_SRUN")) for name in os.environ)
 
 
 def _fail(error: ConfigError) -> int:
@@ -210,9 +222,15 @@ def parse(arguments: Sequence[str]) -> Options:
         args.shutdown_timeout = _default_grace_s()
     has_nnodes = bool(args.nnodes)
     read_values(args)
-    slurm.complete_options(args, os.environ, has_nnodes=has_nnodes)
+    if _is_under_slurm():
+        from resilient_run import slurm_step
+
+        slurm_step.complete_options(args, os.environ, has_nnodes=has_nnodes)
+        args.rack = args.rack or slurm_step.switch()
     number, _, args.farewell_path = os.environ.pop(JOB_VARIABLE, "").partition(" ")
     if number:
+        from resilient_run.commands.adapt import jobs
+
         jobs.keep_apart(args, int(number))
     nccl_files.take_settings()
     options = _make_options(args)
@@ -232,7 +250,7 @@ def _make_options(args: argparse.Namespace) -> Options:
     # Removed, so that workers do not inherit it: scripts often log their whole environment.
     rendezvous = rendezvous_options.read(args, os.environ.pop(secret.VARIABLE, None))
     _check_kernel(rendezvous.has_peers)
-    if not is_url(args.checkpoint_dir):
+    if "://" not in args.checkpoint_dir:
         _check_writable("--checkpoint-dir", args.checkpoint_dir, rendezvous.has_peers)
     if args.log_dir != os.devnull:
         _check_writable("--log-dir", args.log_dir, rendezvous.has_peers)
@@ -242,21 +260,18 @@ def _make_options(args: argparse.Namespace) -> Options:
     spec = job_spec(args) | rendezvous_options.job_settings(config)
     launch = _make_launch(args)
     _check_ranks(args, args.nproc_per_node * config.max_nodes)
-    for what in args.health_check:
-        custom_checks.refuse(what)
-    for what in args.long_check:
-        custom_checks.refuse(what, "--long-check")
+    if "machines" in extensions.installed(extensions.LAUNCHER):
+        from resilient_run.ext.machines import options as machine_options
+
+        machine_options.complete(args)
     host, interface = _own_address(args, rendezvous.endpoints)
     held = NodeName(rendezvous.run_id) if rendezvous.has_peers else None
     # With c10d, the rendezvous itself may listen on --master-port.
     args.master_port = 0 if rendezvous.backend == "c10d" else args.master_port or 0
     if not args.log_line_prefix_template:
         args.log_line_prefix_template = os.environ.get("TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE", "")
-    args.machine_file = _machine_file(args)
-    args.rack = args.rack or slurm.switch()
-    instances = specs.read(args, _count_gpus)
-    of_ranks, of_services = _divide_injections(args.inject, instances)
-    return Options(
+    _read_services_and_faults(args)
+    options = Options(
         **{one.name: getattr(args, one.name) for one in fields(Options) if one.name in args},
         launch=launch,
         config=config,
@@ -271,18 +286,37 @@ def _make_options(args: argparse.Namespace) -> Options:
         ),
         run_id=rendezvous.run_id,
         node=held.name if held is not None else socket.gethostname() or "localhost",
-        machine="" if args.inject else _machine_name(),  # a practice must leave no record
         held_name=held,
         host=host,
         ports=args.port_range,
         interface=interface,
         rendezvous=replace(rendezvous, spec=spec),
-        injections=of_ranks,
-        service_injections=of_services,
-        instances=instances,
         may_use_cuda=_may_use_cuda(args),
         error_file=os.environ.get("TORCHELASTIC_ERROR_FILE", ""),
     )
+    of_extensions = extensions.create(extensions.LAUNCHER, "preloaded_modules", options)
+    own_modules = tuple(name for names in of_extensions for name in names)
+    return replace(options, launch=structs.replace(launch, own_modules=own_modules))
+
+
+def _read_services_and_faults(args: argparse.Namespace) -> None:
+    """Set `instances`, and divide `inject` into `injections` and `service_injections`."""
+    args.instances = args.injections = args.service_injections = ()
+    if args.service or args.service_gpus or args.service_port or args.service_probe:
+        from resilient_run.ext.services import specs
+
+        args.instances = specs.read(args, _count_gpus)
+    for text in args.inject:
+        from resilient.protocol.injections import parse
+
+        if not (fault := parse(text)).service:
+            args.injections += (text,)
+        elif any(spec.service == fault.service and spec.command for spec in args.instances):
+            step = fault.step or 0
+            hit = specs.ServiceFault(text, fault.service, fault.kind, step, fault.times)
+            args.service_injections += (hit,)
+        else:
+            raise ConfigError(f"--inject {text} needs --service {fault.service}=COMMAND")
 
 
 def _may_use_cuda(args: argparse.Namespace) -> bool:
@@ -298,38 +332,6 @@ def _count_gpus() -> int:
     with contextlib.suppress(ValueError):
         return count_devices("gpu")
     return 0
-
-
-def _divide_injections(
-    faults: Sequence[str], instances: Sequence[specs.InstanceSpec]
-) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the faults that the ranks cause, and those that hit a service."""
-    of_services = tuple(fault for fault in faults if injections.parse(fault).service)
-    for fault in of_services:
-        name = injections.parse(fault).service
-        if not any(spec.service == name and spec.command for spec in instances):
-            raise ConfigError(f"--inject {fault} needs --service {name}=COMMAND")
-    return tuple(fault for fault in faults if fault not in of_services), of_services
-
-
-def _machine_name() -> str:
-    """Return the name of this machine for the scheduler. Slurm may know it by another name than
-    its host name, and the host name in a pod is that of the pod."""
-    given = os.environ.get("RESILIENT_MACHINE", "")
-    if given and not re.fullmatch(host_lists.NAME, given):
-        raise ConfigError(f"RESILIENT_MACHINE={given}: must have the form of a host name")
-    return given or os.environ.get("SLURMD_NODENAME") or socket.gethostname()
-
-
-def _machine_file(args: argparse.Namespace) -> str:
-    """Return the absolute path of the machine file, or "" if there is none."""
-    if not args.machine_file and args.log_dir and args.log_dir != os.devnull:
-        return os.path.abspath(os.path.join(args.log_dir, machine_file.FILE_NAME))
-    if args.machine_file in ("", os.devnull):
-        return ""
-    if os.path.exists(args.machine_file) and not os.path.isfile(args.machine_file):
-        raise ConfigError(f"--machine-file {args.machine_file}: must be a file")
-    return os.path.abspath(args.machine_file)
 
 
 def _make_config(
@@ -385,13 +387,10 @@ def _check_ranks(args: argparse.Namespace, num_ranks: int) -> None:
             f"--min-world-size {args.min_world_size} is more than the {num_ranks} ranks that "
             "--nproc-per-node and --nnodes give"
         )
-    if len(args.inject) > injections.MAX_INJECTIONS:
-        raise ConfigError(
-            f"--inject is given {len(args.inject)} times: {injections.MAX_INJECTIONS} at most"
-        )
-    for fault in args.inject:
-        if (injections.parse(fault).rank or 0) >= num_ranks:
-            raise ConfigError(f"--inject {fault}: the highest rank is {num_ranks - 1}")
+    if args.inject:
+        from resilient_run.ext.inject.options import check_faults
+
+        check_faults(args.inject, num_ranks)
 
 
 def _own_address(args: argparse.Namespace, endpoints: Sequence[str]) -> tuple[str, str]:
@@ -446,7 +445,8 @@ def _storage_modules(directory: str) -> list[str]:
 
 def _find_module(name: str) -> str:
     """Return the file that `python -m name` runs."""
-    CODE.watch(name)  # the search imports the packages above the module, which workers inherit
+    # The search imports the packages above the module, which the workers inherit.
+    sources.provider().watch(name)
     sys.path.insert(0, os.getcwd())
     try:
         return str(find_main_spec(name).origin)

@@ -17,9 +17,8 @@ from collections.abc import Iterable, Mapping, Sequence
 import psutil
 
 from resilient.errors import ConfigError
-from resilient_run.ext.machines.health.link_verdicts import allows
-from resilient_run.ext.machines.health.links import is_reachable
 from resilient_run.network.endpoints import join_host_port, split_host_port
+from resilient_run.network.nccl_variables import allows
 
 LOOPBACK = "127.0.0.1"
 MAX_FILES = 65536
@@ -74,9 +73,9 @@ def _check_local_addr(local_addr: str) -> str:
         known = ipaddress.ip_address(str(address[0]).partition("%")[0])
         if known.is_unspecified or known.is_multicast:
             continue  # a socket can use this address, but no other node can reach it
-        with socket.socket(family, socket.SOCK_STREAM) as trial:
+        with socket.socket(family, socket.SOCK_STREAM) as probe:
             try:
-                trial.bind((address[0], 0))
+                probe.bind((address[0], 0))
             except OSError:
                 continue
             return str(address[0])
@@ -119,6 +118,12 @@ def interface_of(address: str) -> str:
         if any(address in (known.address, known.address.partition("%")[0]) for known in addresses):
             return name
     return ""
+
+
+def is_reachable(address: str) -> bool:
+    """Return whether other hosts can use this IP address."""
+    known = ipaddress.ip_address(address)
+    return not (known.is_loopback or known.is_link_local or known.is_unspecified)
 
 
 def interface_of_nccl(setting: str) -> str:

@@ -36,7 +36,7 @@ from resilient_run.rendezvous.tcp.handshake import (
     accept_from_job,
     connect_to_job,
 )
-from resilient_run.rendezvous.tcp.protocol import within
+from resilient_run.waits import within
 
 PING_S = 1.0
 """Seconds between two pings, and the time for an answer, unless the lease is long."""

@@ -21,15 +21,13 @@ from concurrent.futures import Future
 
 import msgspec
 
-from resilient.ext.storage.places import place_of
 from resilient.protocol.events import Event
-from resilient.protocol.model import Config, Outcome
+from resilient.protocol.model import Outcome
 from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.rendezvous.codec import serialize
 from resilient_run.report.journal import (
     FILE_NAME,
-    VERSION,
     GaveUp,
     Header,
     InBucket,
@@ -65,22 +63,10 @@ class JournalWriter:
         self._noted: tuple[int, int] | None = None  # the generation and the step
         self._noting: Future[OSError | None] | None = None
 
-    def begin(
-        self,
-        config: Config,
-        now_s: float,
-        unix_s: float,
-        script: str = "",
-        *,
-        node: str = "",
-        run_id: str = "",
-        checkpoint_dir: str = "",
-    ) -> None:
-        """Write the first line. For the arguments, see `Header`."""
-        self._began_s = self._noted_s = now_s
-        job = run_id and _digest(f"{run_id}/{config.training.number}")
-        checkpoints = checkpoint_dir and _digest(str(place_of(checkpoint_dir)))
-        self._write(Header(VERSION, config, unix_s, now_s, script, node, job, checkpoints))
+    def begin(self, header: Header) -> None:
+        """Write the first line."""
+        self._began_s = self._noted_s = header.now_s
+        self._write(header)
 
     def add(self, now_s: float, event: Event, decision: Decision) -> None:
         self._write(Record.of(now_s, event, decision))
@@ -142,6 +128,6 @@ def _line(line: Header | Record) -> bytes:
     return serialize(line, msgspec.json.encode) + b"\n"
 
 
-def _digest(text: str) -> str:
+def digest_of(text: str) -> str:
     """Return a name that does not show the text. The id of a job can be enough to join it."""
     return hashlib.sha256(os.fsencode(text)).hexdigest()[:16]

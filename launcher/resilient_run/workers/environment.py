@@ -7,9 +7,9 @@ from collections.abc import Mapping
 
 from resilient.protocol import startup
 from resilient.protocol.model import Member, Slot
+from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.cluster.parts import NodePlan, NodeRanks
 from resilient_run.network import addresses
-from resilient_run.options import Options
 from resilient_run.report import metrics
 
 OF_A_RANK = (
@@ -28,7 +28,7 @@ OF_A_RANK = (
 
 
 def of_member(
-    options: Options, plan: NodePlan, ranks: NodeRanks, member: Member, restart_count: int
+    options: AgentOptions, plan: NodePlan, ranks: NodeRanks, member: Member, restart_count: int
 ) -> dict[str, str]:
     """Return the variables that depend on the rank and the generation.
 
@@ -53,7 +53,7 @@ def of_member(
 
 
 def of_process(
-    options: Options,
+    options: AgentOptions,
     plan: NodePlan | None,
     slot: Slot | None,
     restart_count: int,
@@ -97,7 +97,9 @@ def of_process(
     return environment
 
 
-def of_tester(options: Options, slot: Slot | None, of_script: Mapping[str, str]) -> dict[str, str]:
+def of_tester(
+    options: AgentOptions, slot: Slot | None, of_script: Mapping[str, str]
+) -> dict[str, str]:
     """Return the variables of a process of the node test, in addition to those of the agent.
 
     Args:
@@ -116,12 +118,12 @@ def of_tester(options: Options, slot: Slot | None, of_script: Mapping[str, str])
     return environment
 
 
-def of_network(options: Options, of_script: Mapping[str, str]) -> dict[str, str]:
+def of_network(options: AgentOptions, of_script: Mapping[str, str]) -> dict[str, str]:
     """Return the whole environment from which a rank chooses its links. See `of_tester`."""
     return {**os.environ, **of_tester(options, Slot(options.node, 0), of_script)}
 
 
-def settings(options: Options, run_directory: str, memory_fd: int) -> startup.WorkerSettings:
+def settings(options: AgentOptions, run_directory: str, memory_fd: int) -> startup.WorkerSettings:
     """Return the kernel's part of the settings, which are the same for all workers."""
     return startup.WorkerSettings(
         memory_path=f"/proc/{os.getpid()}/fd/{memory_fd}",
@@ -139,7 +141,7 @@ def settings(options: Options, run_directory: str, memory_fd: int) -> startup.Wo
     )
 
 
-def _resizing_option(options: Options) -> str:
+def _resizing_option(options: AgentOptions) -> str:
     config = options.config
     allows = {
         "--nnodes MIN:MAX": config.min_nodes < config.max_nodes,
@@ -149,7 +151,7 @@ def _resizing_option(options: Options) -> str:
     return next((name for name, is_given in allows.items() if is_given), "")
 
 
-def _of_device(options: Options, slot: Slot) -> dict[str, str]:
+def _of_device(options: AgentOptions, slot: Slot) -> dict[str, str]:
     """Return the variables for --virtual-local-rank, with which each worker sees only one device.
 
     If the job has fewer devices than workers, several workers share a device.

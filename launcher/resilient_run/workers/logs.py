@@ -29,7 +29,7 @@ from typing import TextIO
 from torch.distributed.elastic.multiprocessing import LogsDest
 from torch.distributed.elastic.multiprocessing.tail_log import TailLog
 
-from resilient_run.options import Options
+from resilient_run.agent_options import AgentOptions
 
 NUM_LAST_LINES = 12
 LAST_BYTES = 16_384
@@ -74,7 +74,7 @@ class _Attempt:
 class Logs:
     """All the log files of a run."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: AgentOptions) -> None:
         self._options = options
         self._attempts: dict[int, _Attempt] = {}
         self._tails: list[TailLog] = []
@@ -86,11 +86,9 @@ class Logs:
         return self._attempts.get(number) or self._begin_attempt(number)
 
     def _begin_attempt(self, number: int) -> _Attempt:
-        training = self._options.config.training.number
         environments: dict[int, dict[str, str]] = {
             local_rank: {
-                "TORCHELASTIC_RUN_ID": self._options.run_id
-                + f"-training-{training}" * (training > 1),
+                "TORCHELASTIC_RUN_ID": self._options.run_id + self._options.log_suffix,
                 "TORCHELASTIC_RESTART_COUNT": str(number),
                 "RANK": str(local_rank),
                 "LOCAL_RANK": str(local_rank),

@@ -15,9 +15,9 @@ from resilient.protocol.model import ResumeKind, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.resume_point import in_runs
+from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.cluster.parts import NodePlan
 from resilient_run.network.peers import AgentHello, Connection
-from resilient_run.options import Options
 from resilient_run.threads import in_thread
 from resilient_run.workers.hooks import PoolHooks
 from resilient_run.workers.memory_budget import MemoryBudget
@@ -47,7 +47,7 @@ class MemoryKeeper:
 
     def __init__(
         self,
-        options: Options,
+        options: AgentOptions,
         zygote: ZygoteChannel,
         processes: ProcessTable,
         hooks: Sequence[PoolHooks],

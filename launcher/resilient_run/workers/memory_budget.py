@@ -15,7 +15,7 @@ from resilient.protocol.model import Worker
 from resilient.protocol.node_memory.budget import Use, shortage
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.node_memory.loose import LooseImages
-from resilient_run.options import Options
+from resilient_run.agent_options import AgentOptions
 from resilient_run.threads import in_thread
 from resilient_run.workers.process import WorkerProcess, ZygoteChannel
 
@@ -25,7 +25,7 @@ class MemoryBudget:
 
     def __init__(
         self,
-        options: Options,
+        options: AgentOptions,
         memory: NodeMemory,
         zygote: ZygoteChannel,
         see: Callable[[ev.Event], None],

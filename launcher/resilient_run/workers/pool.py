@@ -26,11 +26,11 @@ from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.model import DEVICE_LOST_EXIT_CODE, FaultKind, Member, Worker
+from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.parts import NodePlan
 from resilient_run.exit_codes import exit_code
 from resilient_run.network.addresses import allow_many_files
-from resilient_run.options import Options
 from resilient_run.workers import environment, probe
 from resilient_run.workers.heartbeats import HeartbeatMonitor
 from resilient_run.workers.hooks import LastReport, PoolHooks
@@ -79,7 +79,7 @@ class WorkerPool:
 
     def __init__(
         self,
-        options: Options,
+        options: AgentOptions,
         zygote: ZygoteChannel,
         logs: Logs,
         hooks: Sequence[PoolHooks],

@@ -251,28 +251,20 @@ class ZygoteChannel:
         process.forget_process()
         process.pid = None
 
-    def fork_writer(self, memory_fd: int) -> socket.socket:
-        """Ask the zygote for a writer process. Return a socket that reads EOF when it exits."""
-        return self._fork_helper(zg.ForkWriter(), memory_fd)
+    def fork_helper(
+        self, request: zg.ForkModule | zg.ForkStore, fds: Sequence[int] = (), message: bytes = b""
+    ) -> socket.socket:
+        """Ask the zygote for a helper process. Return a socket that reads EOF when it exits.
 
-    def fork_store(self, listening_fd: int, max_bytes: int) -> socket.socket:
-        """Ask the zygote for a store process. Return a socket that reads EOF when it exits."""
-        return self._fork_helper(zg.ForkStore(max_bytes), listening_fd)
-
-    def _fork_helper(self, request: zg.Request, fd: int) -> socket.socket:
+        Args:
+            fds: the files that the helper gets after its end of this socket.
+            message: waits for the helper in the socket.
+        """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours, theirs:
-            self.send(request, [theirs.fileno(), fd])
-            return ours.dup()
-
-    def fork_node_test(self, log: str, message: bytes) -> socket.socket:
-        """Ask the zygote for the process of a node test, which gets this first message. Return a
-        socket that reads EOF when the test has ended."""
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with ours, theirs:
-            ours.setblocking(False)
-            ours.send(message)
-            self.send(zg.ForkNodeTest(log), [theirs.fileno()])
+            if message:
+                ours.send(message, socket.MSG_DONTWAIT)
+            self.send(request, [theirs.fileno(), *fds])
             return ours.dup()
 
     def send(self, request: zg.Request, fds: Sequence[int] = ()) -> None:

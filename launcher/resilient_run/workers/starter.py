@@ -14,8 +14,8 @@ from resilient.imports import IMPORTED_AHEAD
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.model import Worker
+from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.cluster.parts import NodePlan
-from resilient_run.options import Options
 from resilient_run.workers import environment
 from resilient_run.workers.hooks import PoolHooks
 from resilient_run.workers.logs import Logs
@@ -47,7 +47,7 @@ class WorkerStarter:
 
     def __init__(
         self,
-        options: Options,
+        options: AgentOptions,
         zygote: ZygoteChannel,
         processes: ProcessTable,
         logs: Logs,

@@ -21,7 +21,7 @@ from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.footprint import Footprint
 from resilient.protocol.model import Slot, Worker
-from resilient_run.options import Options
+from resilient_run.agent_options import AgentOptions
 from resilient_run.workers import diagnostics, stacks
 from resilient_run.workers.logs import WorkerLogs
 from resilient_run.workers.process import WorkerProcess, ZygoteChannel
@@ -67,7 +67,9 @@ class ProcessTable(Mapping[Worker, WorkerProcess]):
         has_zygote: False between the loss of a zygote and the start of the next one.
     """
 
-    def __init__(self, options: Options, zygote: ZygoteChannel, callbacks: TableCallbacks) -> None:
+    def __init__(
+        self, options: AgentOptions, zygote: ZygoteChannel, callbacks: TableCallbacks
+    ) -> None:
         self._options, self._zygote, self._callbacks = options, zygote, callbacks
         self._processes: dict[Worker, WorkerProcess] = {}
         self.logs: dict[Worker, WorkerLogs] = {}

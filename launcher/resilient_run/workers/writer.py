@@ -18,8 +18,9 @@ from contextlib import suppress
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient_run.network.peers import Connection
 from resilient_run.workers.process import ZygoteChannel
-from resilient_run.zygote.zygote import SignalGroup
+from resilient_run.zygote.zygote import ForkModule, SignalGroup
 
+MODULE = "resilient_run.helpers.writer_process"
 MAX_ATTEMPTS = 3
 """The agent abandons a checkpoint after this many writer processes have died while writing it."""
 PATIENCE_S = 5.0
@@ -60,7 +61,7 @@ class WriterProcess:
         """Start the process, unless it runs. If this fails, `poll` tries again."""
         if self._channel is None:
             with suppress(OSError):
-                self._channel = self._zygote.fork_writer(self._memory.fd)
+                self._channel = self._zygote.fork_helper(ForkModule(MODULE), [self._memory.fd])
                 self._channel.setblocking(False)
                 self._memory.heartbeat()
                 asyncio.get_running_loop().add_reader(self._channel, self._on_readable)

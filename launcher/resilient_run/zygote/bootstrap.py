@@ -34,8 +34,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from resilient import imports
-from resilient.ext.updates import loading
-from resilient.ext.updates.loading import CODE
 from resilient.outages import outage_of
 from resilient.patches import patch
 from resilient.process_title import set_process_title, title_of_rank
@@ -44,7 +42,7 @@ from resilient.protocol.page import Page
 from resilient.stderr import MAX_TRACEBACK_CHARS, shortened, write
 from resilient_run.workers import diagnostics
 from resilient_run.workers.environment import OF_A_RANK
-from resilient_run.zygote import scratch
+from resilient_run.zygote import scratch, sources
 from resilient_run.zygote.zygote import (
     Launch,
     die_with_parent,
@@ -252,7 +250,8 @@ def _run_script(launch: Launch, handover: startup.Handover) -> int:
     imports.begin_script()
     started_s = time.monotonic()
     try:
-        _begin_code(launch, handover)
+        if not sources.provider().begin(first_path(launch), launch.module):
+            start_interpreter(launch, handover)
         if (failure := _execute(launch, handover)) is not None:
             from resilient.process.run import outlast_preamble
 
@@ -310,15 +309,6 @@ def _execute(launch: Launch, handover: startup.Handover) -> Exception | None:
     return None
 
 
-def _begin_code(launch: Launch, handover: startup.Handover) -> None:
-    """Wait for the code version. If the zygote has imported another one, do without the zygote."""
-    paths, digest = startup.read_settings().shelf_paths, os.environ.get(startup.CODE_VERSION, "")
-    if not paths or not os.path.exists(paths[0]):  # PYTHON_EXEC may hide the agent
-        return
-    if not CODE.begin(paths, first_path(launch), digest, launch.module):
-        start_interpreter(launch, handover)
-
-
 def _prepare(launch: Launch, local_rank: int | None) -> Callable[[], object]:
     """Make a new `__main__` module, and return a function that runs the script in it."""
     sys.argv = launch.argv(local_rank)
@@ -332,9 +322,7 @@ def _prepare(launch: Launch, local_rank: int | None) -> Callable[[], object]:
         return lambda: runpy.run_path(launch.target, run_name="__main__")
     else:
         path = os.path.abspath(launch.target)
-        if (source := CODE.load("__main__", path)) is None:
-            with io.open_code(path) as file:
-                source = file.read()
+        source = sources.provider().read_main(path)
         code = compile(source, path, "exec", dont_inherit=True)
         loader = importlib.machinery.SourceFileLoader("__main__", path)
         module = _new_main(path, loader, None)
@@ -346,7 +334,7 @@ def _is_source(path: str) -> bool:
     code."""
     with contextlib.suppress(OSError), open(path, "rb") as file:
         return not path.endswith(".pyc") and file.read(4) != b"PK\x03\x04"
-    return True  # the code version may still have it
+    return True  # the provider of the sources may still have it
 
 
 _replaced_main: list[types.ModuleType] = []
@@ -433,16 +421,17 @@ def strip_own_frames(error: BaseException) -> None:
     Python also hides the frames that compile a module, but not if one of them is ours.
     """
     frames = error.__traceback__
-    own = {__file__, runpy.__file__, "<frozen runpy>"}
+    own = {__file__, sources.__file__, runpy.__file__, "<frozen runpy>"}
     while frames is not None and (
         frames.tb_frame.f_code.co_filename in own
+        or sources.provider().is_own_file(frames.tb_frame.f_code.co_filename)
         or frames.tb_frame.f_code.co_filename.startswith("<frozen importlib")
     ):
         frames = frames.tb_next
     error.__traceback__ = last = frames
     while frames is not None:
         file = frames.tb_frame.f_code.co_filename
-        if file != loading.__file__ and not file.startswith("<frozen importlib"):
+        if not sources.provider().is_own_file(file) and not file.startswith("<frozen importlib"):
             last = frames
         frames = frames.tb_next
     if last is not None and isinstance(error, SyntaxError):

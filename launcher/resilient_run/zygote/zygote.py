@@ -14,8 +14,8 @@ descendants and their process groups, and then ends too. If the zygote is killed
 these groups (lifeline.py). The agent has threads by then, so it starts the next zygote in a fresh
 interpreter (`start_again`).
 
-The zygote is also the parent of the helpers, which run no code of the user: the writer process,
-which writes checkpoints to disk, the store processes, and the process of a node test.
+The zygote is also the parent of the helpers, which run no code of the user: the store processes,
+the writer process of the checkpoints, and those that extensions ask for.
 
 The zygote creates and removes the temporary directory of the job (scratch.py), because it ends
 after the agent and the workers.
@@ -35,6 +35,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import fcntl
+import functools
 import gc
 import importlib
 import os
@@ -52,7 +53,6 @@ import msgspec
 import psutil
 
 from resilient.errors import ConfigError
-from resilient.ext.updates.loading import CODE
 from resilient.host_memory import save_addresses
 from resilient.imports import with_group_functions
 from resilient.protocol.startup import Handover, as_variable
@@ -60,7 +60,7 @@ from resilient.stderr import write
 from resilient.system_calls import pidfd_open
 from resilient_run.lifeline import Lifeline
 from resilient_run.network.addresses import allow_many_files
-from resilient_run.zygote import forkable, scratch, store_process
+from resilient_run.zygote import forkable, scratch, sources, store_process
 from resilient_run.zygote.hugepages import collapse_heap
 
 DEFAULT_PRELOAD = (
@@ -72,8 +72,6 @@ DEFAULT_PRELOAD = (
     "resilient.process.script.first_step",
     "resilient.api.program",
 )
-WRITER_MODULE = "resilient_run.helpers.writer_process"
-NODE_TEST_MODULE = "resilient_run.ext.machines.node_testing.program"
 MAX_DATAGRAM_BYTES = 200_000
 _PR_SET_PDEATHSIG = 1
 _SPAWN_CODE = (
@@ -107,6 +105,7 @@ class Launch(msgspec.Struct, frozen=True):
         start_method: "fork", or "spawn" for a fresh interpreter. A command is always executed.
         python: the interpreter for "spawn".
         preload: further modules that the zygote imports (`--preload`).
+        own_modules: the modules of this package that the options turn on in each worker.
         cores: those of each local rank for `--numa-binding`. It is empty without this option.
         scratch: path of the temporary directory of the job, or "" if there is none.
     """
@@ -119,6 +118,7 @@ class Launch(msgspec.Struct, frozen=True):
     preload: tuple[str, ...] = ()
     cores: tuple[tuple[int, ...], ...] = ()
     scratch: str = ""
+    own_modules: tuple[str, ...] = ()
 
     @property
     def module(self) -> str:
@@ -130,8 +130,8 @@ class Launch(msgspec.Struct, frozen=True):
         return self.start_method == "fork" and self.kind != "command"
 
     def argv(self, local_rank: int | None) -> list[str]:
-        """Return the target and the arguments of the worker with this local rank. The process that
-        tries a code update has none, and gets those of the first one."""
+        """Return the target and the arguments of the worker with this local rank. A worker
+        without one gets those of the first rank."""
         arguments = (its.replace(LOCAL_RANK_MACRO, str(local_rank or 0)) for its in self.arguments)
         return [self.target, *arguments]
 
@@ -160,33 +160,32 @@ class Fork(msgspec.Struct, frozen=True, tag=True):
     is_late: bool = False
 
 
-class ForkWriter(msgspec.Struct, frozen=True, tag=True):
-    """Start the writer process. Its socket and the memory of the node are attached.
+class ForkModule(msgspec.Struct, frozen=True, tag=True):
+    """Start a helper that calls `main` of a module with the attached files, its socket first.
 
     There is no reply. The socket is closed if the process cannot be started, or when it exits.
+
+    Attributes:
+        log: the file that its output replaces. "" keeps the streams of the agent.
     """
+
+    module: str
+    log: str = ""
+
+
+class KillModule(msgspec.Struct, frozen=True, tag=True):
+    """Kill the process group of the newest helper with this module, if it still runs."""
+
+    module: str
 
 
 class ForkStore(msgspec.Struct, frozen=True, tag=True):
     """Start a store process. Its socket and the listening socket are attached.
 
-    There is no reply, as for `ForkWriter`. For max_bytes, see `store_process.main`.
+    There is no reply, as for `ForkModule`. For max_bytes, see `store_process.main`.
     """
 
     max_bytes: int
-
-
-class ForkNodeTest(msgspec.Struct, frozen=True, tag=True):
-    """Start the process of a node test. Its socket is attached, and there is no reply.
-
-    log: the file that its output replaces.
-    """
-
-    log: str
-
-
-class KillNodeTest(msgspec.Struct, frozen=True, tag=True):
-    """Kill the processes of the newest node test, if they still run."""
 
 
 class SignalGroup(msgspec.Struct, frozen=True, tag=True):
@@ -258,7 +257,7 @@ class Exited(msgspec.Struct, frozen=True, tag=True):
     note: str = ""
 
 
-HelperRequest = ForkWriter | ForkStore | ForkNodeTest | KillNodeTest
+HelperRequest = ForkModule | ForkStore | KillModule
 Request = Union[Fork, HelperRequest, SignalGroup, ImportAhead, AlwaysKillGroup]
 Reply = Union[ImportsDone, Forked, Exited]
 encode = msgspec.msgpack.Encoder().encode
@@ -405,7 +404,7 @@ class _Zygote:
         self.is_successor = False
         self.successor: _Successor | None = None
         self.pids: dict[int, int] = {}  # by the numbers of the workers; negative for helpers
-        self.node_test_pid = 0
+        self.helper_pids: dict[str, int] = {}  # the newest one for each module, until it is reaped
         self.pidfds: dict[int, int] = {}
         self.lifelines: dict[int, Lifeline] = {}
         # A terminal or a scheduler may signal all processes of the job, but only the agent must
@@ -449,9 +448,9 @@ class _Zygote:
         if self.launch.preload:
             set_first_path(self.launch)
         with without_threads():
-            for name in DEFAULT_PRELOAD:
+            for name in (*DEFAULT_PRELOAD, *self.launch.own_modules):
                 importlib.import_module(name)
-            CODE.watch(self.launch.module)
+            sources.provider().watch(self.launch.module)
             forkable.close_nvml()
             for name in self.launch.preload:
                 forkable.reopen_nvml()
@@ -576,17 +575,14 @@ class _Zygote:
         return None
 
     def _handle_helper_request(self, request: HelperRequest, fds: list[int]) -> None:
-        if isinstance(request, ForkWriter):
-            self._fork_helper(lambda: self._run_module(WRITER_MODULE, fds), fds)
+        if isinstance(request, ForkModule):
+            run = functools.partial(self._run_module, request.module, fds)
+            self.helper_pids[request.module] = self._fork_helper(run, fds, request.log)
         elif isinstance(request, ForkStore):
             # Also with --start-method spawn, because a recovery cannot wait for an import of torch.
             self._fork_helper(lambda: store_process.main(fds[0], fds[1], request.max_bytes), fds)
-        elif isinstance(request, ForkNodeTest):
-            self.node_test_pid = self._fork_helper(
-                lambda: self._run_module(NODE_TEST_MODULE, fds), fds, request.log
-            )
-        elif self.node_test_pid:
-            _kill_group(self.node_test_pid, signal.SIGKILL)
+        elif pid := self.helper_pids.get(request.module):
+            _kill_group(pid, signal.SIGKILL)
 
     def _fork_helper(self, run: Callable[[], None], fds: list[int], log: str = "") -> int:
         """Return the pid of the new process, or 0 if it cannot be started."""
@@ -631,8 +627,7 @@ class _Zygote:
         lifeline.close()
         _, status = os.waitpid(pid, 0)
         os.close(pidfd)
-        if pid == self.node_test_pid:
-            self.node_test_pid = 0
+        self.helper_pids = {name: other for name, other in self.helper_pids.items() if other != pid}
         if number >= 0:
             self._reply(Exited(number, os.waitstatus_to_exitcode(status)))
 
@@ -788,7 +783,7 @@ class _Zygote:
             for fd in fds:
                 os.set_inheritable(fd, True)
             python = self.launch.python
-            os.environ.update(_WITHOUT_THREADS)  # a node test forks
+            os.environ.update(_WITHOUT_THREADS)  # a helper may fork
             os.execvp(python, [python, "-m", module, *map(str, fds)])
         importlib.import_module(module).main(*fds)
 

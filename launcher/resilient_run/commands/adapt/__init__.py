@@ -11,3 +11,6 @@ program unchanged, and lets it start `resilient-run --adapt` in place of torchru
 So the job inherits all that torchrun would inherit: the environment, the working directory, the
 streams, the limits and the interpreter.
 """
+
+JOB_VARIABLE = "RESILIENT_ADAPTED_JOB"
+"""The variable of an agent with the number of its job, a space, and the file for its farewell."""

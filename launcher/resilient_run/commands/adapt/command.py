@@ -27,7 +27,7 @@ from resilient.errors import ConfigError
 from resilient.protocol.check_records import read_trial
 from resilient.stderr import say
 from resilient.system_calls import memfd_create
-from resilient_run import slurm
+from resilient_run import slurm_step
 from resilient_run.commands.adapt import link
 from resilient_run.commands.adapt.link import Farewell
 from resilient_run.commands.adapt.stand_in import forwarded_signals
@@ -124,8 +124,8 @@ class Supervisor:
             say(f"{self._name} has started no job, so `resilient adapt` had no effect")
         if self._farewell in (Farewell.ENDED, Farewell.STOPPED):
             was_stopped = self._farewell is Farewell.STOPPED or bool(self._stop_signum)
-            slurm.tell_end(code, was_stopped=was_stopped)
-        return slurm.code_after_drain(code) if self._farewell is Farewell.DRAINED else code
+            slurm_step.tell_end(code, was_stopped=was_stopped)
+        return slurm_step.code_after_drain(code) if self._farewell is Farewell.DRAINED else code
 
     @property
     def _farewell(self) -> Farewell:
@@ -153,7 +153,7 @@ class Supervisor:
             self._end_program(128 + self._stop_signum)
             return
         if self._farewell is Farewell.ENDED:
-            slurm.tell_next_job()
+            slurm_step.tell_next_job()
         os.ftruncate(self._farewell_fd, 0)
         self._num_jobs += 1
         link.send(connection, self._num_jobs)

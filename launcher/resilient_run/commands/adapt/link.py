@@ -16,8 +16,6 @@ from contextlib import suppress
 from typing import NamedTuple
 
 VARIABLE = "RESILIENT_ADAPT"
-JOB_VARIABLE = "RESILIENT_ADAPTED_JOB"
-"""The variable of an agent with the number of its job, a space, and the file for its farewell."""
 STARTUP_FOLDER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup")
 _NUMBER, _PEER = struct.Struct("i"), struct.Struct("iII")
 

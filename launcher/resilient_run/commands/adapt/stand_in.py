@@ -22,7 +22,7 @@ from resilient.imports import when_imported
 from resilient.patches import patch
 from resilient.protocol.check_records import read_trial
 from resilient.stderr import say
-from resilient_run.commands.adapt import link
+from resilient_run.commands.adapt import JOB_VARIABLE, link
 from resilient_run.commands.adapt.launchers import launcher_of
 from resilient_run.exit_codes import of_status
 
@@ -70,7 +70,7 @@ def run(args: argparse.Namespace) -> None:
             _refuse("torchrun cannot reach `resilient adapt`: run this command on each node")
         if (number := link.receive(connection)) is None:
             _refuse("the program starts two jobs at once: put `resilient adapt` before each one")
-        job = {link.JOB_VARIABLE: f"{number} {adaptation.farewell_path}"}
+        job = {JOB_VARIABLE: f"{number} {adaptation.farewell_path}"}
         environment = link.without_adaptation() | job
         command = [sys.executable, "-m", *arguments_for(args, adaptation.options)]
         code = _wait(subprocess.Popen(command, env=environment), connection)

@@ -17,7 +17,7 @@ from typing import Any
 from resilient.errors import ConfigError, JobFailed
 from resilient_run.commands.launch.local import AgentEnd, run_agent
 from resilient_run.network.endpoints import join_host_port
-from resilient_run.rendezvous.etcd.options import DEFAULT_TTL_S, parse_lease
+from resilient_run.rendezvous.conf import DEFAULT_TTL_S, parse_lease
 from resilient_run.rendezvous.tcp.server import Server
 from resilient_run.rendezvous_options import read_conf
 

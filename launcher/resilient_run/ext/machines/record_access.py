@@ -13,8 +13,8 @@ from resilient.errors import UnsupportedFormat
 from resilient.protocol import events as ev
 from resilient.protocol.model import Machine
 from resilient_run.ext.machines.health import machine_file
-from resilient_run.rendezvous.tcp.protocol import within
 from resilient_run.threads import in_thread
+from resilient_run.waits import within
 
 TIMEOUT_S = 10.0
 

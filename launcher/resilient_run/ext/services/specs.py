@@ -12,6 +12,7 @@ from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from resilient.errors import ConfigError
@@ -52,6 +53,16 @@ class InstanceSpec:
     @property
     def title(self) -> str:
         return f"the service {self.service} at {self.address}"
+
+
+class ServiceFault(NamedTuple):
+    """A value of `--inject` that hits an instance of a service, from a step on, so many times."""
+
+    text: str
+    service: str
+    kind: str
+    step: int
+    times: int
 
 
 def read(args: Namespace, count_gpus: Callable[[], int]) -> tuple[InstanceSpec, ...]:

@@ -42,10 +42,9 @@ from typing import Any
 import msgspec
 
 from resilient.protocol import desk as talk
-from resilient.protocol import injections
 from resilient_run.ext.services.instance import InstanceHooks, InstanceLimits, ServiceInstance
 from resilient_run.ext.services.leases import Turn, Turns
-from resilient_run.ext.services.specs import InstanceSpec
+from resilient_run.ext.services.specs import InstanceSpec, ServiceFault
 
 _SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP}
 _decode = msgspec.json.Decoder(talk.ToDesk).decode
@@ -197,7 +196,10 @@ class ServiceDesk:
     """
 
     def __init__(
-        self, specs: Sequence[InstanceSpec], limits: InstanceLimits, faults: Sequence[str] = ()
+        self,
+        specs: Sequence[InstanceSpec],
+        limits: InstanceLimits,
+        faults: Sequence[ServiceFault] = (),
     ) -> None:
         self.path = ""
         self._lines: deque[str] = deque()
@@ -207,7 +209,7 @@ class ServiceDesk:
             )
             for name in dict.fromkeys(spec.service for spec in specs)
         }
-        self._faults = [(text, injections.parse(text)) for text in faults]
+        self._faults = faults
         self._num_caused: Counter[int] = Counter()  # by the index of the fault
         self._thread: threading.Thread | None = None
         if specs:
@@ -277,7 +279,9 @@ class ServiceDesk:
 
     def missed(self) -> list[str]:
         """Return the faults of `--inject` that have not happened."""
-        return [text for index, (text, _) in enumerate(self._faults) if not self._num_caused[index]]
+        return [
+            fault.text for index, fault in enumerate(self._faults) if not self._num_caused[index]
+        ]
 
     def describe(self) -> list[dict[str, Any]]:
         """Return the instances that this node uses, as JSON values."""
@@ -365,8 +369,8 @@ class ServiceDesk:
 
     def _inject(self, step: int) -> None:
         """Cause the faults that are due, each at the busiest instance that is ready."""
-        for index, (_, fault) in enumerate(self._faults):
-            if self._num_caused[index] >= fault.times or step < (fault.step or 0):
+        for index, fault in enumerate(self._faults):
+            if self._num_caused[index] >= fault.times or step < fault.step:
                 continue
             service = self._services[fault.service]
             ready = [one for one in service.instances if one.is_ready and not one.is_hit]

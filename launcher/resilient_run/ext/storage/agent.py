@@ -23,8 +23,11 @@ from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import SUCCESSFUL, exit_code
 from resilient_run.ext.storage import access
 from resilient_run.ext.storage.copies import CheckpointCopies
+from resilient_run.ext.storage.options import checkpoint_options
 from resilient_run.options import Options
+from resilient_run.output.journal import digest_of
 from resilient_run.report.copies import NodeCopies
+from resilient_run.report.journal import Header
 from resilient_run.threads import in_thread
 from resilient_run.workers.hooks import LastReport
 from resilient_run.workers.process import WorkerProcess
@@ -39,10 +42,11 @@ class StorageService(AgentService):
 
     def __init__(self, options: Options, agent: AgentContext) -> None:
         self._options, self._agent, self._memory = options, agent, agent.memory.shared
+        self._checkpoints = checkpoint_options(options)
         if not options.rendezvous.has_peers:
             agent.cleanup.enter_context(access.claim(options.checkpoint_dir))
         self._copies = CheckpointCopies(
-            options.checkpoints,
+            self._checkpoints,
             options.checkpoint_copy_to,
             newest=lambda: newest_checkpoint(agent),
             say=agent.say,
@@ -67,8 +71,11 @@ class StorageService(AgentService):
         except ConfigError as error:
             self._agent.fail(error)
 
+    def add_to_header(self, header: Header) -> Header:
+        return replace(header, checkpoints=digest_of(self._checkpoints.directory))
+
     def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
-        return replace(settings, checkpoints=self._options.checkpoints)
+        return replace(settings, checkpoints=self._checkpoints)
 
     # ------------------------------------------------------------ orders to the workers
 
@@ -133,7 +140,7 @@ class StorageService(AgentService):
             copies,
             disk_step=max(newest_checkpoint(self._agent) or 0, self._persisted_by_ended),
             bucket_step=self._copies.stored_step or 0,
-            disk_options=self._options.checkpoints,
+            disk_options=self._checkpoints,
             disk_cost_s=self._memory.disk_cost_ns / 1e9,
         )
 

@@ -29,6 +29,8 @@ from resilient_run.agent.service import AgentResult, AgentService, Handlers
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.exit_codes import EXIT_CODES
 from resilient_run.options import Options
+from resilient_run.output.journal import digest_of
+from resilient_run.report.journal import Header
 from resilient_run.threads import in_thread
 from resilient_run.workers.process import WorkerProcess
 
@@ -156,6 +158,10 @@ class TrainingService(AgentService):
         agent.say(f"this node does not begin the next training, because {why}")
         agent.host.goes_on = False
         return result._replace(end=replace(result.end, next_training=None))
+
+    def add_to_header(self, header: Header) -> Header:
+        run_id = self._options.run_id
+        return replace(header, job=run_id and digest_of(f"{run_id}/{self._training.number}"))
 
     def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
         return replace(

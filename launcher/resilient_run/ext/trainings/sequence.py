@@ -25,7 +25,6 @@ from resilient.ext.storage.places import Place, place_of
 from resilient.protocol.model import Training
 from resilient.protocol.startup import FINISHED, place_of_training
 from resilient.stderr import write
-from resilient_run import slurm
 from resilient_run.agent.host import AgentHost
 from resilient_run.agent.service import AgentResult
 from resilient_run.ext.storage.access import naming_errors
@@ -58,8 +57,6 @@ def run(
                 signal.signal(signum, lambda signum, _: inherited.signals.append(signum))
         for signum in signal.SIGUSR1, signal.SIGUSR2:
             signal.signal(signum, lambda *_: None)
-        if result.has_seen_end:
-            slurm.tell_next_job()
         training, inherited.is_first = result.end.next_training, False
         if options.checkpoint_dir:
             with suppress(OSError):  # the directory shows that this training has begun
@@ -105,6 +102,7 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
         config=config,
         rendezvous=rendezvous,
         logs=copy.copy(options.logs),  # it remembers the directory of its run
+        log_suffix=f"-training-{number}" if number > 1 else "",
         master_port=options.master_port if is_first else 0,
         checkpoint_dir=place_of_training(options.checkpoint_dir, number),
         checkpoint_copy_to=place_of_training(copy_to, number),

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from resilient_run.decisions.cluster.node_state import NodeConfig
     from resilient_run.decisions.policy import Policy
     from resilient_run.options import Options
+    from resilient_run.zygote.sources import SourceProvider
 
 
 def agent_service(options: Options, agent: AgentContext) -> AgentService:
@@ -32,3 +33,8 @@ def create_policy(config: Config) -> Policy:
     from resilient_run.ext.updates.policy import UpdatesPolicy
 
     return UpdatesPolicy()
+
+def source_provider() -> SourceProvider:
+    from resilient_run.ext.updates.sources import PinnedSources
+
+    return PinnedSources()

@@ -24,8 +24,8 @@ from resilient_run.ext.updates.code_versions import CodeVersions
 from resilient_run.ext.updates.command import UpdateCommand
 from resilient_run.ext.updates.node_policy import KnownCode
 from resilient_run.options import Options
-from resilient_run.rendezvous.tcp.protocol import within
 from resilient_run.report.text import error_message, update_text
+from resilient_run.waits import within
 
 MAX_NAMED_FILES = 5
 

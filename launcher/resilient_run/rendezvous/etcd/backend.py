@@ -46,7 +46,7 @@ from resilient_run.rendezvous.etcd.mail import NodeStream, events_for_nodes
 from resilient_run.rendezvous.etcd.stream import CLOSED, ChangeStream, events_in_bulk, events_of
 from resilient_run.rendezvous.etcd.transactions import RETRY_S, Transactions, lost
 from resilient_run.rendezvous.tcp.handshake import job_key
-from resilient_run.rendezvous.tcp.protocol import within
+from resilient_run.waits import within
 
 T = TypeVar("T")
 _Seen = TypeVar("_Seen", bound=Change | NodeChange)

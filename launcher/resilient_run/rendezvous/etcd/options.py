@@ -26,18 +26,14 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from resilient.errors import ConfigError
-from resilient_run.durations import seconds_in
+from resilient_run.rendezvous.conf import DEFAULT_TTL_S, ETCD_KEYS, parse_lease, whole_seconds
 
 if TYPE_CHECKING:
     from resilient_run.rendezvous.etcd.client import EtcdClient
 
 DEFAULT_PORT = 2379
 DEFAULT_PREFIX = "/resilient"
-DEFAULT_TTL_S = 10
-# With its default election timeout of 1 s, etcd does not create shorter leases.
-MIN_TTL_S, MAX_TTL_S = 2, 3600
 MAX_REMEMBER_S = 365 * 24 * 3600
-KEYS = ("cacert", "cert", "key", "user", "password", "password_file", "prefix", "lease", "remember")
 
 _SCHEME = re.compile(r"(?:([a-zA-Z][a-zA-Z0-9+.-]*)://)?(.*)")
 _HOST_PORT = re.compile(r"(\[[^\]]*\]|[^:\[\]]*)(?::(.*))?")
@@ -102,9 +98,9 @@ def etcd_options(endpoint: str, conf: Mapping[str, str]) -> tuple[EtcdOptions, d
         password=password,
         prefix=_prefix(conf.get("prefix", DEFAULT_PREFIX)),
         ttl_s=parse_lease(conf.get("lease", str(DEFAULT_TTL_S))),
-        remember_s=_whole_seconds("remember", conf.get("remember", "0"), 0, MAX_REMEMBER_S),
+        remember_s=whole_seconds("remember", conf.get("remember", "0"), 0, MAX_REMEMBER_S),
     )
-    return options, {key: value for key, value in conf.items() if key not in KEYS}
+    return options, {key: value for key, value in conf.items() if key not in ETCD_KEYS}
 
 
 def connect(options: EtcdOptions) -> EtcdClient:
@@ -206,15 +202,3 @@ def _prefix(text: str) -> str:
     if not prefix.startswith("/") or not prefix.isprintable() or "//" in prefix:
         raise ConfigError(f"--rdzv-conf prefix={text}: must be like {DEFAULT_PREFIX}")
     return prefix
-
-
-def parse_lease(text: str) -> int:
-    """Return the value of the key `lease` in seconds. Raise ConfigError if it is wrong."""
-    return _whole_seconds("lease", text, MIN_TTL_S, MAX_TTL_S)
-
-
-def _whole_seconds(key: str, text: str, least_s: int, most_s: int) -> int:
-    seconds = seconds_in(text)
-    if seconds is None or seconds % 1 or not least_s <= seconds <= most_s:
-        raise ConfigError(f"--rdzv-conf {key}={text}: must be whole seconds, {least_s} to {most_s}")
-    return int(seconds)

@@ -11,7 +11,8 @@ import asyncio
 import secrets
 import time
 
-from resilient_run.rendezvous.tcp.protocol import GREETING, within
+from resilient_run.rendezvous.tcp.protocol import GREETING
+from resilient_run.waits import within
 
 HANG_UP_S = 5.0
 """A service that accepts connections but closes each of them without sending anything for this long

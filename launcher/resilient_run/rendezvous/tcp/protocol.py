@@ -13,7 +13,7 @@ unpickled.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from typing import Annotated, Any, Literal, TypeVar, Union
 
 import msgspec
@@ -275,26 +275,6 @@ def _decoded(decoder: msgspec.msgpack.Decoder[Any], body: bytes) -> Any:
 
 
 _Result = TypeVar("_Result")
-
-
-async def within(bound_s: float, work: Coroutine[Any, Any, _Result]) -> _Result:
-    """Return the result of `work`, or raise asyncio.TimeoutError after `bound_s` seconds.
-
-    Use this function instead of asyncio.wait_for. On Python 3.10 and 3.11, asyncio.wait_for ignores
-    a cancellation that arrives together with the result, so the cancelled task goes on for ever.
-    """
-    task = asyncio.ensure_future(work)
-    try:
-        await asyncio.wait([task], timeout=bound_s)
-        if not task.done():
-            raise asyncio.TimeoutError
-        return task.result()
-    finally:
-        if not task.done():
-            task.cancel()
-            await asyncio.wait([task])
-        if not task.cancelled():
-            task.exception()  # mark the exception as retrieved, so that asyncio does not log it
 
 
 # ---------------------------------------------------------------- changes

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from resilient.errors import ConfigError
-from resilient_run import rendezvous_options, slurm
+from resilient_run import rendezvous_options, slurm, slurm_step
 from resilient_run.commands import run
 from resilient_run.decisions.cluster.job_store import check_spec
 from resilient_run.options import JOB, NODE, OPTIONS, Option
@@ -363,7 +363,7 @@ def test_mistakes_under_srun(parse: Any, under_srun: None, monkeypatch: pytest.M
     [("a,b", "a"), ("n[007-009,12],m1", "n007"), ("r[1-2]n[3,5]-ib", "r1n3-ib"), ("x,n[1-2]", "x")],
 )
 def test_the_first_host_of_a_list(hosts: str, first: str) -> None:
-    assert slurm.first_host(hosts) == first
+    assert slurm_step.first_host(hosts) == first
 
 
 def test_the_rack_is_the_switch_that_slurm_knows(

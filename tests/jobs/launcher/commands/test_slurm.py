@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from resilient.errors import ConfigError
-from resilient_run import slurm
+from resilient_run import slurm_step
 from tests.support import commands
 
 # Slurm gives one task of an array the number of the array, and takes this number for all tasks.
@@ -68,7 +68,7 @@ def test_a_stop_requeues_only_its_own_batch_job(home, name, batch_flag, is_reque
 
 
 def test_a_second_allocation_joins_the_task_that_it_names(home):
-    assert slurm._running_job("7") == slurm._running_job("7_2") == ("7", "n3")
-    assert slurm._running_job("8") == slurm._running_job("7_1") == ("8", "n1")
+    assert slurm_step._running_job("7") == slurm_step._running_job("7_2") == ("7", "n3")
+    assert slurm_step._running_job("8") == slurm_step._running_job("7_1") == ("8", "n1")
     with pytest.raises(ConfigError, match="does not run"):
-        slurm._running_job("7_0")
+        slurm_step._running_job("7_0")

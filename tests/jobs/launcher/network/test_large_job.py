@@ -13,7 +13,7 @@ from resilient_run.decisions.cluster import leader
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.output.journal import JournalWriter
 from resilient_run.rendezvous import codec
-from resilient_run.report.journal import read_journal
+from resilient_run.report.journal import VERSION, Header, read_journal
 from resilient_run.report.summary import summarize
 from tests.support import commands
 from tests.support.waiting import ENDLESS_S
@@ -31,7 +31,7 @@ def start(num_nodes: int, directory: Path) -> tuple[int, int]:
         changes += ch.NodeArrived(name, 1, NUM_SLOTS), ch.Reported(name, 1, 1, joined)
     directory.mkdir()
     journal, num_written = JournalWriter(str(directory), print), 0
-    journal.begin(config, 0.0, 0.0)
+    journal.begin(Header(VERSION, config, 0.0, 0.0))
     state = leader.initial(config, "0", 1)
     events: list[leader.LeaderEvent] = [leader.ChangeBatch(tuple(changes))]
     while events:

@@ -19,7 +19,7 @@ from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient.ext.storage.checkpoint_reader import load_record
 from resilient.protocol.model import Config
 from resilient_run.output.journal import JournalWriter
-from resilient_run.report.journal import read_journal
+from resilient_run.report.journal import VERSION, Header, read_journal
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import assert_same_samples, assert_same_state, at_gate, open_gate
 from tests.support.forms import slow
@@ -136,7 +136,7 @@ def test_a_restart_on_a_full_disk(launcher: Launcher, disk: Path) -> None:
 
 def test_the_journal_escapes_bytes_that_are_no_text(tmp_path: Path) -> None:
     journal = JournalWriter(str(tmp_path), print)
-    journal.begin(Config(), 0.0, 0.0, os.fsdecode(b"caf\xe9"))
+    journal.begin(Header(VERSION, Config(), 0.0, 0.0, os.fsdecode(b"caf\xe9")))
     journal.close()
     assert read_journal(journal.path).header.script == "caf\\udce9"
 
@@ -147,11 +147,11 @@ def test_the_journal_is_complete_when_there_is_space_again(disk: Path) -> None:
     filling = fill(disk, except_bytes=4096)
     lines = [f"argument {number}" for number in range(3)]
     for line in lines:
-        journal.begin(Config(), 0.0, 0.0, line * 200)
+        journal.begin(Header(VERSION, Config(), 0.0, 0.0, line * 200))
     assert said == ["the journal cannot be written: No space left on device"]
     in_memory = read_journal(journal.path, journal.unwritten)
     filling.unlink()
-    journal.begin(Config(), 0.0, 0.0, "the last line")
+    journal.begin(Header(VERSION, Config(), 0.0, 0.0, "the last line"))
     journal.close()
     assert read_journal(journal.path).header == in_memory.header
     written = (disk / "journal.jsonl").read_text().splitlines()

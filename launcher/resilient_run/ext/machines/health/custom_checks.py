@@ -45,8 +45,6 @@ from resilient_run.threads import in_thread
 
 GROUP = "resilient.health"
 TIMEOUT_S = 10.0
-LONG_TIMEOUT_S = 300
-"""The default limit of a long check. It is half of the time for which other nodes wait."""
 LONG_GRACE_S = 10.0
 """A long check that must end gets SIGTERM, and this time. The work of `dcgmi`, for example, runs in
 a daemon, and would continue after SIGKILL."""

@@ -5,7 +5,6 @@ health/link_verdicts.py says which links count, and what follows from their stat
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import socket
 from collections.abc import Mapping
@@ -19,10 +18,11 @@ from resilient_run.ext.machines.health.link_verdicts import (
     LinkHistory,
     LinkReading,
     judge,
-    retry_s,
     used_links,
 )
 from resilient_run.network import nccl_files
+from resilient_run.network.addresses import is_reachable
+from resilient_run.network.nccl_variables import retry_s
 
 _INFINIBAND = Path("/sys/class/infiniband")
 _GPU_DRIVERS = (Path("/dev/nvidiactl"), Path("/dev/kfd"))
@@ -74,9 +74,3 @@ def read_links() -> list[LinkReading]:
             is_active = (port / "state").read_text().startswith("4:")  # "4: ACTIVE"
             links.append(LinkReading(port.parts[-3], is_active, int(port.name)))
     return links
-
-
-def is_reachable(address: str) -> bool:
-    """Return whether other hosts can use this IP address."""
-    known = ipaddress.ip_address(address)
-    return not (known.is_loopback or known.is_link_local or known.is_unspecified)

@@ -1,6 +1,6 @@
 """Carries out `RunNodeTest`, and answers in time whatever becomes of the test.
 
-The zygote forks a process for the test (ext/machines/node_testing/program.py), and ends it together with
+The zygote forks a process for the test (program.py), and ends it together with
 the agent. The process sends its result after each round. The agent answers with the newest result
 when the process has ended, or when the time is over.
 """
@@ -25,6 +25,7 @@ from resilient_run.workers import environment
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote import zygote as zg
 
+MODULE = "resilient_run.ext.machines.node_testing.program"
 LOG = "node-test.log"
 
 
@@ -91,7 +92,10 @@ class NodeTests:
         without_device = environment.of_tester(options, None, of_script)
         part = messages.part_of(order, options.node, slots, without_device, time.monotonic())
         try:
-            channel = self._zygote.fork_node_test(self._log, messages.encode(part))
+            channel = self._zygote.fork_helper(
+                zg.ForkModule(MODULE, self._log), message=messages.encode(part)
+            )
+            channel.setblocking(False)
         except OSError as error:
             self._see(ev.NodeTested(options.node, order.number, NodeResult(note=str(error))))
             return
@@ -119,7 +123,7 @@ class NodeTests:
         if test is not None:
             test.timer.cancel()
             asyncio.get_running_loop().remove_reader(test.channel)
-            self._zygote.send(zg.KillNodeTest())
+            self._zygote.send(zg.KillModule(MODULE))
             test.channel.close()
 
     def _receive(self, test: _RunningTest) -> None:
