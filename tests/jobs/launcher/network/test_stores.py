@@ -23,6 +23,7 @@ from resilient_run.agent import stores as stores_module
 from resilient_run.agent.stores import Stores
 from resilient_run.network.addresses import listen
 from resilient_run.threads import in_thread
+from resilient_run.zygote.zygote import ForkStore
 from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.jobs.launcher.harness import is_alive
 from tests.support.calls import wait_result
@@ -58,11 +59,11 @@ class Leader:
         self._warm, self._loop = warm, asyncio.new_event_loop()
         self._made: list[Stores] = []
 
-    def fork_store(self, listening_fd: int, max_bytes: int) -> socket.socket:
+    def fork_helper(self, request: ForkStore, listening: list[int]) -> socket.socket:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
-            fds = [1, 2, theirs.fileno(), listening_fd]
-            self.pids.append(self._warm.fork(SERVE, [max_bytes, MAX_FILES], fds))
+            fds = [1, 2, theirs.fileno(), *listening]
+            self.pids.append(self._warm.fork(SERVE, [request.max_bytes, MAX_FILES], fds))
         return ours
 
     def stores(self, host: str = "127.0.0.1", max_ranks: int = 1, **where: Any) -> Stores:
