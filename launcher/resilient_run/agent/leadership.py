@@ -11,9 +11,9 @@ from resilient_run.agent.leading import Leading
 from resilient_run.agent.network import JobNetwork
 from resilient_run.agent.service import AgentService
 from resilient_run.agent.stores import Stores
+from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.job import failover
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.options import Options
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.warnings import JobWarnings
 from resilient_run.report.journal import StepSeen
@@ -35,7 +35,7 @@ class Leadership:
 
     def __init__(
         self,
-        options: Options,
+        options: AgentOptions,
         network: JobNetwork,
         stores: Stores,
         heartbeats: HeartbeatMonitor,
@@ -64,7 +64,7 @@ class Leadership:
     def lead(self, number: int) -> None:
         """Begin the term with this number."""
         self.step_down(resign=False)
-        session, neighbours = self._network.session, self._network.neighbours
+        session, links = self._network.session, self._network.links
         assert session is not None and session.lease is not None
         if self._options.rendezvous.has_peers:
             self._say(f"this node leads (term {number})")
@@ -78,12 +78,13 @@ class Leadership:
             on_decision=self._on_decision,
             took_over=self._took_over,
             carry_out=self._carry_out,
-            changed=neighbours.note_change,
-            doubt=neighbours.doubt,
+            changed=links.neighbours.note_change if links else lambda: None,
+            doubt=links.neighbours.doubt if links else lambda _: None,
             stopped=session.campaign,
             fail=self._fail,
         )
-        neighbours.led = self.leading.contacts.nodes
+        if links is not None:
+            links.neighbours.led = self.leading.contacts.nodes
         self.leading.start()
 
     def step_down(self, *, resign: bool = True) -> None:

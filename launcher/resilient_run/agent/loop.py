@@ -236,7 +236,7 @@ class Agent:
         self._reminder.begin("the workers to end, and this node to leave the rendezvous")
         for service in reversed(self.services):
             service.stop()
-        self._network.neighbours.close()
+        self._network.stop_pings()
         self._leadership.stop()
         are_gone = await self._pool.close()
         await self._network.leave(are_workers_gone=are_gone)

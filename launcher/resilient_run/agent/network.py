@@ -1,28 +1,28 @@
 """Connects this agent to the rendezvous and to the other agents of the job.
 
-The rendezvous says which nodes exist. Between the agents, there are pings, questions, and the
-connections on which a node sends its state to the next one.
+The rendezvous says which nodes exist. A job on one node has it in memory, and opens no port.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from resilient.protocol.model import Plan
-from resilient_run.agent import backends, next_node
+from resilient_run.agent import backends
 from resilient_run.agent.pump import EventPump
 from resilient_run.agent.service import AgentService, Handlers
 from resilient_run.agent.session import Presence, RendezvousSession
 from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.contacts import Contacts
-from resilient_run.network import addresses, names, peers
-from resilient_run.network.neighbours import Neighbours
-from resilient_run.rendezvous.tcp.handshake import job_key
+from resilient_run.network import names
 from resilient_run.workers.pool import WorkerPool
+
+if TYPE_CHECKING:
+    from resilient_run.agent.peer_links import PeerLinks
+    from resilient_run.network.peers import Connection
 
 TELL_DEAD_AFTER_S = 0.25
 _T = TypeVar("_T")
@@ -56,6 +56,7 @@ class JobNetwork:
 
     Attributes:
         session: this node in the rendezvous. None before `join`.
+        links: the connections to the other agents. None before `join`, and in a job on one node.
     """
 
     def __init__(
@@ -71,37 +72,26 @@ class JobNetwork:
         self._options, self._pump, self._pool, self._services = options, pump, pool, services
         self._say, self._fail = say, fail
         self.session: RendezvousSession | None = None
-        self._links = next_node.CopyLinks(
-            pool.memory.shared,
-            self._hello,
-            self._key,
-            say,
-            host=self._address_of_training,
-            listen=self._listen,
-        )
-        self._answers: dict[str, Callable[..., Awaitable[object]]] = {
-            next_node.QUESTION: self._links.own_address
-        }
-        self._listener = peers.Listener(
-            self._hello, self._key, say, pool.memory.receive, self._answers
-        )
-        self.neighbours = Neighbours(
-            self._hello,
-            self._key,
-            lambda: self.contacts,
-            options.config.max_nodes,
-            pump.feed,
-            options.rendezvous.ttl_s,
-        )
+        self.links: PeerLinks | None = None
 
     async def join(self) -> nm.Opened:
         """Open the rendezvous, and return the event that says so."""
-        options, has_peers = self._options, self._options.rendezvous.has_peers
-        for service in self._services:
-            self._answers.update(service.questions())
-        address = await self._listen(options.host) if has_peers else ""
+        options = self._options
+        if options.rendezvous.has_peers:
+            from resilient_run.agent.peer_links import PeerLinks
+
+            self.links = PeerLinks(
+                options,
+                self._pump,
+                self._pool,
+                {key: answer for one in self._services for key, answer in one.questions().items()},
+                contacts=lambda: self.contacts,
+                secret=lambda: self.session.rendezvous.secret if self.session else None,
+                say=self._say,
+            )
+        address = await self.links.listen(options.host) if self.links else ""
         rendezvous, serves = await backends.open_rendezvous(options.rendezvous, self._say)
-        identity = names.identity() if has_peers else ""
+        identity = names.identity() if self.links else ""
         self.session = RendezvousSession(
             rendezvous,
             Presence(
@@ -111,7 +101,7 @@ class JobNetwork:
             fail=self._fail,
             say=self._say,
             is_dead=names.is_dead,
-            reaches=lambda node, address: peers.reaches(node, address, self._hello(), self._key()),
+            reaches=self._reaches,
             changed=self._on_nodes_changed,
         )
         self.session.start()
@@ -121,7 +111,8 @@ class JobNetwork:
         """Tell the other nodes that this one has left."""
         if self.session is not None:
             await self.session.end(certain=are_workers_gone)
-        self._listener.close()  # last: for the other nodes, this is the end of the agent
+        if self.links is not None:
+            self.links.close()  # last: for the other nodes, this is the end of the agent
 
     def effects(self) -> Handlers:
         """Return the functions for the effects that need the rendezvous. Call this after `join`."""
@@ -174,8 +165,8 @@ class JobNetwork:
     def _on_nodes_changed(self) -> None:
         for service in self._services:
             service.on_nodes_changed()
-        if not self._pump.is_done:
-            self.neighbours.note_change()
+        if self.links is not None and not self._pump.is_done:
+            self.links.neighbours.note_change()
 
     # ------------------------------------------------------------ other agents
 
@@ -185,13 +176,12 @@ class JobNetwork:
         question: str,
         kind: type[_T],
         timeout_s: float,
-        max_bytes: int = peers.MAX_ANSWER_BYTES,
+        max_bytes: int | None = None,
     ) -> _T | None:
         """Return the answer of a known node, or None if it gives none of this kind in time."""
-        if (other := self.contacts.nodes.get(name)) is None:
-            return None
-        hello, key = self._hello(), self._key()
-        return await peers.ask(other, hello, key, question, kind, timeout_s, max_bytes)
+        return (
+            await self.links.ask(name, question, kind, timeout_s, max_bytes) if self.links else None
+        )
 
     def other_agents(self, question: str, timeout_s: float, max_bytes: int) -> OtherAgents:
         """Return the way to the others for one question, whose topics are answered with bytes."""
@@ -204,23 +194,16 @@ class JobNetwork:
             lambda: self.contacts.nodes, self.look_around, ask, self._key, are_trusted
         )
 
-    async def connect_to_next_node(self, rank: int | None) -> peers.Connection | None:
+    async def connect_to_next_node(self, rank: int | None) -> Connection | None:
         """Open a connection to the next node of the ring. rank: see `AgentHello`."""
-        plan = self._pool.plan
-        other = self.contacts.nodes.get(plan.next_node) if plan is not None else None
-        return None if other is None else await self._links.connect(other, rank)
+        return await self.links.connect_to_next_node(rank) if self.links else None
 
-    async def _listen(self, host: str) -> str:
-        return await self._listener.start(host, self._options.ports)
+    def stop_pings(self) -> None:
+        if self.links is not None:
+            self.links.neighbours.close()
 
-    def _hello(self) -> peers.AgentHello:
-        return peers.AgentHello(self._options.node, self._pump.state.lease.incarnation)
+    async def _reaches(self, node: str, address: str) -> bool:
+        return self.links is not None and await self.links.reaches(node, address)
 
     def _key(self) -> bytes:
-        """Return the key of the liveness ports. Nobody has it before the rendezvous is open."""
-        secret = self.session.rendezvous.secret if self.session is not None else os.urandom(32)
-        return job_key(secret, self._options.rendezvous.run_id, peers.PURPOSE)
-
-    def _address_of_training(self) -> str:
-        variables = {**os.environ, **self._pool.network_variables}
-        return addresses.address_of_training(variables, self._options.interface)
+        return self.links.key() if self.links else b""

@@ -20,17 +20,16 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from typing import Protocol
 
 import torch
 
-from resilient.errors import CheckpointError
-from resilient.ext.storage import checkpoint_retention, checkpoint_writer
-from resilient.ext.storage.checkpoint_files import DiskRequest
+from resilient import extensions
 from resilient.process_title import set_process_title
 from resilient.protocol.node_memory.images import Image, NodeMemory
 from resilient.state.copies.memory_checkpoint import SlotContent, read_slot
-from resilient.state.encoding import decode
 from resilient_run.helpers import peer_checkpoint
 
 POLL_S = 0.01
@@ -45,8 +44,22 @@ def main(channel_fd: int, memory_fd: int) -> None:
     SlotWriter(socket.socket(fileno=channel_fd), NodeMemory(memory_fd)).run()
 
 
+class SlotSink(Protocol):
+    """A place that takes the content of submitted slots."""
+
+    def write(self, content: SlotContent, is_stale: Callable[[], bool]) -> str:
+        """Store a slot, and return "" or why this has failed. Each slot has its own thread.
+
+        Args:
+            is_stale: returns whether the other shards of this step will never come.
+        """
+
+    def close(self) -> None:
+        """Clean up after the last slot."""
+
+
 class SlotWriter:
-    """Writes the submitted slots of a node to disk.
+    """Writes the submitted slots of a node to its `SlotSink`.
 
     Args:
         channel: the socket to the agent. A datagram to the agent is a line for the user, or carries
@@ -59,7 +72,7 @@ class SlotWriter:
         self._channel = channel
         self._memory = memory
         self._threads: dict[int, threading.Thread] = {}  # by slot
-        self._published: DiskRequest | None = None  # of the last checkpoint
+        self._sink: SlotSink | None = None  # from the first submitted slot on
         self._receiver = peer_checkpoint.PeerReceiver(memory)
         self._sending: set[Image] = set()
         self._warned_generation = -1  # the last generation in which a transfer has failed
@@ -83,14 +96,18 @@ class SlotWriter:
                 self._threads = {}
             for slot, num_bytes in self._memory.submitted().items():
                 if slot not in self._threads:
-                    self._threads[slot] = threading.Thread(
-                        target=self._write, args=(read_slot(self._memory, slot, num_bytes),)
-                    )
+                    arguments = self._open_sink(), read_slot(self._memory, slot, num_bytes)
+                    self._threads[slot] = threading.Thread(target=self._write, args=arguments)
                     self._threads[slot].start()
-        if request := self._published:
-            # Remove the files that ranks have written after the last pruning.
-            with suppress(OSError, CheckpointError):
-                checkpoint_retention.prune(request.directory, request.keep, request.keep_every)
+        if self._sink is not None:
+            self._sink.close()
+
+    def _open_sink(self) -> SlotSink:
+        """Return the sink of the extension that lets the ranks submit slots."""
+        if self._sink is None:
+            sink: SlotSink = extensions.create(extensions.LAUNCHER, "slot_sink", self._memory)[0]
+            self._sink = sink
+        return self._sink
 
     def _accept(self) -> bool:
         """Begin to receive a checkpoint. Return False if the job has ended."""
@@ -131,19 +148,12 @@ class SlotWriter:
     def _running(self) -> list[threading.Thread]:
         return [thread for thread in list(self._threads.values()) if thread.is_alive()]
 
-    def _write(self, content: SlotContent) -> None:
-        assert content.request is not None
-        request = decode(content.request, DiskRequest)
-
-        def published(step: int) -> None:
-            self._published = request
-            self._memory.set_persisted(step)
-
+    def _write(self, sink: SlotSink, content: SlotContent) -> None:
         def is_stale() -> bool:
             # If another thread is writing a shard, this shard arrives even if the ranks are dead.
             return self._memory.is_stale(content.began_ns) and len(self._running()) == 1
 
-        if problem := checkpoint_writer.try_write(request, content.part, published, is_stale):
+        if problem := sink.write(content, is_stale):
             self._say(problem)
         self._memory.set_write_ns(time.monotonic_ns() - content.began_ns)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING
 
 from resilient.protocol import events as ev
 from resilient.protocol import wire
@@ -17,7 +18,6 @@ from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.resume_point import in_runs
 from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.cluster.parts import NodePlan
-from resilient_run.network.peers import AgentHello, Connection
 from resilient_run.threads import in_thread
 from resilient_run.workers.hooks import PoolHooks
 from resilient_run.workers.memory_budget import MemoryBudget
@@ -27,7 +27,10 @@ from resilient_run.workers.rank_pages import RankPages
 from resilient_run.workers.table import ProcessTable
 from resilient_run.workers.writer import WriterProcess
 
-Connect = Callable[[int | None], Awaitable[Connection | None]]
+if TYPE_CHECKING:
+    from resilient_run.network.peers import AgentHello, Connection
+
+Connect = Callable[[int | None], Awaitable["Connection | None"]]
 """Opens a connection to the next node, for the peer page of a rank. With None for the rank, it is
 for a peer checkpoint."""
 

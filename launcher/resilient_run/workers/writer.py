@@ -14,11 +14,14 @@ import socket
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import TYPE_CHECKING
 
 from resilient.protocol.node_memory.images import NodeMemory
-from resilient_run.network.peers import Connection
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote.zygote import ForkModule, SignalGroup
+
+if TYPE_CHECKING:
+    from resilient_run.network.peers import Connection
 
 MODULE = "resilient_run.helpers.writer_process"
 MAX_ATTEMPTS = 3

@@ -12,7 +12,7 @@ import pytest
 from resilient.errors import ConfigError
 from resilient.protocol.events import HealthCheckFailed, HealthRestored
 from resilient_run.commands import run
-from resilient_run.ext.machines.health import monitor as rounds
+from resilient_run.ext.machines.health import gpu, monitor
 from resilient_run.ext.machines.health.host_verdicts import Host
 from resilient_run.ext.machines.health.monitor import Health
 from resilient_run.options import Options
@@ -80,9 +80,9 @@ def test_a_fault_that_shows_once_takes_its_slot_out_and_keeps_it_out(nvml, healt
 def test_a_slot_stays_out_while_nothing_is_known_of_it(nvml, health, monkeypatch) -> None:
     nvml({**H100, "remapped": [0, 0, 0, 1]}, PLAIN)
     assert health.round(2) == ["HealthCheckFailed"]
-    monkeypatch.setattr(health._gpus, "read", lambda *_: rounds.gpu.Readings())  # late
+    monkeypatch.setattr(health._gpus, "read", lambda *_: gpu.Readings())  # late
     assert health.round(5) == []
-    monkeypatch.setattr(rounds, "read_host", lambda *_, **__: 1 / 0)  # nor can anything be read
+    monkeypatch.setattr(monitor, "read_host", lambda *_, **__: 1 / 0)  # nor can anything be read
     assert health.round(5) == []
 
 
@@ -93,7 +93,7 @@ def test_a_driver_is_asked_while_a_file_system_hangs(nvml, health, monkeypatch) 
         wait_until(lambda: not health._gpus._lines.empty(), "the driver is asked", timeout_s=20)
         return Host()
 
-    monkeypatch.setattr(rounds, "read_host", hangs)
+    monkeypatch.setattr(monitor, "read_host", hangs)
     assert any(check.name == "gpu.ecc" for check in health._read())
 
 
@@ -106,8 +106,8 @@ def test_a_silent_driver_is_blamed_only_if_the_steps_stop_too(
     nvml, health, monkeypatch, steps, num_rounds
 ) -> None:
     """The rounds are 10 s apart, and to pin the memory of this host would take 60 s."""
-    monkeypatch.setattr(rounds, "read_host", lambda *_, **__: Host(600 * 10**9, 10**11))
-    monkeypatch.setattr(rounds.gpu, "HANG_S", 0.0)
+    monkeypatch.setattr(monitor, "read_host", lambda *_, **__: Host(600 * 10**9, 10**11))
+    monkeypatch.setattr(gpu, "HANG_S", 0.0)
     health.start()
     nvml(H100, hang=True)
     drained = []
@@ -120,7 +120,7 @@ def test_a_silent_driver_is_blamed_only_if_the_steps_stop_too(
 
 
 def test_memory_that_the_node_would_give_up_counts_as_free(health, monkeypatch) -> None:
-    monkeypatch.setattr(rounds, "read_host", lambda *_, **__: Host(1000, 5))
+    monkeypatch.setattr(monitor, "read_host", lambda *_, **__: Host(1000, 5))
     health.budgeted_bytes = 500
     health.round(3)
     assert health.reasons == []
@@ -141,8 +141,8 @@ def test_the_directory_of_checkpoints_is_looked_at_while_a_job_runs(tmp_path: Pa
 
 def test_the_start_waits_for_the_end_of_a_pause_of_the_driver(nvml, health, monkeypatch) -> None:
     """The driver answers only after its answer has been found overdue."""
-    monkeypatch.setattr(rounds.gpu, "HANG_S", 0.0)
-    monkeypatch.setattr(rounds.gpu, "MIN_PATIENCE_S", ENDLESS_S)
+    monkeypatch.setattr(gpu, "HANG_S", 0.0)
+    monkeypatch.setattr(gpu, "MIN_PATIENCE_S", ENDLESS_S)
     read = health._gpus.read
 
     def read_and_go_on(*arguments):
@@ -157,8 +157,8 @@ def test_the_start_waits_for_the_end_of_a_pause_of_the_driver(nvml, health, monk
 
 
 def test_a_driver_that_stays_silent_keeps_the_node_from_starting(nvml, health, monkeypatch) -> None:
-    monkeypatch.setattr(rounds.gpu, "HANG_S", 0.0)
-    monkeypatch.setattr(rounds.gpu, "longest_pause_s", lambda memory_bytes: 0.1)
+    monkeypatch.setattr(gpu, "HANG_S", 0.0)
+    monkeypatch.setattr(gpu.Gpus, "longest_pause_s", lambda _, memory_bytes: 0.1)
     nvml(H100, hang=True)
     assert "NVML has not answered in time" in asyncio.run(health.look())
 

@@ -7,6 +7,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
     from resilient_run.options import Options
@@ -18,3 +20,9 @@ def agent_service(options: Options, agent: AgentContext) -> AgentService | None:
     from resilient_run.ext.inject.agent import InjectService
 
     return InjectService(options, agent)
+
+
+def preloaded_modules(options: Options) -> Iterator[str]:
+    yield "resilient.ext.inject.worker"
+    if options.injections:
+        yield "resilient.ext.inject.call"

@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from resilient.protocol.model import Config
+
+    from collections.abc import Iterator
+
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
     from resilient_run.decisions.policy import Policy
@@ -26,3 +29,10 @@ def create_policy(config: Config) -> Policy:
     from resilient_run.ext.nan.policy import NanPolicy
 
     return NanPolicy()
+
+def preloaded_modules(options: Options) -> Iterator[str]:
+    yield "resilient.ext.nan.worker"
+    yield "resilient.ext.nan.call"
+    yield "resilient.ext.nan.skipping"
+    yield "resilient.ext.nan.poison"
+    yield "resilient.ext.nan.skips"

@@ -17,3 +17,11 @@ def create_policy(config: Config) -> Policy:
     from resilient_run.ext.outages.policy import OutagesPolicy
 
     return OutagesPolicy()
+
+    from collections.abc import Iterator
+
+    from resilient_run.options import Options
+
+
+def preloaded_modules(options: Options) -> Iterator[str]:
+    yield "resilient.ext.outages.worker"

@@ -17,3 +17,14 @@ def create_policy(config: Config) -> Policy:
     from resilient_run.ext.script_checks.policy import ScriptChecksPolicy
 
     return ScriptChecksPolicy()
+
+    from collections.abc import Iterator
+
+    from resilient_run.options import Options
+
+
+def preloaded_modules(options: Options) -> Iterator[str]:
+    yield "resilient.ext.script_checks.worker"
+    yield "resilient.ext.script_checks.call"
+    yield "resilient.ext.script_checks.state"
+    yield "resilient.ext.script_checks.evidence.recomputation"

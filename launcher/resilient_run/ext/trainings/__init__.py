@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from resilient.protocol.model import Config
+
+    from collections.abc import Iterator
+
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
     from resilient_run.decisions.policy import Policy
@@ -24,3 +27,6 @@ def create_policy(config: Config) -> Policy:
     from resilient_run.ext.trainings.policy import TrainingsPolicy
 
     return TrainingsPolicy()
+
+def preloaded_modules(options: Options) -> Iterator[str]:
+    yield "resilient.ext.trainings.worker"

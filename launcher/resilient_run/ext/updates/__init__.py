@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from resilient.protocol.model import Config
+
+    from collections.abc import Iterator
+
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
     from resilient_run.decisions.cluster.node_policy import NodePolicy
@@ -38,3 +41,8 @@ def source_provider() -> SourceProvider:
     from resilient_run.ext.updates.sources import PinnedSources
 
     return PinnedSources()
+
+
+def preloaded_modules(options: Options) -> Iterator[str]:
+    yield "resilient.ext.updates.worker"
+    yield "resilient.ext.updates.call"

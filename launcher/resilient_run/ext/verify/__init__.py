@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from resilient.protocol.model import Config
+
+    from collections.abc import Iterator
+
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
     from resilient_run.decisions.policy import Policy
@@ -26,3 +29,11 @@ def create_policy(config: Config) -> Policy:
     from resilient_run.ext.verify.policy import VerifyPolicy
 
     return VerifyPolicy()
+
+def preloaded_modules(options: Options) -> Iterator[str]:
+    if options.verify_every or options.config.max_nodes > 1:
+        yield "resilient.ext.verify.worker"
+        yield "resilient.ext.verify.call"
+        yield "resilient.ext.verify.state"
+    if options.verify_every:
+        yield "resilient.ext.verify.checks"

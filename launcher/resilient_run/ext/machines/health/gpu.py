@@ -79,11 +79,6 @@ class Readings:
     count: int = 0
 
 
-def longest_pause_s(memory_bytes: int | None) -> float:
-    """Return for how long a healthy driver may be silent on a host with this much memory."""
-    return max(PINNING_S_PER_BYTE * (memory_bytes or 0), MIN_PATIENCE_S)
-
-
 class Gpus:
     """Reads the devices of this host. The process that asks NVML runs until `close`.
 
@@ -91,12 +86,11 @@ class Gpus:
     the driver blocks cannot be killed either. Each later reading checks whether the old process has
     answered after all.
 
-    Args:
-        may_use_cuda: without this, or if all GPUs are hidden, the driver is not even asked.
+    If all GPUs are hidden, the driver is not even asked.
     """
 
-    def __init__(self, *, may_use_cuda: bool = True) -> None:
-        self._may_use_cuda = may_use_cuda
+    def __init__(self) -> None:
+        self.timeout_s = TIMEOUT_S
         self._process: subprocess.Popen[str] | None = None
         self._lines: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         self._is_awaited = False
@@ -107,6 +101,11 @@ class Gpus:
         self._last = Readings()
         self._before: dict[str, Device] = {}
 
+    @staticmethod
+    def longest_pause_s(memory_bytes: int | None) -> float:
+        """Return for how long a healthy driver may be silent on a host with this much memory."""
+        return max(PINNING_S_PER_BYTE * (memory_bytes or 0), MIN_PATIENCE_S)
+
     @property
     def is_silent(self) -> bool:
         """Whether the last request has no answer yet."""
@@ -115,7 +114,7 @@ class Gpus:
     @property
     def _is_needed(self) -> bool:
         first = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0].strip()
-        return self._may_use_cuda and (first.isdigit() or first.startswith(("GPU-", "MIG-")))
+        return first.isdigit() or first.startswith(("GPU-", "MIG-"))
 
     def ask(self, ours: Iterable[int] = ()) -> None:
         """Request a reading, so that the caller can do something else before it calls `read`.
@@ -305,6 +304,6 @@ def gpu_checks(memory_bytes: int | None) -> list[Check]:
     """Check all GPUs once, on a host with this much memory. Wait until the driver answers."""
     gpus = Gpus()
     try:
-        return gpus.checks(timeout_s=SETUP_S, pause_s=longest_pause_s(memory_bytes))
+        return gpus.checks(timeout_s=SETUP_S, pause_s=gpus.longest_pause_s(memory_bytes))
     finally:
         gpus.close()

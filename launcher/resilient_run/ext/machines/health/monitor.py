@@ -21,13 +21,13 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import msgspec
 
-from resilient.ext.storage.places import is_url
 from resilient.protocol import events as ev
 from resilient.protocol.model import Slot
-from resilient_run.ext.machines.health import custom_checks, gpu
+from resilient_run.ext.machines.health import custom_checks
 from resilient_run.ext.machines.health.checks import (
     NUM_BAD,
     Check,
@@ -40,9 +40,11 @@ from resilient_run.ext.machines.health.checks import (
 )
 from resilient_run.ext.machines.health.host import read_host
 from resilient_run.ext.machines.health.host_verdicts import Host, judge
-from resilient_run.ext.machines.health.links import Links, read_links
 from resilient_run.options import Options
 from resilient_run.threads import in_thread
+
+if TYPE_CHECKING:
+    from resilient_run.ext.machines.health.gpu import Gpus
 
 _LOGGED = (HealthVerdict.WARN, HealthVerdict.EXCLUDE)
 LINKS_EVERY_S = 2.0
@@ -84,7 +86,12 @@ class Health:
         """
         self._options, self._node, self._num_slots = options, options.node, options.num_slots
         self._see, self._say, self._drain = see, say, drain
-        self._processes, self._gpus = processes, gpu.Gpus(may_use_cuda=options.may_use_cuda)
+        self._processes = processes
+        self._gpus: Gpus | None = None
+        if options.may_use_cuda:
+            from resilient_run.ext.machines.health import gpu
+
+            self._gpus = gpu.Gpus()
         self._standings: dict[int | None, Standing] = {}  # by slot; None is the node
         self._before: Host | None = None
         self._last_checks: dict[str, list[Check]] = {}  # the last checks of each reader
@@ -144,7 +151,8 @@ class Health:
         while self._tasks:
             self._tasks.pop().cancel()
         self.free_devices()
-        self._gpus.close()
+        if self._gpus is not None:
+            self._gpus.close()
 
     async def _watch(self) -> None:
         while True:
@@ -159,7 +167,9 @@ class Health:
         """Decide whether the next round blames the driver for its silence. It does so only if the
         driver is silent and no step is made, both for a long time. Even on a node without ranks,
         another job may keep the driver busy."""
-        patience_s = gpu.longest_pause_s(self._before.memory_bytes if self._before else None)
+        if self._gpus is None:
+            return
+        patience_s = self._gpus.longest_pause_s(self._before.memory_bytes if self._before else None)
         step = self._step()
         if step != self._last_step:
             self._last_step, self._stepped_s = step, now_s
@@ -218,6 +228,8 @@ class Health:
         return msgspec.structs.replace(answer, result=result)
 
     async def _watch_links(self) -> None:
+        from resilient_run.ext.machines.health.links import Links, read_links
+
         links = Links()
         while True:
             with suppress(OSError):  # the last reading stays
@@ -293,24 +305,26 @@ class Health:
 
     def _read_all(self) -> list[Check]:
         """Run all checks at the same time. So several checks that hang take no longer than one."""
-        by_s = time.monotonic() + gpu.TIMEOUT_S
+        began_s = time.monotonic()
         whats = (*self._options.health_check, *custom_checks.entry_points())
         runs = [(what, custom_checks.start(what)) for what in whats]
         ours = self._processes()
-        self._gpus.ask(ours)
+        if self._gpus is not None:
+            self._gpus.ask(ours)
         directory = self._options.checkpoint_dir  # only a disk belongs to the health of a node
-        host = read_host("" if is_url(directory) else directory, writes=not self._has_begun)
+        host = read_host("" if "://" in directory else directory, writes=not self._has_begun)
         if host.memory_free_bytes is not None:
             host = replace(host, memory_free_bytes=host.memory_free_bytes + self._budgeted_bytes())
         checks = self._remember("host", judge(host, self._before))
         self._before = host
-        left_s = by_s - time.monotonic()
-        # Before the start, one reading decides. So it waits for the end of a pause.
-        pause_s = 0.0 if self._has_begun else gpu.longest_pause_s(host.memory_bytes)
-        of_gpus = self._gpus.checks(
-            self._num_slots, ours, left_s, may_be_busy=self._may_be_busy, pause_s=pause_s
-        )
-        checks += self._remember("gpu", of_gpus)
+        if self._gpus is not None:
+            left_s = began_s + self._gpus.timeout_s - time.monotonic()
+            # Before the start, one reading decides. So it waits for the end of a pause.
+            pause_s = 0.0 if self._has_begun else self._gpus.longest_pause_s(host.memory_bytes)
+            of_gpus = self._gpus.checks(
+                self._num_slots, ours, left_s, may_be_busy=self._may_be_busy, pause_s=pause_s
+            )
+            checks += self._remember("gpu", of_gpus)
         for what, run in runs:
             checks += self._remember(what, run.result())
         return checks

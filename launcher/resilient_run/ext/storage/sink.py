@@ -1,0 +1,37 @@
+"""Writes the slots that the ranks submit to the checkpoint directory, in the writer process."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from resilient.errors import CheckpointError
+from resilient.ext.storage import checkpoint_retention, checkpoint_writer
+from resilient.ext.storage.checkpoint_files import DiskRequest
+from resilient.protocol.node_memory.images import NodeMemory
+from resilient.state.copies.memory_checkpoint import SlotContent
+from resilient.state.encoding import decode
+
+
+class DirectorySink:
+    """The `SlotSink` for `--checkpoint-dir`."""
+
+    def __init__(self, memory: NodeMemory) -> None:
+        self._memory = memory
+        self._published: DiskRequest | None = None  # of the last checkpoint
+
+    def write(self, content: SlotContent, is_stale: Callable[[], bool]) -> str:
+        assert content.request is not None
+        request = decode(content.request, DiskRequest)
+
+        def published(step: int) -> None:
+            self._published = request
+            self._memory.set_persisted(step)
+
+        return checkpoint_writer.try_write(request, content.part, published, is_stale) or ""
+
+    def close(self) -> None:
+        """Remove the files that ranks have written after the last pruning."""
+        if request := self._published:
+            with suppress(OSError, CheckpointError):
+                checkpoint_retention.prune(request.directory, request.keep, request.keep_every)
