@@ -7,10 +7,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from resilient.protocol.model import Config
-
     from collections.abc import Iterator
 
+    from resilient.protocol.model import Config
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
     from resilient_run.decisions.policy import Policy
@@ -29,6 +28,7 @@ def create_policy(config: Config) -> Policy:
     from resilient_run.ext.nan.policy import NanPolicy
 
     return NanPolicy()
+
 
 def preloaded_modules(options: Options) -> Iterator[str]:
     yield "resilient.ext.nan.worker"

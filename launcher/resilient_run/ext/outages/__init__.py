@@ -7,8 +7,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from resilient.protocol.model import Config
     from resilient_run.decisions.policy import Policy
+    from resilient_run.options import Options
 
 REQUIRES = ("machines",)
 
@@ -17,10 +20,6 @@ def create_policy(config: Config) -> Policy:
     from resilient_run.ext.outages.policy import OutagesPolicy
 
     return OutagesPolicy()
-
-    from collections.abc import Iterator
-
-    from resilient_run.options import Options
 
 
 def preloaded_modules(options: Options) -> Iterator[str]:

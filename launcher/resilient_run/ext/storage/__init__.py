@@ -7,17 +7,15 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from resilient.protocol.model import Config
-
     from collections.abc import Iterator
 
+    from resilient.protocol.model import Config
     from resilient.protocol.node_memory.images import NodeMemory
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
     from resilient_run.decisions.cluster.node_policy import NodePolicy
     from resilient_run.decisions.cluster.node_state import NodeConfig
     from resilient_run.decisions.policy import Policy
-
     from resilient_run.helpers.writer_process import SlotSink
     from resilient_run.options import Options
 
@@ -44,6 +42,7 @@ def create_policy(config: Config) -> Policy | None:
     from resilient_run.ext.storage.policy import StoragePolicy
 
     return StoragePolicy()
+
 
 def preloaded_modules(options: Options) -> Iterator[str]:
     yield "resilient.ext.storage.worker"

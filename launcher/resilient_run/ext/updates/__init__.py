@@ -7,10 +7,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from resilient.protocol.model import Config
-
     from collections.abc import Iterator
 
+    from resilient.protocol.model import Config
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
     from resilient_run.decisions.cluster.node_policy import NodePolicy
@@ -36,6 +35,7 @@ def create_policy(config: Config) -> Policy:
     from resilient_run.ext.updates.policy import UpdatesPolicy
 
     return UpdatesPolicy()
+
 
 def source_provider() -> SourceProvider:
     from resilient_run.ext.updates.sources import PinnedSources
