@@ -62,7 +62,7 @@ class ServiceFault(NamedTuple):
     service: str
     kind: str
     step: int
-    times: int
+    times: float
 
 
 def read(args: Namespace, count_gpus: Callable[[], int]) -> tuple[InstanceSpec, ...]:

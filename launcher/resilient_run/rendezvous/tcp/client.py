@@ -45,6 +45,7 @@ from resilient_run.rendezvous.tcp.dns import Lookup
 from resilient_run.rendezvous.tcp.endpoint_probe import HungUp, ServiceCheck, WrongService
 from resilient_run.rendezvous.tcp.handshake import OtherJob, connect_to_job, job_key
 from resilient_run.rendezvous.tcp.server import Server
+from resilient_run.waits import within
 
 CONNECT_S = 3.0
 HELLO_S = 5.0
@@ -232,7 +233,7 @@ class ServedRendezvous(StoreClient):
         self._last_problem = "it accepts connections but does not answer"
         pinging: asyncio.Task[None] | None = None
         try:
-            await tcp.within(HELLO_S, self._shake_hands(reader, writer))
+            await within(HELLO_S, self._shake_hands(reader, writer))
             self._was_welcome, self._is_out_of_reach = True, False
             self._writer = writer
             self._resume(writer)
@@ -255,9 +256,7 @@ class ServedRendezvous(StoreClient):
         for address in addresses:
             self._last_problem = "it does not accept connections"
             try:
-                connected = await tcp.within(
-                    CONNECT_S, asyncio.open_connection(address, self._port)
-                )
+                connected = await within(CONNECT_S, asyncio.open_connection(address, self._port))
             except (OSError, asyncio.TimeoutError) as error:
                 last = error
             else:
@@ -476,7 +475,7 @@ class ServedRendezvous(StoreClient):
             return [change async for change in self._watch(None, only_looks=True)]
 
         try:
-            return await tcp.within(timeout_s, read())
+            return await within(timeout_s, read())
         except asyncio.TimeoutError:
             raise self._timed_out(f"no answer ({timeout_s:g} s)") from None
 

@@ -40,6 +40,7 @@ from resilient_run.rendezvous import (
 )
 from resilient_run.rendezvous.tcp import protocol as tcp
 from resilient_run.rendezvous.tcp.handshake import ConnectionLimiter, accept_from_job, job_key
+from resilient_run.waits import within
 
 TICK_S = 0.25
 HELLO_S = 10.0
@@ -128,7 +129,7 @@ class Server:
             return
         if self.store.closed is not None:
             try:
-                await tcp.within(wait_s, self._wait_all_left())
+                await within(wait_s, self._wait_all_left())
             except asyncio.TimeoutError:
                 pass
         self._server.close()
@@ -339,7 +340,7 @@ class _Client:
     async def serve(self) -> None:
         """Answer requests until the client disconnects or sends invalid data."""
         with self._server.limiter.count_waiting(self._writer):
-            if not await tcp.within(HELLO_S, self._shake_hands()):
+            if not await within(HELLO_S, self._shake_hands()):
                 return
         sending = asyncio.ensure_future(self._send())
         try:
@@ -400,7 +401,7 @@ class _Client:
             self._writer.write(data)
         self._writer.close()
         try:
-            await tcp.within(FLUSH_S, self._writer.wait_closed())
+            await within(FLUSH_S, self._writer.wait_closed())
         except (OSError, asyncio.TimeoutError):
             pass
 
