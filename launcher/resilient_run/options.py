@@ -2,7 +2,8 @@
 
 The parser, the help, the checks of the values, the comparison between nodes and the page of
 options all come from `TABLE`. To add an option, add a row and an attribute of the same name in
-`Options`.
+`Options`, or in `AgentOptions` if the kernel needs it. An extension is imported here only if one of
+its options is given.
 """
 
 from __future__ import annotations
@@ -190,8 +191,8 @@ def _address(text: str) -> tuple[str, int]:
 
 def _steps(text: str) -> StepSpans:
     items = text.strip().removesuffix(",").split(",")
-    found = [re.fullmatch(r"(\d{1,15})(?:-(\d{1,15}))?", its.strip()) for its in items]
-    runs = [(int(its[1]), int(its[2] or its[1])) for its in found if its]
+    found = [re.fullmatch(r"(\d{1,15})(?:-(\d{1,15}))?", item.strip()) for item in items]
+    runs = [(int(match[1]), int(match[2] or match[1])) for match in found if match]
     if len(runs) < len(found) or any(first > last for first, last in runs):
         raise ValueError("must be steps and ranges of steps, as 7,20-24")
     return joined_steps(runs)

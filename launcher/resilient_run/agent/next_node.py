@@ -3,7 +3,7 @@
 Peer checkpoints are large, so they use the interface of the training. The sender asks the next node
 for its address there, and that node then begins to listen on it. The training may work although
 this port does not, for example behind a firewall. So if a connection fails or stalls, the copies
-use the network of the agents for a while. Peer pages always do; see protocol/peer_page.py.
+use the network of the agents for a while. Peer pages are small, and always do.
 """
 
 from __future__ import annotations

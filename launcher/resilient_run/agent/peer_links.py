@@ -1,6 +1,6 @@
 """The direct connections between the agents of a job.
 
-They carry the pings, the questions of the services, and the state that a node sends to the next one.
+They carry the pings, the questions of the services, and the state that goes to the next node.
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ def check_node(
     long_run = custom_checks.LongChecks(long_checks, _DAY_S)
     found = long_run.result.result() or {}
     long_run.stop()
-    checks += [check for its in found.values() for check in its]
+    checks += [check for checks_of_one in found.values() for check in checks_of_one]
     custom_checks.refuse_failed(checks)
     return checks
 

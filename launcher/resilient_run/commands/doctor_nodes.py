@@ -129,7 +129,7 @@ def _run(options: Options, channel: ZygoteChannel, *, as_json: bool) -> bool:
 
     names = gather("names", options.node, config.max_nodes, config.rendezvous_timeout_s)
     if serves:
-        store.set("ring", msgspec.json.encode(sorted({its.decode() for its in names})).decode())
+        store.set("ring", msgspec.json.encode(sorted({name.decode() for name in names})).decode())
     ring = msgspec.json.decode(store.get("ring"), type=list[str])
     if options.node not in ring:
         raise TimeoutError("the other nodes have begun without this one")
@@ -141,7 +141,7 @@ def _run(options: Options, channel: ZygoteChannel, *, as_json: bool) -> bool:
     lines = gather("answers", answer.decode(), len(ring), order.timeout_s + LINGER_S)
     if serves:
         answers = [msgspec.json.decode(line, type=NodeAnswer) for line in lines]
-        rows = verdicts(ring, {its.node: its for its in answers}, config.max_nodes)
+        rows = verdicts(ring, {answer.node: answer for answer in answers}, config.max_nodes)
         has_passed = all(row.verdict in (HealthVerdict.OK, HealthVerdict.WARN) for row in rows)
         last_line = "all nodes have passed" if has_passed else "not all nodes have passed"
         doctor.show(rows, last_line, as_json=as_json)
@@ -224,7 +224,9 @@ async def _test(
     answer: asyncio.Future[ev.Event] = asyncio.get_running_loop().create_future()
     directory = Logs(options).run_directory
     tests = NodeTests(options, channel, directory, see=answer.set_result, say=say)
-    tests.begin(order, {Slot(options.node, its.slot) for its in unfit if its.slot is not None}, {})
+    tests.begin(
+        order, {Slot(options.node, check.slot) for check in unfit if check.slot is not None}, {}
+    )
     event = await answer
     assert isinstance(event, ev.NodeTested)
     return event.result
@@ -232,16 +234,16 @@ async def _test(
 
 def verdicts(ring: Sequence[str], answers: Mapping[str, NodeAnswer], num_nodes: int) -> list[Check]:
     """Return one row for each node, and a further one if fewer than `num_nodes` have come."""
-    found = node_test.judge({node: its.result for node, its in answers.items()})
+    found = node_test.judge({node: answer.result for node, answer in answers.items()})
     rows = []
     for node in ring:
         answer = answers.get(node, NodeAnswer(node, NodeResult(note="it has not answered"), ()))
         result = answer.result
         times = (
-            f"{its.partner}: " + ("failed" if its.problem else f"{its.time_s:.2f} s")
-            for its in result.links
+            f"{link.partner}: " + ("failed" if link.problem else f"{link.time_s:.2f} s")
+            for link in result.links
         )
-        unexplained = (its.problem for its in result.links if its.partner not in found.bad)
+        unexplained = (link.problem for link in result.links if link.partner not in found.bad)
         failure = next(filter(None, unexplained), "")
         if node in found.bad or answer.unfit:
             verdict, reason = HealthVerdict.EXCLUDE, found.bad.get(node) or answer.unfit[0]

@@ -104,19 +104,21 @@ def read_object(path: Location, name: str = "") -> tuple[str, Any]:
     names = checkpoint.names
     known = f"Its objects: {', '.join(sorted(names)) or 'none'}"
     if not name:
-        modules = [its for its, keys in checkpoint.modules.items() if "" not in keys]
-        fitting = [its for its in modules if SEPARATOR not in its] or modules
+        modules = [module for module, keys in checkpoint.modules.items() if "" not in keys]
+        fitting = [module for module in modules if SEPARATOR not in module] or modules
         if len(fitting) != 1:
             raise ConfigError(f"choose an object of {path} with --object. {known}")
         (name,) = fitting
     if name not in names:
         raise ConfigError(f"there is no object {name!r} in {path}. {known}")
     state, prefix = _loadable(checkpoint.read(name)), name + SEPARATOR
-    inside = [its for its in checkpoint.modules if its.startswith(prefix)]
-    if len(inside) == 1 and all(its.numel() == 1 for its in _tensors_in(state, name).values()):
+    inside = [module for module in checkpoint.modules if module.startswith(prefix)]
+    if len(inside) == 1 and all(
+        tensor.numel() == 1 for tensor in _tensors_in(state, name).values()
+    ):
         return inside[0], checkpoint.read(inside[0])  # an average with its counter, for example
-    for its in inside:
-        state[its.removeprefix(prefix).replace(SEPARATOR, ".")] = checkpoint.read(its)
+    for item in inside:
+        state[item.removeprefix(prefix).replace(SEPARATOR, ".")] = checkpoint.read(item)
     if not _tensors_in(state, name):
         raise ConfigError(f"{name!r} has no tensors in {path}. {known}")
     return name, state
@@ -145,7 +147,7 @@ class _Checkpoint:
         for manifest in self._manifests:  # a pipeline stage has a part of the module's names
             for module, names in manifest.state_dicts.items():
                 self.modules.setdefault(module, {}).update(names)
-        others = {key for its in self._metadata for key in its.names if "." not in key}
+        others = {key for metadata in self._metadata for key in metadata.names if "." not in key}
         self.names = {*self.modules, *others, *self._placement.owners}
 
     def read(self, name: str) -> Any:
@@ -167,9 +169,11 @@ class _Checkpoint:
         or else from the first one that has it.
         """
         wanted, chosen = set(sources.values()), {}
-        for shard, manifest in sorted(enumerate(self._manifests), key=lambda its: its[0] != first):
+        for shard, manifest in sorted(
+            enumerate(self._manifests), key=lambda numbered: numbered[0] != first
+        ):
             entries = {key: manifest.entries[key] for key in wanted & manifest.entries.keys()}
-            wanted -= {key for key, its in entries.items() if not its.axes}
+            wanted -= {key for key, entry in entries.items() if not entry.axes}
             chosen[shard] = Manifest(entries=entries)
 
         def read(shard: int) -> Tensors:
@@ -208,8 +212,9 @@ class _Checkpoint:
             say(f"the file lacks the attributes {first_names(list(saved.attributes))}")
         indexes = {key: index for index, key in enumerate(saved.parameters)}
         groups = [
-            self._unpack(its.hyperparameters, 0) | {"params": [*map(indexes.get, its.parameters)]}
-            for its in saved.groups
+            self._unpack(group.hyperparameters, 0)
+            | {"params": [*map(indexes.get, group.parameters)]}
+            for group in saved.groups
         ]
         *states, other = self._unpack_all([*saved.state.values(), saved.other_state], 0)
         state = dict(zip(map(indexes.get, saved.state), states, strict=True)) | other
@@ -218,7 +223,7 @@ class _Checkpoint:
     def _read_fields(self, name: str) -> Any:
         """Return the content of an object that may differ between the ranks; see plain.py."""
         rank, *_ = self._placement.owners.get(name, (0,))
-        records = [record_of(its.record) for its in self._metadata]
+        records = [record_of(metadata.record) for metadata in self._metadata]
         shards = [shard for shard, record in enumerate(records) if record.rank == rank] or [0]
         shard = next(
             (i for i in shards if name in map(object_of, self._metadata[i].fields)), shards[0]
@@ -226,7 +231,7 @@ class _Checkpoint:
         record = records[shard]
         if record.rank != rank and (saved := read_record(self._path, self._index, rank)):
             record = record_of(saved)
-        values = {key: its for key, its in record.values.items() if object_of(key) == name}
+        values = {key: item for key, item in record.values.items() if object_of(key) == name}
         large = self._metadata[shard].fields
         is_lost = any(not data and key not in large for key, data in values.items())
         if is_lost or (record.rank != rank and name in self._placement.owners):
@@ -254,7 +259,7 @@ class _Checkpoint:
 def _loadable(value: Any) -> Any:
     """Return a value that `torch.load` reads on any machine, and without numpy."""
     if isinstance(value, dict):
-        return {key: _loadable(its) for key, its in value.items()}
+        return {key: _loadable(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
         return type(value)(map(_loadable, value))
     if isinstance(value, numpy.ndarray) and value.dtype.kind in "biufc":
@@ -272,8 +277,8 @@ def _tensors_in(state: Any, name: str) -> Tensors:
         if isinstance(value, torch.Tensor):
             yield path[1:] or name, value
         elif isinstance(value, (dict, list, tuple)):
-            for key, its in value.items() if isinstance(value, dict) else enumerate(value):
-                yield from walk(f"{path}.{key}", its)
+            for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+                yield from walk(f"{path}.{key}", item)
 
     return dict(walk("", state))
 

@@ -124,7 +124,9 @@ def _plan(arguments: argparse.Namespace) -> int:
     job = Inputs(**{name: value.number for name, value in values.items()})  # type: ignore[arg-type]
     if job.nodes % job.replica_nodes:
         raise ConfigError(f"--replica-nodes {job.replica_nodes} must divide the {job.nodes} nodes")
-    results = {name: forecast(job, is_resilient=its) for name, its in _LAUNCHERS.items()}
+    results = {
+        name: forecast(job, is_resilient=is_resilient) for name, is_resilient in _LAUNCHERS.items()
+    }
     values |= {name: _Value(number, "estimate") for name, number in estimates(job).items()}
     ours, theirs = results["resilient"], results["torchrun"]
     # With fewer than MIN nodes, the job must wait for a repair, and not end after ten minutes.
@@ -137,7 +139,9 @@ def _plan(arguments: argparse.Namespace) -> int:
     if arguments.plot:
         _plot(arguments.plot, job)
     if arguments.json:
-        inputs = {name: {"value": its.number, "origin": its.origin} for name, its in values.items()}
+        inputs = {
+            name: {"value": value.number, "origin": value.origin} for name, value in values.items()
+        }
         figures = {name: asdict(result) for name, result in results.items()}
         print(json.dumps({"inputs": inputs, **figures, "options": options}, indent=2))
         return 0
@@ -158,7 +162,7 @@ def _plan(arguments: argparse.Namespace) -> int:
 def _collect(arguments: argparse.Namespace) -> dict[str, _Value]:
     """Return each input with its origin, in the order of `_INPUTS`."""
     source, preset = PRESETS[arguments.preset]
-    values = _read({name: its[1] or None for name, its in _INPUTS.items()}, "assumption")
+    values = _read({name: row[1] or None for name, row in _INPUTS.items()}, "assumption")
     values |= _read(preset, f"preset {arguments.preset}: {source}")
     if arguments.logdir:
         summary = summarize(read_journal(find_journal(arguments.logdir)))

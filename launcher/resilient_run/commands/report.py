@@ -57,7 +57,7 @@ class _AgentWait(msgspec.Struct):
 
 
 class _AgentInstance(msgspec.Struct):
-    """An instance of a service; see `ServiceDesk.describe`."""
+    """An instance of a service; see `ServiceSupervisor.describe`."""
 
     service: str
     address: str

@@ -343,7 +343,9 @@ def _make_config(
         times = {**times, "last_source_timeout_s": hang_timeout_s}
         start_timeout_s = start_timeout_s or max(hang_timeout_s, START_S)
     writes_regularly = bool(args.checkpoint_dir) and args.checkpoint_every != 0
-    needs_local_rank = any(zygote.LOCAL_RANK_MACRO in its for its in args.training_script_args)
+    needs_local_rank = any(
+        zygote.LOCAL_RANK_MACRO in argument for argument in args.training_script_args
+    )
     config = Config(
         min_world_size=args.min_world_size,
         num_spares=0 if needs_local_rank else args.spares,  # a spare has no local rank

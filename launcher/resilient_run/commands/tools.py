@@ -149,7 +149,7 @@ def _checkpoints(arguments: argparse.Namespace) -> int:
     if arguments.verify and not all(summary.is_supported for summary in found):
         return 2
     is_damaged = any(
-        summary.problem not in {its.value for its in FolderStatus} for summary in found
+        summary.problem not in {status.value for status in FolderStatus} for summary in found
     )
     return 1 if arguments.verify and is_damaged else 0
 

@@ -123,7 +123,7 @@ class PeerReceiver:
             with self._lock:
                 for slot in surplus:  # this ends the transfers in progress
                     self._owners.pop(slots_of(slot // SLOTS_PER_SHARD).received, None)
-                memory.free(surplus - {its.slot for its in memory.checkpoints()})
+                memory.free(surplus - {image.slot for image in memory.checkpoints()})
 
     def _store(self, connection: socket.socket) -> bytes:
         memory, entry = self._memory, _read(connection, _ENTRY.size + _PREFIX.size)
@@ -134,7 +134,7 @@ class PeerReceiver:
         pair = slots_of(sent.slot // SLOTS_PER_SHARD).received
         with self._lock:
             self._owners[pair] = connection
-        held = {its.slot: its.turn for its in memory.checkpoints() if its.slot in pair}
+        held = {image.slot: image.turn for image in memory.checkpoints() if image.slot in pair}
         if sent.turn in held.values():
             return _STORED  # the sender has missed the earlier confirmation
         slot = next((slot for slot in pair if slot not in held), None)

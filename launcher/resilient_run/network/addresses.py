@@ -129,9 +129,13 @@ def is_reachable(address: str) -> bool:
 def interface_of_nccl(setting: str) -> str:
     """Return the first interface with an address that a value of NCCL_SOCKET_IFNAME allows, or
     ""."""
-    for name, addresses in psutil.net_if_addrs().items() if setting.strip("^=,") else ():
+    if not setting.strip("^=,"):
+        return ""
+    for name, addresses in psutil.net_if_addrs().items():
         known = (
-            its.address for its in addresses if its.family in (socket.AF_INET, socket.AF_INET6)
+            entry.address
+            for entry in addresses
+            if entry.family in (socket.AF_INET, socket.AF_INET6)
         )
         if allows(setting, name) and any(map(is_reachable, known)):
             return name
@@ -149,11 +153,11 @@ def address_of_training(variables: Mapping[str, str], own_interface: str) -> str
         return ""
     by_interface = psutil.net_if_addrs()
     found = (
-        its.address
+        entry.address
         for name in (of_nccl, *variables.get("GLOO_SOCKET_IFNAME", "").split(","))
         if name != own_interface
-        for its in by_interface.get(name, ())
-        if its.family in (socket.AF_INET, socket.AF_INET6)
+        for entry in by_interface.get(name, ())
+        if entry.family in (socket.AF_INET, socket.AF_INET6)
     )
     return next(filter(is_reachable, found), "")
 

@@ -29,7 +29,7 @@ class Metrics:
 
         Args:
             summary: of the journal; None if it has not been read yet.
-            now: what `Agent.describe` returns.
+            now: the status of this node.
         """
         self._summary, self._now = summary, now
         return CONTENT_TYPE_LATEST, generate_latest(self)

@@ -173,7 +173,9 @@ class Web:
                 f"{option}: cannot listen on {join_host_port(*address)}: {why}"
             ) from None
         meeting = self._options.rendezvous
-        is_public = not all(_is_loopback(its.getsockname()[0]) for its in server.sockets)
+        is_public = not all(
+            _is_loopback(listening.getsockname()[0]) for listening in server.sockets
+        )
         if is_public and meeting.backend == "c10d" and not meeting.secret:
             server.close()
             # The id is a label of the metrics, and a part of paths that the page may name.

@@ -58,7 +58,7 @@ def has_stopped_child(pid: int | None) -> bool:
 def descendants(pid: int | None) -> list[int]:
     """Return the children and their descendants. A fork server is between a rank and its data
     workers."""
-    return [its for child in children(pid) for its in (child, *descendants(child))]
+    return [member for child in children(pid) for member in (child, *descendants(child))]
 
 
 def children(pid: int | None) -> list[int]:

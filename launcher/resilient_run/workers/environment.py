@@ -82,8 +82,8 @@ def of_process(
     variables = ["GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME"]
     if options.rendezvous.has_peers:
         variables.append("NCCL_SOCKET_IFNAME")
-    for variable in variables if options.interface else ():
-        environment[variable] = os.environ.get(variable) or options.interface
+    if options.interface:
+        environment |= {name: os.environ.get(name) or options.interface for name in variables}
     member = next((m for m in plan.members if m.slot == slot), None) if plan is not None else None
     if plan is not None and plan.own is not None and member is not None:
         environment.update(of_member(options, plan, plan.own, member, restart_count))

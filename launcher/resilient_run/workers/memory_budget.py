@@ -1,4 +1,4 @@
-"""Watches the memory budget of a node in its agent; see protocol/node_memory/ledger.py.
+"""Watches the memory budget of a node in its agent, through the ledger that all processes share.
 
 It measures the host and the spares. It tells the leader whether the node has room for spares, and
 it tells the user what the node lacks. It also frees the held images that have lost their claims.
@@ -52,9 +52,9 @@ class MemoryBudget:
         if (self._sweeping is None or self._sweeping.done()) and self._loose.abandoned():
             self._sweeping = in_thread(self._loose.sweep)
         self._sizes = {
-            its.worker: max(self._own_bytes(its), self._sizes.get(its.worker, 0))
-            for its in processes
-            if its.slot is None
+            process.worker: max(self._own_bytes(process), self._sizes.get(process.worker, 0))
+            for process in processes
+            if process.slot is None
         }
         self._spare_bytes = max([self._spare_bytes, *self._sizes.values()])
         num_spares = config.num_spares if config.replace else 0

@@ -1,4 +1,4 @@
-"""Holds the small state of the ranks of the previous node; see resilient/protocol/peer_page.py.
+"""Holds the rank-local state of the previous node, so that it survives the loss of that node.
 
 A peer page belongs to a rank, and not to a process. So it stays when the rank moves, or when its
 node is lost. The records for the memory checkpoints go to the store of this node.
@@ -39,7 +39,9 @@ class PeerPages:
         connection = socket.socket(fileno=os.dup(fd))
         self._receivers[rank] = RecordReceiver(connection, page, partial(self._keep, rank))
         asyncio.get_running_loop().add_reader(connection, self._read, rank)
-        for former in [its for its in self._pages if its not in self._receivers][:-MAX_FORMER]:
+        for former in [sender for sender in self._pages if sender not in self._receivers][
+            :-MAX_FORMER
+        ]:
             self._pages.pop(former).close()
 
     def _keep(self, rank: int, label: StateCopy, record: bytes) -> None:
@@ -47,8 +49,8 @@ class PeerPages:
             self._store.keep_record(label, rank, RECEIVED, record)
 
     def of_step(self, step: int) -> Iterator[Page]:
-        """Yield the pages on which small state of this step has arrived. Afterwards, the store has
-        all records that have arrived."""
+        """Yield the pages on which rank-local state of this step has arrived. Afterwards, the
+        store has all records that have arrived."""
         for rank, page in self._pages.items():
             self._read_all(rank)
             if page.kept(step) is not None:

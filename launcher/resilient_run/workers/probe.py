@@ -1,6 +1,6 @@
 """Reads the progress of workers, and finds out which of them the kernel has stopped.
 
-A worker does not have to answer for this, because its progress page is shared memory.
+A worker does not have to answer for this, because its heartbeat page is shared memory.
 """
 
 from __future__ import annotations
@@ -62,10 +62,10 @@ def with_stopped(hung: WorkersHung, workers: Mapping[Worker, WorkerProcess]) -> 
 def stopped_inside(generation: int, workers: Iterable[WorkerProcess]) -> WorkersHung | None:
     """Return the workers that the kernel has stopped inside that generation, or None."""
     stopped = {w.worker: w for w in workers if diagnostics.is_stopped(w.pid)}
-    pulses = [its for its in map(pulse, stopped.values()) if its.generation == generation]
+    pulses = [beat for beat in map(pulse, stopped.values()) if beat.generation == generation]
     if not pulses:
         return None
-    age_s = time.monotonic() - min(its.progress_s for its in pulses)
-    standing = tuple(its.worker for its in pulses)
-    hung = WorkersHung(generation, standing, max(its.step for its in pulses), age_s)
+    age_s = time.monotonic() - min(beat.progress_s for beat in pulses)
+    standing = tuple(beat.worker for beat in pulses)
+    hung = WorkersHung(generation, standing, max(beat.step for beat in pulses), age_s)
     return replace(hung, stopped=standing)

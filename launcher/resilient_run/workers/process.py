@@ -2,7 +2,7 @@
 the zygote.
 
 Both stay valid after the process behind them has ended. Signals are sent through a pidfd, so they
-can never reach another process that got the same pid. The progress page outlives its worker. Only
+can never reach another process that got the same pid. The heartbeat page outlives its worker. Only
 the zygote, which is the parent of all workers, reports that a worker has ended. A closed socket
 does not show it, because a forked data-loader process may still hold the socket open.
 """
@@ -211,7 +211,7 @@ class ZygoteChannel:
         """Ask the zygote for a worker. It replies with `Forked`, and later with `Exited`.
 
         Args:
-            attach: give the worker a socket, a progress page and a stacks file. A command gets
+            attach: give the worker a socket, a heartbeat page and a stacks file. A command gets
                 none.
             is_late: see `Handover`.
 

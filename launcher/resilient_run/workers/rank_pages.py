@@ -1,10 +1,10 @@
-"""Keeps the progress pages of workers that have ended.
+"""Keeps the heartbeat pages of workers that have ended.
 
-The progress page of a worker has the small state of its rank. The next
+The heartbeat page of a worker has the rank-local state of its rank. The next
 worker of this rank needs this state, so it gets the old page. If a worker has died before it has
 restored its state, its page is empty, and the page before it is needed. So there is a short list of
 pages for each rank, with the newest page at the end. If the rank moves to another node or to a
-worker that has had another rank, a worker of this node passes the small state on.
+worker that has had another rank, a worker of this node passes the rank-local state on.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class RankPages:
         return next(with_step, None) or next((page for page in pages if page.needed_bytes), None)
 
     def outside(self, plan: NodePlan) -> list[Page]:
-        """Return the pages with small state of the resume point whose workers have no rank."""
+        """Return the pages with rank-local state of the resume point whose workers have no rank."""
         pages = {worker: page for held in self._by_rank.values() for worker, page in held}
         return [
             page
@@ -62,7 +62,7 @@ class RankPages:
         ]
 
     def of_step(self, step: int) -> Iterator[Page]:
-        """Yield for each rank of this node a page that has its small state at this step."""
+        """Yield for each rank of this node a page that has its rank-local state at this step."""
         for rank, held in self._by_rank.items():
             worker = held[-1][0]
             if worker not in self._restored or self._ranks.get(worker) == rank:

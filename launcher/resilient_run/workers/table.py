@@ -226,8 +226,8 @@ class ProcessTable(Mapping[Worker, WorkerProcess]):
     def _report_dying(self, by_s: float) -> None:
         """Report the ends of the workers whose parent has died, together if possible.
 
-        Only then does the first report show all the memory that they leave. The spares come first, or the job
-        would give them ranks.
+        Only then does the first report show all the memory that they leave. The spares come first,
+        or the job would give them ranks.
         """
         ended = [worker for worker in sorted(self._dying) if not self._processes[worker].is_running]
         if len(ended) == len(self._dying) or time.monotonic() >= by_s:

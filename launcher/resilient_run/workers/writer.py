@@ -159,11 +159,11 @@ class WriterProcess:
             return
         self._close()
         unsent = self._memory.unsent()
-        slots = self._memory.submitted().keys() or {its.slot for its in unsent}
+        slots = self._memory.submitted().keys() or {image.slot for image in unsent}
         if not slots:
             return
         self._memory.mark_stale()  # shards that the dead process has collected are lost
-        steps = sorted({its.step for its in self._memory.checkpoints() if its.slot in slots})
+        steps = sorted({image.step for image in self._memory.checkpoints() if image.slot in slots})
         self._num_attempts = self._num_attempts + 1 if steps == self._unwritten else 1
         self._unwritten = steps
         if self._num_attempts < MAX_ATTEMPTS:

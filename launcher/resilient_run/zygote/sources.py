@@ -1,4 +1,4 @@
-"""Says where a worker gets the source files of the script. Without an extension, this is the disk."""
+"""Says where a worker gets the source files of the script. By default, it is the disk."""
 
 from __future__ import annotations
 

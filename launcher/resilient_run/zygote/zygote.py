@@ -132,7 +132,9 @@ class Launch(msgspec.Struct, frozen=True):
     def argv(self, local_rank: int | None) -> list[str]:
         """Return the target and the arguments of the worker with this local rank. A worker
         without one gets those of the first rank."""
-        arguments = (its.replace(LOCAL_RANK_MACRO, str(local_rank or 0)) for its in self.arguments)
+        arguments = (
+            argument.replace(LOCAL_RANK_MACRO, str(local_rank or 0)) for argument in self.arguments
+        )
         return [self.target, *arguments]
 
 
@@ -142,7 +144,7 @@ class Launch(msgspec.Struct, frozen=True):
 class Fork(msgspec.Struct, frozen=True, tag=True):
     """Start a worker.
 
-    The worker's socket, progress page and stacks file are attached as file descriptors. A command
+    The worker's socket, heartbeat page and stacks file are attached as file descriptors. A command
     gets none of them. Further files are those of `Handover.continuation`.
 
     Attributes:
@@ -812,8 +814,15 @@ class _Zygote:
                 os.execvp(launch.target, launch.argv(request.local_rank))
             socket_fd, page_fd, stacks_fd, *continuation = fds
             directory = scratch.of_worker(launch.scratch, request.number)
-            place = directory, request.local_rank, request.is_late
-            handover = Handover(socket_fd, page_fd, stacks_fd, *place, tuple(continuation))
+            handover = Handover(
+                socket_fd,
+                page_fd,
+                stacks_fd,
+                directory=directory,
+                local_rank=request.local_rank,
+                is_late=request.is_late,
+                continuation=tuple(continuation),
+            )
             if launch.forks:
                 forkable.reopen_nvml()
                 return handover

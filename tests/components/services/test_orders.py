@@ -22,7 +22,7 @@ from resilient.ext.services.orders import KEPT_STEPS, OrderBook, Service
 from resilient.ext.services.versions import WeightVersion
 from resilient_run.ext.services import specs
 from resilient_run.ext.services.instance import InstanceLimits
-from resilient_run.ext.services.supervisor import ServiceDesk
+from resilient_run.ext.services.supervisor import ServiceSupervisor
 from tests.jobs.launcher.harness import is_alive
 from tests.jobs.recovery.services import engine
 from tests.support.waiting import wait_until
@@ -47,7 +47,7 @@ class Bench:
         for spec in found:
             if spec.reservation:
                 self.stack.enter_context(spec.reservation)
-        self.desk = ServiceDesk(found, InstanceLimits(60.0, answer_s))
+        self.desk = ServiceSupervisor(found, InstanceLimits(60.0, answer_s))
         self.stack.enter_context(closing(self.desk)).start(str(self.directory))
         self.desk.enter(0, 1)
 

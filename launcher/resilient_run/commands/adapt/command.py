@@ -106,7 +106,7 @@ class Supervisor:
     def run(self) -> int:
         """Wait until the program and its job have ended, and return the exit code."""
         while self._code is None and self._is_running():
-            sources = [its for its in (self._signals, self._link, self._listener) if its]
+            sources = [source for source in (self._signals, self._link, self._listener) if source]
             ready = select.select(sources, [], [], None if self._agent else _LOOK_S)[0]
             if not ready:
                 _name_plain_torchrun()
@@ -208,7 +208,7 @@ class Supervisor:
         go on with its next command."""
         self._code, own = code, psutil.Process()
         stand_in = self._link and link.peer_of(self._link)
-        others = [its for its in own.children(recursive=True) if its.pid != stand_in]
+        others = [process for process in own.children(recursive=True) if process.pid != stand_in]
         _send(signal.SIGTERM, others)
         psutil.wait_procs(others, _GRACE_S)
         _send(signal.SIGKILL, left := own.children(recursive=True))

@@ -39,8 +39,9 @@ def _check_place(args: argparse.Namespace, number: int) -> None:
     directory = place_of(args.checkpoint_dir)
     with naming_errors(args.checkpoint_dir):
         names = directory.names()
-    for name in _OF_ONE_TRAINING if number == 1 and "job-2" in names else ():
-        if getattr(args, name):
+    is_finished = number == 1 and "job-2" in names
+    for name in _OF_ONE_TRAINING:
+        if is_finished and getattr(args, name):
             raise ConfigError(
                 f"--{name.replace('_', '-')} would change the first training of this program, "
                 f"which has finished: remove it, or run a later training alone, as with "

@@ -107,7 +107,7 @@ def _wait(agent: subprocess.Popen[bytes], connection: socket.socket) -> int:
 def forwarded_signals() -> list[signal.Signals]:
     """Return the signals to pass on. One that `nohup` has turned off stays so."""
     numbers = (signal.Signals[name] for name in FORWARDED)
-    return [its for its in numbers if signal.getsignal(its) is not signal.SIG_IGN]
+    return [signum for signum in numbers if signal.getsignal(signum) is not signal.SIG_IGN]
 
 
 def arguments_for(args: argparse.Namespace, options: Sequence[str]) -> list[str]:

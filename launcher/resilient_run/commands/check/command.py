@@ -408,8 +408,8 @@ class Checkup:
                 again = msgspec.structs.replace(trial, stop_step=None, is_seeded=False)
                 starts[scratch / "second"] = again
                 arguments.append(f"--checkpoint-dir={scratch / 'checkpoints'}")
-            for place, its in starts.items():
-                lines = self._start(its, arguments, directory, place)
+            for place, settings in starts.items():
+                lines = self._start(settings, arguments, directory, place)
             recording = read_recording(*starts)
         self._suspicions.update(recording.suspicions)
         num_faults = len(recording.headings) - len(starts)
@@ -519,7 +519,7 @@ def _is_random(run: Recording) -> bool:
 
 def _change_of_size(reference: Recording, run: Recording) -> str:
     """Describe how the last global batch differs in size, if the script draws its own batches."""
-    wanted, found = (samples_of(its.steps[-1].values())[0] for its in (reference, run))
+    wanted, found = (samples_of(recording.steps[-1].values())[0] for recording in (reference, run))
     if reference.headings[0].has_loader or wanted == found:
         return ""
     return f"a step has {found} samples instead of {wanted}"
@@ -527,9 +527,11 @@ def _change_of_size(reference: Recording, run: Recording) -> str:
 
 def _has_other_samples(gap: Gap, reference: Recording, run: Recording) -> bool:
     """Return whether the model had other inputs: on this rank, or else in the global batch."""
-    steps = [its.steps[gap.index_of_step] for its in (reference, run)]
+    steps = [recording.steps[gap.index_of_step] for recording in (reference, run)]
     is_same_size = steps[0].keys() == steps[1].keys()
-    wanted, found = (samples_of([its[gap.rank]] if is_same_size else its.values()) for its in steps)
+    wanted, found = (
+        samples_of([by_rank[gap.rank]] if is_same_size else by_rank.values()) for by_rank in steps
+    )
     return wanted != found and bool(wanted[0] and found[0])
 
 

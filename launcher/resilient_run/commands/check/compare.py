@@ -109,7 +109,7 @@ def _gaps_of(
             length = math.hypot(*(max(_length(a), _length(b)) for _, a, b in values))
             distance = math.hypot(*errors.values()) / length if length else 1.0
             name = max(errors, key=errors.__getitem__)
-            sketches = (its.get(name, _NOTHING).sketch for its in (wanted, found))
+            sketches = (tensors.get(name, _NOTHING).sketch for tensors in (wanted, found))
             yield Gap(index, role, rank, group, max(distance, sys.float_info.min), name, *sketches)
 
 

@@ -100,7 +100,7 @@ def _keep_nodes(start: Callable[[], Any], num_nodes: int, host: Any) -> list[Age
             has_ended, has_nodes, begun = ray.get(host.look.remote())
             if has_ended:
                 ends += [end] if end else []
-                for waiting in [its for its in tasks if its.task_id().hex() not in begun]:
+                for waiting in [task for task in tasks if task.task_id().hex() not in begun]:
                     tasks.remove(waiting)
                     ray.cancel(waiting)
             elif end.code < 0 or (has_nodes and end.code not in (1, 2)):

@@ -74,7 +74,7 @@ class GpuKeeper:
             data, rights, _, peer = self._socket.recvmsg(
                 REQUEST.size, room, socket.MSG_CMSG_CLOEXEC
             )
-            received = [fd for *_, its in rights for fd in array.array("i", its)]
+            received = [fd for *_, payload in rights for fd in array.array("i", payload)]
             fds = self._answer(data, received)
             attached = (
                 [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
@@ -90,7 +90,7 @@ class GpuKeeper:
             self._fds[start] = received[0]
             return []
         if kind == FREE:
-            for its in [its for its in self._fds if start <= its < end]:
-                os.close(self._fds.pop(its))
+            for kept in [position for position in self._fds if start <= position < end]:
+                os.close(self._fds.pop(kept))
             return []
         return [self._fds[start]] if kind == FETCH and start in self._fds else None

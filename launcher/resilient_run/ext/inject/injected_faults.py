@@ -1,8 +1,8 @@
 """Remembers which faults of `--inject` have happened on this node, and tells each rank the rest.
 
-A worker causes its faults itself, and marks them in its progress page. A fault of a process is over
-when it has happened often enough. A fault of a machine begins in the same way, but then stays with
-this node: each later rank here gets it, and so does the node test.
+A worker causes its faults itself, and marks them in its heartbeat page. A fault of a process is
+over when it has happened often enough. A fault of a machine begins in the same way, but then stays
+with this node: each later rank here gets it, and so does the node test.
 
 All nodes may have the same options, and a standby node must not break when it takes the rank over.
 So the rank of such a fault only chooses the slot, once, in the first generation.
@@ -53,7 +53,7 @@ class InjectedFaults:
 
     def observe(self, pages: Iterable[Page]) -> None:
         """Note when faults have begun."""
-        for page in pages if self._specs else ():
+        for page in pages:
             reading = page.read()
             for index in _bits(reading.injections_fired):
                 self._began_s.setdefault(index, reading.fault_ns / 1e9)
@@ -73,13 +73,13 @@ class InjectedFaults:
         """
         self.observe(living)
         num_done = Counter(self._num_by_ended)
-        for page in living if self._specs else ():
+        for page in living:
             num_done.update(_bits(page.read().injections_fired))
         for index, fault in enumerate(self._faults):
             is_now = (generation, self.training) == (fault.generation or 0, fault.training or 1)
             if fault.kind in injections.OF_MACHINES and is_now:
-                chosen = (its for its in members if fault.rank in (None, its.rank))
-                self._local_ranks[index] = {its.slot.local_rank for its in chosen}
+                chosen = (member for member in members if fault.rank in (None, member.rank))
+                self._local_ranks[index] = {member.slot.local_rank for member in chosen}
 
         def text(index: int, member: Member) -> str:
             fault = self._faults[index]
@@ -88,7 +88,9 @@ class InjectedFaults:
             is_due = num_done[index] < fault.times and fault.training in (None, self.training)
             return self._specs[index] if is_due else ""
 
-        return [tuple(text(index, its) for index in range(len(self._specs))) for its in members]
+        return [
+            tuple(text(index, member) for index in range(len(self._specs))) for member in members
+        ]
 
     def _of_machine(self, index: int, local_rank: int, now_s: float) -> str:
         """Return the text of a fault of the machine for a slot, or ""."""

@@ -69,7 +69,9 @@ class MachineRecords:
                     self._say(f"the machine file {self._path} cannot be written: {error}")
                 self._has_failed = True
                 return
-            for name in sorted({its.name for its in changes if isinstance(its, ev.ListMachine)}):
+            for name in sorted(
+                {change.name for change in changes if isinstance(change, ev.ListMachine)}
+            ):
                 self._say(f"{self._path} now lists the machine {name}")
 
     async def finish(self) -> None:

@@ -1,6 +1,6 @@
 """Tells the workers without a rank when to rehearse, and as which rank (`--rehearse`).
 
-resilient/ext/rehearsal/rehearsal.py describes a rehearsal. It begins only while the job trains, so that
+A rehearsal begins only while the job trains, so that
 it takes no processor from a recovery. Only a worker of a standby node may use a GPU for it.
 """
 

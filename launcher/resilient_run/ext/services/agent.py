@@ -24,7 +24,7 @@ from resilient_run.options import Options
 from resilient_run.workers.process import WorkerProcess
 
 if TYPE_CHECKING:
-    from resilient_run.ext.services.supervisor import ServiceDesk
+    from resilient_run.ext.services.supervisor import ServiceSupervisor
 
 
 class ExternalServices(AgentService):
@@ -125,15 +125,15 @@ class ExternalServices(AgentService):
                 )
 
 
-def _supervisor_of(options: Options, host: AgentHost) -> ServiceDesk:
+def _supervisor_of(options: Options, host: AgentHost) -> ServiceSupervisor:
     """Return the supervisor, which outlives the job of one training."""
     from resilient_run.ext.services.instance import InstanceLimits
-    from resilient_run.ext.services.supervisor import ServiceDesk
+    from resilient_run.ext.services.supervisor import ServiceSupervisor
 
-    def create() -> ServiceDesk:
+    def create() -> ServiceSupervisor:
         limits = InstanceLimits(options.config.outage_timeout_s, options.service_timeout)
-        supervisor = ServiceDesk(options.instances, limits, options.service_injections)
+        supervisor = ServiceSupervisor(options.instances, limits, options.service_injections)
         host.cleanup.callback(supervisor.close)
         return supervisor
 
-    return host.keep(ServiceDesk, create)
+    return host.keep(ServiceSupervisor, create)

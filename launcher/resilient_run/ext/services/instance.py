@@ -61,7 +61,7 @@ class InstanceLimits(NamedTuple):
 
 
 class InstanceHooks(NamedTuple):
-    """The calls from an instance to the desk."""
+    """The calls from an instance to the supervisor."""
 
     ready: Callable[[], None]
     lost: Callable[[], None]

@@ -1,15 +1,15 @@
-"""The *desk* of a node: it runs the services, and gives the ranks their turns at them.
+"""The service supervisor of a node: runs the services, and gives the ranks their turns at them.
 
 Theory of operation
 -------------------
 
-Everything outside the ranks is a cache. So the desk has no state that a training needs, and nothing
-of it goes to the leader or into a checkpoint. It only knows which process of an instance has loaded
-which version (turns.py), and whether this process still lives (instance.py).
+Everything outside the ranks is a cache. So the supervisor has no state that a training needs, and
+nothing of it goes to the leader or into a checkpoint. It only knows which process of an instance
+has loaded which version (leases.py), and whether this process still lives (instance.py).
 
 **An answer counts only if one process has had the ordered version from the beginning of the turn to
 its end.** A rank asks for a turn, talks to the instance by itself, and then asks whether its answer
-counts; see protocol/desk.py. If it does not, the rank gives the order again, and no other rank
+counts. If it does not, the rank gives the order again, and no other rank
 notices. An answer or an error counts only if the instance passes a probe afterwards, because a
 stream that its death has cut may look complete.
 
@@ -22,7 +22,8 @@ node takes only its own orders with it. The nodes divide a list of addresses amo
 desk cannot see each restart of such an instance, so the rank also asks the instance for its
 version.
 
-The desk has a thread and an event loop of its own, because it outlives the job of one training.
+The supervisor has a thread and an event loop of its own, because it outlives the job of one
+training.
 """
 
 from __future__ import annotations
@@ -184,7 +185,7 @@ class _RunningService:
             self._callers[turn][0].send(given)
 
 
-class ServiceDesk:
+class ServiceSupervisor:
     """The services of one node, from `start` to `close`. Its public methods are for the agent.
 
     Args:
@@ -245,7 +246,7 @@ class ServiceDesk:
         """Start the instances, unless they run."""
         if self.path and self._thread is None:
             run = partial(self._loop.run_until_complete, self._run(log_directory))
-            self._thread = threading.Thread(target=run, name="service-desk", daemon=True)
+            self._thread = threading.Thread(target=run, name="service-supervisor", daemon=True)
             self._thread.start()
 
     def close(self) -> None:
@@ -300,7 +301,7 @@ class ServiceDesk:
             if instance.is_used
         ]
 
-    # ------------------------------------------------------------ in the thread of the desk
+    # ------------------------------------------------------------ in the thread of the supervisor
 
     async def _run(self, log_directory: str) -> None:
         server = await asyncio.start_unix_server(

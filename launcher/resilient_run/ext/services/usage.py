@@ -43,7 +43,7 @@ class NodeServices:
         self._named: set[str] = set()  # the services whose wait in progress has got one
 
     def add(self, worker: Worker, local_rank: int, uses: Mapping[str, ServiceUse]) -> None:
-        """Take in what is new on the progress page of a worker."""
+        """Take in what is new on the heartbeat page of a worker."""
         for name, use in uses.items():
             sums, read = (
                 self._sums.setdefault(name, {}),

@@ -75,7 +75,9 @@ def copy(source: Folder, directory: Place) -> None:
 
 
 def _newest_complete(directory: Place) -> Folder | None:
-    return next((its for its in checkpoints_in(directory) if its.index_if_complete()), None)
+    return next(
+        (folder for folder in checkpoints_in(directory) if folder.index_if_complete()), None
+    )
 
 
 def upload(options: CheckpointOptions, storage: Place) -> None:
@@ -172,7 +174,7 @@ def download(options: CheckpointOptions, storage: Place) -> None:
 
 
 def _listed(folders: list[Folder]) -> str:
-    return ", ".join(str(its.step) for its in reversed(folders))
+    return ", ".join(str(folder.step) for folder in reversed(folders))
 
 
 def main(arguments: Sequence[str]) -> None:

@@ -108,8 +108,11 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
         checkpoint_copy_to=place_of_training(copy_to, number),
         has_sequel=has_sequel,
         earlier_copies=tuple(
-            (place_of_training(options.checkpoint_dir, its), place_of_training(copy_to, its))
-            for its in range(1, number if copy_to else 1)
+            (
+                place_of_training(options.checkpoint_dir, earlier),
+                place_of_training(copy_to, earlier),
+            )
+            for earlier in range(1, number if copy_to else 1)
         ),
         results_directory=results and str(place_of(results)),
         results_copy=copy_to and str(place_of(copy_to)),

@@ -4,7 +4,7 @@ A node asks other agents for the checksums of a version, and takes each file fro
 has this checksum. Only the remaining files travel, and only with a secret outside of etcd.
 A file or a library that differs counts only if the job has imported it.
 
-A worker waits by itself until its version is on the shelf (resilient/ext/updates/loading.py). All files
+A worker waits by itself until its version is on the shelf. All files
 are read in threads, so a slow file system never blocks the event loop.
 """
 

@@ -40,7 +40,7 @@ def _replace_main_module() -> None:
 
 def _run_hidden_module() -> None:
     """Run the module of the same name that this one hides, if there is one."""
-    others = [its for its in sys.path if os.path.abspath(its) != os.path.dirname(__file__)]
+    others = [entry for entry in sys.path if os.path.abspath(entry) != os.path.dirname(__file__)]
     spec = importlib.machinery.PathFinder.find_spec(__name__, others)
     if spec is not None and spec.loader is not None:
         module = importlib.util.module_from_spec(spec)

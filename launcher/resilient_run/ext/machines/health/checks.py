@@ -1,6 +1,6 @@
 """The results of health checks, and when a node or a slot must not be used any more.
 
-A check is a reading with a verdict. The modules in `resilient_run.ext.machines.health` read the devices. The
+A check is a reading with a verdict. The other modules here read the devices. The
 functions here decide from the readings alone, so that a recorded decision can be repeated.
 """
 

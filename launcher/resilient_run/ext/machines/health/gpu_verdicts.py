@@ -337,7 +337,7 @@ def may_need(
     entries = [str(device.index) for device in devices] if value is None else value.split(",")
     readable = [device for device in devices if device.uuid]
     return any(
-        not any(its.uuid.startswith(entry) or _is_part(entry, its) for its in readable)
+        not any(device.uuid.startswith(entry) or _is_part(entry, device) for device in readable)
         if entry.startswith(("GPU-", "MIG-"))
         else entry == str(lost.index)
         for entry in map(str.strip, entries[:num_slots])

@@ -110,7 +110,7 @@ def judge(label: str, history: LinkHistory, now_s: float, patience_s: float) -> 
     if not history.is_up and down_s >= patience_s:
         reading = "down since the start" if down_s == inf else f"down for {down_s:.0f} s"
         return Check(name, reading, HealthVerdict.EXCLUDE, why)
-    if sum(now_s - its < FLAP_S for its in history.falls_s) >= NUM_FLAPS:
+    if sum(now_s - fall_s < FLAP_S for fall_s in history.falls_s) >= NUM_FLAPS:
         reading = f"down {NUM_FLAPS} times within {FLAP_S / 60:g} minutes"
         return Check(name, reading, HealthVerdict.EXCLUDE, why)
     if not history.is_up:

@@ -64,7 +64,7 @@ def read_links() -> list[LinkReading]:
     """
     states, links = psutil.net_if_stats(), []
     for name, entries in psutil.net_if_addrs().items():
-        addresses = [its.address for its in entries if its.family in _IP]
+        addresses = [entry.address for entry in entries if entry.family in _IP]
         is_up = name in states and states[name].isup
         links.append(LinkReading(name, is_up, has_address=any(map(is_reachable, addresses))))
     # Only NCCL uses the ports, and it needs GPUs.

@@ -86,8 +86,8 @@ def read(path: str, warn: Callable[[str], None] = say) -> dict[str, Machine]:
 def record_of(name: str, found: dict[str, Machine]) -> Machine:
     """Return the record of a machine among those that `read` has found, or an empty one. A list
     may have the name without its domain."""
-    records = (found.get(_speller(found)(its)) for its in (name, name.partition(".")[0]))
-    known = sorted(filter(None, records), key=lambda its: not its.evidence)
+    records = (found.get(_speller(found)(spelling)) for spelling in (name, name.partition(".")[0]))
+    known = sorted(filter(None, records), key=lambda record: not record.evidence)
     return replace(known[0] if known else Machine(name), name=name)
 
 
@@ -110,7 +110,9 @@ def update(path: str, changes: Iterable[ev.MachineChange]) -> None:
         records, other_lines = _parse(text)
         for change in changes:
             _apply(records, change)
-        in_order = sorted(records.values(), key=lambda its: (not its[0].evidence, its[0].name))
+        in_order = sorted(
+            records.values(), key=lambda record: (not record[0].evidence, record[0].name)
+        )
         lines = [HEADER, f"# format version {VERSION}", *other_lines.values()]
         lines += (_line(*record) for record in in_order)
         directory, name = os.path.split(path)

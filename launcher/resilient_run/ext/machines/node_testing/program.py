@@ -145,7 +145,9 @@ class _NodeRun:
         slots: dict[int | None, Mapping[str, str]] = {None: part.without_device}
         if uses_slots:
             size = {"LOCAL_WORLD_SIZE": str(len(part.slots))}
-            slots = {local_rank: {**its, **size} for local_rank, its in part.slots.items()}
+            slots = {
+                local_rank: {**variables, **size} for local_rank, variables in part.slots.items()
+            }
         context, processes, names = multiprocessing.get_context("fork"), [], {}
         try:
             for local_rank, environment in slots.items():
@@ -268,16 +270,19 @@ def _wait_for_stage(
     while len(found) < len(pipes) and not others:
         if news := _receive([pipe for pipe in pipes if pipe not in found]):
             found |= news
-        elif any(its.problem or its.obstacle for its in found.values()):
+        elif any(finding.problem or finding.obstacle for finding in found.values()):
             break  # only after a further poll, because the crash of a tester may explain the error
         elif finding := interruption():
             others.append(finding)
         elif (num_polls := num_polls + 1) * POLL_S >= limit_s:
             others.append(_Finding(f"{silence} within {limit_s:.2g} s"))
-    if any(its.problem for its in found.values()) and _has_crashed(pipes):
+    if any(finding.problem for finding in found.values()) and _has_crashed(pipes):
         others.append(_Finding(obstacle=CRASHED))
     findings = [*found.values(), *others]
-    return max(findings, key=lambda its: (bool(its.obstacle), bool(its.problem), its.time_s))
+    return max(
+        findings,
+        key=lambda finding: (bool(finding.obstacle), bool(finding.problem), finding.time_s),
+    )
 
 
 def _has_crashed(pipes: list[Connection]) -> bool:

@@ -106,7 +106,9 @@ class NodeTests:
     def note_nodes(self, present: Container[str]) -> None:
         """Tell the test which of its partners have left the job, so that it does not wait."""
         if (test := self._test) is not None:
-            gone = frozenset(its for its in test.part.partners if its and its not in present)
+            gone = frozenset(
+                partner for partner in test.part.partners if partner and partner not in present
+            )
             if gone != test.gone:
                 test.gone = gone
                 with suppress(OSError):

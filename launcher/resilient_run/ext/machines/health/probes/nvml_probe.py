@@ -1,4 +1,4 @@
-"""A program that reads the state of the GPUs through NVML, for `resilient_run.ext.machines.health.gpu`.
+"""A program that reads the state of the GPUs through NVML, for `Gpus`.
 
 A call into a driver that hangs cannot be interrupted. So only this process makes such calls. It
 runs this file alone, and imports nothing else of the package.
