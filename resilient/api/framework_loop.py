@@ -77,6 +77,9 @@ class FrameworkLoop:
         self.has_mesh = call.context.has_own_mesh
         self.is_rehearsal = call.is_dry_run
         self._call, self._steps, self._objects = call, call.steps, objects
+        self._memory = call.context.protected.memory
+        self._changes = call.context.protected.changes
+        self._replay = call.context.protected.replay
 
     @property
     def first_world_size(self) -> int:
@@ -154,7 +157,7 @@ class FrameworkLoop:
             say(f"continuing from the framework's own checkpoint of step {step}")
 
     def copy_to_memory(self) -> None:
-        self._call.context.protected.memory.checkpoint_if_ready()
+        self._memory.checkpoint_if_ready()
 
     def protect(self, objects: dict[str, Any]) -> None:
         for name in objects.keys() & self._objects.keys():
@@ -185,13 +188,13 @@ class FrameworkLoop:
         self._call.context.page.set_total_steps(num_steps)
 
     def note_changes(self, before: dict[str, Any], now: dict[str, Any]) -> None:
-        self._call.context.protected.changes.note(differences(before, now))
+        self._changes.note(differences(before, now))
 
     def keep_settings(self) -> None:
-        self._call.context.protected.changes.keep_settings()
+        self._changes.keep_settings()
 
     def rewind(self) -> None:
-        self._call.context.protected.replay.rewind_small_state()
+        self._replay.rewind_small_state()
 
     def commit(self) -> None:
         self._call.commit()

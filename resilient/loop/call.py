@@ -68,6 +68,10 @@ class TrainCall:
         self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
     ) -> None:
         self.context, self.generation_context, self.device = context, generation_context, device
+        self._memory = context.protected.memory
+        self._result = context.protected.result
+        self._live = context.protected.live
+        self._fields = context.protected.fields
         note_device(device)
         self.initial_globals: InitialGlobals | None = None
         self.handled_names: set[str] = set()
@@ -273,7 +277,7 @@ class TrainCall:
         self.local_gradients.modules = {
             name: value for name, value in objects.items() if isinstance(value, nn.Module)
         }
-        self.context.protected.memory.begin_training()
+        self._memory.begin_training()
         self.steps.begin(step, [*self.extensions, self.monitors, self.stopping, self.epochs])
 
     # ------------------------------------------------------------ in the loop
@@ -288,7 +292,7 @@ class TrainCall:
         if not self.steps.is_protected:
             raise ConfigError("job.skip() comes after job.protect()")
         self.steps.strategy.check_may_commit("job.skip()")
-        if self.context.protected.live.stepped:
+        if self._live.stepped:
             raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
         self.epochs.new_loaders.adopt()
         self.steps.end_step(always=True, has_tail=has_tail)
@@ -299,7 +303,7 @@ class TrainCall:
         self.steps.check()
         repeated = self.epochs.repeated_step  # a repeated line takes the place of the first one
         step = self.steps.step if repeated is None else repeated
-        self.steps.lines.add(step, values, self.context.protected.context.verdict)
+        self.steps.lines.add(step, values, self.context.protected.verdict)
         self.steps.lines.write(waits=self.steps.sections.is_running)  # it may not run again
 
     # ------------------------------------------------------------ the end
@@ -312,7 +316,7 @@ class TrainCall:
         steps, protected = self.steps, self.context.protected
         is_stopped = self.stopping.may_return_for_stop()
         steps.settle()
-        protected.result.is_returning = True
+        self._result.is_returning = True
         for extension in self.extensions:
             extension.begin_return(is_stopped=is_stopped)
         self.epochs.finish(is_stopped=is_stopped)
@@ -325,13 +329,13 @@ class TrainCall:
             torch.accelerator.synchronize(self.device)
         steps.lines.write(waits=True)
         if steps.has_committed or not self.epochs.has_returned:  # else the code ran twice
-            protected.result.end_function()
+            self._result.end_function()
         for extension in reversed(self.extensions):
             extension.finish()
         if is_stopped or self.context.client.deferred_exit is not None:
             self.stopping.stop_if_due()
         steps.check()
-        protected.context.first_public_step = 0  # the leader decides about this result
+        protected.publish_all_steps()  # the leader decides about this result
 
     def close(self, *, is_interrupted: bool = False) -> None:
         """Release everything that belongs to the generation, because the script may still have its
@@ -351,4 +355,4 @@ class TrainCall:
         self.loaders.close(is_interrupted=is_interrupted, looks_at_data=looks_at_data)
         self._mesh = self._data_mesh = None
         self.context.protected.release()
-        self.context.protected.fields.detach(resets=is_interrupted)
+        self._fields.detach(resets=is_interrupted)

@@ -100,14 +100,14 @@ class Commits:
         return is_good
 
     def _settle_if_known(self) -> None:
-        if (verdict := self._protected.context.verdict) is None or verdict.poll() is not None:
+        if (verdict := self._protected.verdict) is None or verdict.poll() is not None:
             self.settle()
 
     def _confirm(self, step: int) -> None:
         """Tell the agent that this rank has the step."""
         context, point = self._context, self._generation_context.resume_point
         context.page.commit(step)
-        awaited = point.report_step, self._protected.context.first_public_step
+        awaited = point.report_step, self._protected.first_public_step
         if not self.has_committed or step in awaited:
             generation, num_bytes = self._generation_context.generation, self._protected.num_bytes
             context.client.send(ev.WorkerStepped(wire.SELF, generation, step, num_bytes))
@@ -119,7 +119,7 @@ class Commits:
         the verdict is bad, wrong values may have caused the error, and the job's abort is near.
         """
         client, generation = self._context.client, self._generation_context.generation
-        verdict, deadline_s = self._protected.context.verdict, time.monotonic() + _VERDICT_WAIT_S
+        verdict, deadline_s = self._protected.verdict, time.monotonic() + _VERDICT_WAIT_S
         with suppress(RuntimeError):  # the device is lost
             while verdict is not None and not verdict.poll() and time.monotonic() < deadline_s:
                 if client.wait_abort(generation, _POLL_S):

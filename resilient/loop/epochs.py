@@ -144,6 +144,7 @@ class Epochs(Replicated, StepHooks):
         self.shown_step: int | None = None
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected, self._rank_state = context.protected, context.protected.rank_state
+        self._result = self._protected.result
         self._replay, self._changes = context.protected.replay, context.protected.changes
         self._fields = context.protected.fields
         self.is_in_epoch = False
@@ -373,7 +374,7 @@ class Epochs(Replicated, StepHooks):
         self._steps.begin_epoch()
         self.new_loaders.begin_epoch()
         self.passes.begin_epoch(self.num_ended)
-        self._protected.result.forget()
+        self._result.forget()
         self._replay.watch_writes()
         for extension in self._extensions:
             extension.begin_epoch(self.num_ended)

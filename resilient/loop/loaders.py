@@ -55,6 +55,9 @@ class Loaders:
         handled: set[str],
     ) -> None:
         self._context, self._generation_context = context, generation_context
+        self._rank_state = context.protected.rank_state
+        self._changes, self._live = context.protected.changes, context.protected.live
+        self._replay = context.protected.replay
         self._steps, self._epochs = steps, epochs
         self._of_set_up: list[BatchHooks] = []
         self._of_loop = WeakSet[BatchHooks]()  # the data of an old epoch must not stay in memory
@@ -93,7 +96,7 @@ class Loaders:
             ),
             saved_objects,
             claim_shards,
-            context.protected.changes.note if generation_context.resume_point.is_start else None,
+            self._changes.note if generation_context.resume_point.is_start else None,
             is_shared=generation_context.replica[1] < generation_context.world_size,
             rank=generation_context.rank,
             world_size=generation_context.world_size,
@@ -184,16 +187,15 @@ class Loaders:
         if self._has_requested_batch:
             return
         self._has_requested_batch = True
-        context = self._context
         is_first_call = self._generation_context.generation == 0 and not self._epochs.are_restored
-        if is_first_call and not context.protected.live.is_untouched():
+        if is_first_call and not self._live.is_untouched():
             raise ConfigError(
                 "parameters were changed between job.protect() and the first batch. After a "
                 "fault, this code would overwrite trained parameters. Initialise or load the "
                 "parameters before job.protect()"
             )
         if not self._epochs.loaders:  # else `Epochs` does this
-            context.protected.replay.rewind_rng()
+            self._replay.rewind_rng()
 
     def _wait_in_join(self) -> None:
         """Follow a backward pass of other ranks, or raise ConfigError if they would need a vote."""
@@ -228,7 +230,7 @@ class Loaders:
         self._epochs.passes.close()
         self._first_passes.close(is_interrupted=is_interrupted)
         libraries.end_call(is_interrupted=is_interrupted)
-        self._context.protected.rank_state.before_record.clear()
+        self._rank_state.before_record.clear()
         self._of_set_up, self._epochs.loaders, self.links.inputs = [], [], None
 
 

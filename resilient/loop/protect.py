@@ -76,7 +76,8 @@ def protect(call: TrainCall, objects: Objects, loop: Loop, *, has_unnamed: bool 
     for extension in extensions:
         extension.restored(objects, step)
     if call.generation_context.resume_point.kind is ResumeKind.INITIAL:
-        call.context.protected.replicas.compare_tensors(has_ddp=steps.gradients.has_ddp)
+        replicas = call.context.protected.replicas
+        replicas.compare_tensors(has_ddp=steps.gradients.has_ddp)
     if call.epochs.are_restored:
         call.epochs.begin_repetition(generators)
     if step > 0:
@@ -225,8 +226,8 @@ def _is_rest_of_mesh(call: TrainCall) -> bool:
     protected, point = call.context.protected, call.generation_context.resume_point
     if call.generation_context.world_size > 1:
         return False
-    parts = protected.sources.parts_of(point)
-    old = protected.live.placement, *(part.manifest.placement for part in parts)
+    parts = protected.parts_of(point)
+    old = protected.placement, *(part.manifest.placement for part in parts)
     return any(placement.has_mesh for placement in old)
 
 
@@ -273,7 +274,7 @@ def _restore_and_compare(call: TrainCall, objects: Objects, mesh: Mesh | None) -
 
 def _check_optimizers_resize(call: TrainCall) -> None:
     """Let the job keep its size if the state of an optimizer may follow from this size."""
-    context, registry = call.context, call.context.protected.live.registry
+    context, registry = call.context, call.context.protected.registry
     entries = registry.optimizers if registry and context.may_resize else ()
     if name := next((entry.name for entry in entries if entry.reads_world_size), ""):
         why = f"{name} computes with the number of ranks: let only its constructor read it"

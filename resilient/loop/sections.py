@@ -97,6 +97,7 @@ class Sections:
         self._extensions, self._after_section = extensions, after_section
         self.is_of_script = self.is_amending = False
         self._context, self._votes = context, votes
+        self._ranks = context.protected.context
 
     @property
     def is_running(self) -> bool:
@@ -108,7 +109,7 @@ class Sections:
     ) -> Section:
         """Begin a section; see `Section`."""
         if name != AFTER_BATCHES:  # else `Steps` has done this, before it has changed its phase
-            self._context.protected.context.settle()
+            self._ranks.settle()
         return Section(self._context, self._votes, name, timeout_s, may_write=may_write)
 
     @contextmanager
@@ -173,9 +174,10 @@ class Section(AbstractContextManager["Section"]):
         may_write: bool = True,
     ) -> None:
         self._context, self._votes = context, votes
+        self._section_commit = context.protected.sections
         self._outside = context.page.read()
         if may_write and self._outside.activity is not Activity.SECTION:
-            context.protected.sections.begin()
+            self._section_commit.begin()
         self._is_open = True
         context.page.enter_section(name, int(1e9 * timeout_s) if timeout_s is not None else 0)
         self._generators = context.random_state.read()
@@ -201,17 +203,17 @@ class Section(AbstractContextManager["Section"]):
         Returns:
             The result of `Votes.wait_for_all`.
         """
-        protected, self._context.client.is_interruptible = self._context.protected, False
+        self._context.client.is_interruptible = False
         is_outermost = self._outside.activity is not Activity.SECTION  # else that one decides
         with self:
             if not keeps_random:
                 self.rewind_random()
             if is_outermost:
                 with side_streams.reading():
-                    protected.sections.prepare()
+                    self._section_commit.prepare()
             is_complete = self._votes.wait_for_all(place)
             if is_outermost:
-                protected.sections.end(is_complete=is_complete, is_copied=is_copied)
+                self._section_commit.end(is_complete=is_complete, is_copied=is_copied)
         return is_complete
 
     def rewind_random(self) -> None:

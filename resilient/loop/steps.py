@@ -183,6 +183,10 @@ class Steps:
         self.connections = ConnectionWatch()
         self._context, self._generation_context = context, generation_context
         self._protected, self._extensions = context.protected, extensions
+        self._memory = self._protected.memory
+        self._ranks = self._protected.context
+        self._live = self._protected.live
+        self._replicas = self._protected.replicas
         self._num_further_batches = 0  # in the step in progress
         self._has_left_out = False  # the script has not trained on a batch of this epoch
         self._may_miss_meeting = False  # so other ranks may get their last batch in another step
@@ -243,7 +247,7 @@ class Steps:
     def keeps_step_until_optimizer(self) -> bool:
         """Whether this rank will still have its committed step at the next optimizer step."""
         is_usual = bool(self.optimizers) and self.strategy.ends_with_update
-        return is_usual and not self._protected.live.known_writes.early
+        return is_usual and not self._protected.writes_early
 
     @property
     def has_lost_connection(self) -> bool:
@@ -322,7 +326,7 @@ class Steps:
         evaluation, and is interrupted after the commit.
         """
         is_uncommitted = self.phase is StepPhase.STEPPING and self.is_made
-        if not is_uncommitted or self._protected.memory.is_reliable:
+        if not is_uncommitted or self._memory.is_reliable:
             self.check()
 
     def settle(self) -> None:
@@ -365,7 +369,7 @@ class Steps:
         self._context.page.set_step(step)
         side_streams.mark()
         self.strategy.begin()
-        self._protected.context.settle = self.commits.settle
+        self._ranks.settle = self.commits.settle
         client.call_at_abort(self._leave_step_early)
         client.pauses_after_commit = not (self.optimizers and self.strategy.ends_with_update)
         self._report_restored()
@@ -378,7 +382,7 @@ class Steps:
 
         def check(*_: Any) -> None:
             # After an optimizer step, the rank would have no state. It goes on to the commit.
-            if not torch.compiler.is_compiling() and not self._protected.live.stepped:
+            if not torch.compiler.is_compiling() and not self._live.stepped:
                 self.check()
 
         self._undo.enter_context(register_module_forward_pre_hook(check))
@@ -439,7 +443,7 @@ class Steps:
     def _announce_last_step(self) -> None:
         """Meet the other ranks. Only a message in each step could show that they are behind."""
         self._may_miss_meeting = self._has_left_out
-        has_copy = self._protected.memory.has_begun(self._context.step)
+        has_copy = self._memory.has_begun(self._context.step)
         for hooks in self.hooks:
             hooks.before_last_step()
         self._may_miss_meeting &= has_copy  # then this rank has met nobody, and others may wait
@@ -491,7 +495,7 @@ class Steps:
     def notice_local_step(self) -> None:
         """Compare the ranks in the first two steps in `no_sync()`. One may end with an average."""
         if self.gradients.are_local and self._num_local_steps < 2:
-            self._protected.replicas.must_compare = True
+            self._replicas.must_compare = True
 
     # ------------------------------------------------------------ the end of a step
 
@@ -540,7 +544,7 @@ class Steps:
         step, is_held = self._context.step + 1, self.phase is StepPhase.HELD
         is_initial = self._generation_context.resume_point.kind is ResumeKind.INITIAL
         is_first = step == 1 or (is_initial and not self.has_committed)
-        if (is_first or self._protected.replicas.must_compare) and not is_held:
+        if (is_first or self._replicas.must_compare) and not is_held:
             self.settle()
             self.compare_ranks()
         self.commits.commit_provisionally(step)
@@ -560,8 +564,8 @@ class Steps:
         self.check_state(waits=False)  # or replicas that differ by a NaN would become shards
         for hooks in self.hooks:
             hooks.before_comparison()
-        self._protected.replicas.compare_tensors(has_ddp=self.gradients.has_ddp)
-        self._protected.replicas.compare_ranks()
+        self._replicas.compare_tensors(has_ddp=self.gradients.has_ddp)
+        self._replicas.compare_ranks()
 
     def notice_early_commit(self) -> None:
         """Suspect a script that calls `job.commit` for each microbatch, as if it were a step."""
@@ -695,7 +699,7 @@ class Steps:
         """
         self.end_batches()
         self.end_late_step()
-        if self._is_late and self._protected.live.has_gradients():
+        if self._is_late and self._live.has_gradients():
             suspect(
                 "gradients",
                 "an epoch ends with gradients that no optimizer has used",

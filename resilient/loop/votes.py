@@ -184,7 +184,7 @@ class Votes:
         word = self._next_word(place, flag or 0)
         self.verdict = self._on_device.add_up(word, self.verdict, total)
         if is_gated:
-            self._context.protected.context.verdict = self.verdict
+            self._context.protected.verdict = self.verdict
         else:
             self.settle()
         nccl.coverage.extend(self.verdict)
@@ -195,7 +195,7 @@ class Votes:
         if self.verdict is not None:
             if not self.verdict.wait():
                 self.leave()
-            self.verdict = self._context.protected.context.verdict = None
+            self.verdict = self._context.protected.verdict = None
             del self._places[:-1]  # the vote of a commit may have followed
 
     @property

@@ -64,10 +64,10 @@ class Generation:
         client.release()  # there is an order, so every rank has left its generation or is dead
         client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
         client.page.enter(start.generation)
-        context.protected.context.node, context.protected.context.rack = start.node, start.rack
+        context.protected.set_location(start.node, start.rack)
         if start.has_next_node:
             connect = functools.partial(client.connect_to_next_node, start.generation)
-            context.protected.records.send_to(RecordSender(connect))
+            context.protected.send_records_to(RecordSender(connect))
         for extension in self._extensions:
             extension.enter(start)
 
@@ -186,7 +186,7 @@ class Generation:
     def _abort_collectives(self, error: BaseException, origin: Origin) -> None:
         """Free the device after an error, because it may wait for a rank that is dead."""
         call = self.call
-        if call is not None and self._context.protected.context.verdict is not None:
+        if call is not None and self._context.protected.verdict is not None:
             is_own = not is_in_collective(error, call, origin)
             if is_own and not isinstance(error, Interrupted):
                 call.steps.commits.wait_before_abort()
@@ -204,7 +204,7 @@ class Generation:
         leave_groups()
         if caller.initial_globals is not None:
             caller.initial_globals.thaw()
-        device, is_cut = self._context.device, self._context.protected.live.placement.is_cut
+        device, is_cut = self._context.device, self._context.protected.placement.is_cut
         free_memory(device, all_of_it=failed.harm is Harm.MEMORY, has_cycles=is_cut)
         self._client.leave()
 

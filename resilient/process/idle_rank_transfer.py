@@ -33,7 +33,7 @@ _RECORDS = "records of ranks"  # the only object in the last message
 def _pair(store: dist.Store, donor: int, rank: int, state: Protected) -> Link:
     """Return the link of a donor, which is rank 0, and its receiver."""
     prefixed = dist.PrefixStore(f"resilient/donor{donor}", store)
-    return Link(dist.ProcessGroupGloo(prefixed, rank, 2, _TIMEOUT), progress=state.context.progress)
+    return Link(dist.ProcessGroupGloo(prefixed, rank, 2, _TIMEOUT), progress=state.progress)
 
 
 def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: Protected) -> None:
@@ -44,10 +44,11 @@ def give(store: dist.Store, donor: int, resume_point: ResumePoint, state: Protec
         resume_point: the resume point of the generation.
     """
     pair = _pair(store, donor, 0, state)
-    parts = state.sources.parts_of(resume_point)
-    offered = Metadata({_RECORDS: state.records.offer(resume_point.step)})
+    parts = state.parts_of(resume_point)
+    log = state.records
+    offered = Metadata({_RECORDS: log.offer(resume_point.step)})
     records = Part(Manifest(resume_point.step), offered, {})
-    state.records.borrowed.clear()  # the agent lends them again
+    log.borrowed.clear()  # the agent lends them again
     for part in [*parts, records]:
         copy_parts({0: part}, _ROUTES, pair)
     pair.host.recv([torch.zeros(1, dtype=torch.uint8)], 1, 1).wait()
@@ -63,8 +64,8 @@ def take(store: dist.Store, donor: int, state: Protected, check: Callable[[], No
     check()
     pair = _pair(store, donor, 1, state)
     while list((part := copy_parts({}, _ROUTES, pair)[0]).metadata.objects) != [_RECORDS]:
-        state.sources.borrowed.append(part)
+        state.borrow_parts([part])
     records = part.metadata.objects[_RECORDS]
-    state.records.borrow((part.manifest.step, data) for data in records)
+    state.borrow_records((part.manifest.step, data) for data in records)
     pair.host.send([torch.ones(1, dtype=torch.uint8)], 0, 1).wait()
     check()

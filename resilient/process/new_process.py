@@ -94,12 +94,13 @@ def start_again(
             if inherited_fds:  # the host may have no room for a second copy
                 image_fd, image = inherited_fds[1], _inherited_image(inherited_fds, last_step)
             else:
-                parts = context.protected.sources.parts(trusts_orphans=with_all)
+                parts = context.protected.parts(trusts_orphans=with_all)
                 parts = [part for part in parts if part.manifest.step <= last_step]
-                holder = context.protected.context.holder
+                holder = context.protected.image_holder
                 image_fd, image = holder.write(ImageKind.CONTINUATION, parts, progress)
                 files.callback(os.close, image_fd)
-            records = context.protected.records.borrowed
+            log = context.protected.records
+            records = log.borrowed
             rest = _Continuation(wire.encode(order), context.step, generators, records, image)
             file = files.enter_context(open(memfd_create("resilient-continuation"), "wb"))
             file.write(encode(rest))
@@ -184,8 +185,8 @@ def continue_order(
     context.step, context.first_random_state = rest.step, rest.generators
     start = wire.decode_from_agent(rest.order)
     assert isinstance(start, wire.Start)
-    context.protected.records.borrow(rest.records)
-    context.protected.sources.borrowed = rest.image.open(fds[1])
+    context.protected.borrow_records(rest.records)
+    context.protected.borrow_parts(rest.image.open(fds[1]))
     for fd in fds[:2]:
         os.close(fd)
     return start, Page(fds[2]) if fds[2:] else None

@@ -33,14 +33,15 @@ class Reporter:
 
     def __init__(self, context: ProcessContext, generation: int) -> None:
         self._context, self._client, self._generation = context, context.client, generation
+        self._live = context.protected.live
         self._extensions = context.extensions.all(WorkerExtension)
 
     def report_return(self) -> None:
         """Report that the train function has returned."""
         context = self._context
-        context.protected.memory.finish()
+        context.protected.finish_copies()
         copies = context.protected.state_copies()
-        context.protected.records.end_sending()
+        context.protected.end_sending()
         persisted = self._persisted_step()
         context.page.act(Activity.FINISHED)
         self._client.send(
@@ -65,7 +66,7 @@ class Reporter:
         if failed.harm is Harm.MEMORY:
             failure.clear(error)  # the next line needs some memory
         copies = self._find_state_copies(call)
-        context.protected.records.end_sending()
+        context.protected.end_sending()
         for extension in self._extensions:
             extension.reached("stopping")
         is_open = call is not None and call.steps.body.is_open(context.step, site)
@@ -145,7 +146,7 @@ class Reporter:
         try:
             if call is not None:
                 call.steps.settle_after_abort()
-            self._context.protected.live.distrust(nccl.unconfirmed)
+            self._live.distrust(nccl.unconfirmed)
             nccl.unconfirmed.clear()
             return self._context.protected.state_copies()
         except RuntimeError as error:
@@ -163,12 +164,12 @@ class Reporter:
         read any more, and the process groups cannot be destroyed.
         """
         context = self._context
-        step = context.step - context.protected.live.is_provisional
+        step = context.step - self._live.is_provisional
         report = replace(self._failed(info, ()), step=step)
         if info.harm is Harm.HARDWARE:
             for extension in self._extensions:
                 extension.distrust_device()
-        context.protected.records.end_sending()
+        context.protected.end_sending()
         self._client.send(report)
         exits.show_traceback(error)
         exits.give_up_rank(f"the device is lost ({info.harm.value})")

@@ -163,8 +163,8 @@ class Worker:
         """Run one generation, and answer its order with exactly one report."""
         context = self.context
         self._take_rank(start.rank)
-        context.protected.sections.include(start.resume_point.version)
-        context.protected.records.borrow(self._client.take_lent_records())
+        context.protected.include_section(start.resume_point.version)
+        context.protected.borrow_records(self._client.take_lent_records())
         self._error = None  # its traceback may keep the objects of the last call
         self._admission.renew_if_needed(context, start, predecessor)
         leave_groups()  # they still exist if the last call has returned
@@ -208,11 +208,11 @@ class Worker:
         client = self._client
         client.enter(order.generation, (order.store_host, order.store_port), 2)
         client.page.act(Activity.RESTORING)
-        self.context.protected.records.borrow(client.take_lent_records())
+        self.context.protected.borrow_records(client.take_lent_records())
         check = functools.partial(self.context.check, order.generation)
         try:
             check()
-            if self.context.protected.sources.finds_damage():
+            if self.context.protected.finds_damage():
                 exits.give_up_rank("the state has changed since its commit")
             store = connect_to_store(client, order, check)
             idle_rank_transfer.give(store, order.donor, order.resume_point, self.context.protected)

@@ -28,8 +28,9 @@ def to_broadcast_again(tensors: list[Tensor], group: Any, protected: Protected) 
     """Return the tensors that DDP broadcasts after a fault. All ranks of the group call this."""
     if not tensors:
         return []
-    is_needless = protected.context.needs_first_weights is False  # a new process does not know
-    here = [True] * len(tensors) if is_needless else protected.live.keeps(tensors)
+    is_needless = protected.needs_first_weights is False  # a new process does not know
+    live = protected.live
+    here = [True] * len(tensors) if is_needless else live.keeps(tensors)
     anywhere = torch.tensor(here, dtype=torch.int32, device=tensors[0].device)
     dist.all_reduce(anywhere, dist.ReduceOp.MAX, group)
     # An aborted NCCL collective returns wrong values, which must not cost this rank its state.

@@ -4,13 +4,16 @@ There is one `Protected` object in each process. After a fault, the train functi
 and creates new modules and optimizers. `Protected` restores the state of the last committed step
 into them.
 
-The classes in committed_step/ do the work. This module has only the sequences in which several of
-them take part: entering a generation, committing a step, and leaving the generation.
+The classes in committed_step/ do the work. This module has the sequences in which several of them
+take part: entering a generation, committing a step, and leaving the generation. It also has the
+methods that the worker and most other callers need. A class that works closely with one of the
+parts, such as `memory` or `replay`, takes this part when it is created.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, nn
@@ -18,9 +21,10 @@ from torch import Tensor, nn
 from resilient.errors import ConfigError
 from resilient.extensions import LIBRARY, create
 from resilient.protocol.mesh.axes import Axes
-from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy, Version
 from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.page import Page
+from resilient.protocol.peer_page import RecordSender
 from resilient.protocol.startup import WorkerSettings
 from resilient.state.committed import KnownWrites
 from resilient.state.committed_step.changes import ScriptChanges
@@ -38,9 +42,11 @@ from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.copies.part_files import estimate_bytes
 from resilient.state.manifest import Mesh, Placement
 from resilient.state.objects.registry import ProtectedObjects
+from resilient.state.parts import Part
 from resilient.state.small_state.rank_state import (
     RankState,
 )
+from resilient.state.verdict import Verdict
 from resilient.torch_private.closures import before_update
 from resilient.torch_private.waits import never_compile
 
@@ -76,7 +82,7 @@ class Protected:
     ) -> None:
         note = note or (lambda line: None)
         memory = None if memory_checkpoints is None else memory_checkpoints.memory
-        holder = ImageHolder(memory, temporary_directory, note)
+        self.image_holder = holder = ImageHolder(memory, temporary_directory, note)
         self.context = context = RankContext(page, note, memory_checkpoints, holder)
         self.extensions = context.extensions
         store = None if memory is None else LooseImages(memory)
@@ -269,10 +275,6 @@ class Protected:
         self.context.verdict = None
         return True
 
-    def may_publish(self, step: int) -> bool:
-        """Return whether anything of this step may leave the process, as a record or as a copy."""
-        return self.context.may_publish(step)
-
     @property
     def num_bytes(self) -> int:
         """Roughly the size of the committed state. This walks through all tensors."""
@@ -315,6 +317,149 @@ class Protected:
         if self.context.memory_checkpoints is not None:
             self.context.memory_checkpoints.unmap()
             self.context.memory_checkpoints.memory.close_when_unused()
+
+    # ------------------------------------------------------------ between two generations
+
+    def include_section(self, version: Version) -> None:
+        """End the prepared section if the job continues with its version. Otherwise forget it."""
+        self.sections.include(version)
+
+    def finish_copies(self) -> None:
+        """Complete the copies in progress, because the train function has returned."""
+        self.memory.finish()
+
+    def finds_damage(self) -> bool:
+        """Return whether the own part has lost the bits of its commit since the last look."""
+        return self.sources.finds_damage()
+
+    def give_up(self) -> None:
+        """Forget the own part and the borrowed parts, so that their memory can be freed."""
+        self.sources.give_up()
+
+    def parts(self, *, trusts_orphans: bool = False) -> list[Part]:
+        """Return the parts that would end with this process; see `Sources.parts`."""
+        return self.sources.parts(trusts_orphans=trusts_orphans)
+
+    def parts_of(self, resume_point: ResumePoint) -> list[Part]:
+        """Return one part for each shard of the resume point that this process can read."""
+        return self.sources.parts_of(resume_point)
+
+    def borrow_parts(self, parts: Iterable[Part]) -> None:
+        """Keep these parts of another process until the next restore."""
+        self.sources.borrowed += parts
+
+    def borrow_records(self, records: Iterable[tuple[int, bytes]]) -> None:
+        """Keep these records of any ranks, each after its step, until a restore is complete."""
+        self.records.borrow(records)
+
+    def stored_records(self, step: int, local_rank: int | None = None) -> list[bytes]:
+        """Return the records of a step in the memory of the node, of one local rank or of all."""
+        return self.records.stored(step, local_rank)
+
+    def send_records_to(self, sender: RecordSender) -> None:
+        """Send the records of this rank to the next node, until `end_sending`."""
+        self.records.send_to(sender)
+
+    def end_sending(self) -> None:
+        self.records.end_sending()
+
+    # ------------------------------------------------------------ the place among the ranks
+
+    def set_location(self, node: int, rack: int) -> None:
+        """Note the position of this node in the ring of the next generation, and its rack."""
+        self.context.node, self.context.rack = node, rack
+
+    def peers(self) -> Any:
+        """Return the process group of all ranks, or None if this rank is alone."""
+        return self.context.peers()
+
+    def reduce(self, words: Sequence[int]) -> Sequence[int]:
+        """Return the maximum of each of these numbers over all ranks. Collective."""
+        return self.context.reduce(words)
+
+    def progress(self) -> None:
+        """Tell the agent that this rank still makes progress."""
+        self.context.progress()
+
+    @property
+    def placement(self) -> Placement:
+        """The placement of the main shard, which also has all facts about the whole state."""
+        return self.live.placement
+
+    @property
+    def needs_first_weights(self) -> bool | None:
+        """Whether a set-up has needed the weights that DDP broadcasts. None: it is not known."""
+        return self.context.needs_first_weights
+
+    def keep_copies(self, local_group: int) -> None:
+        """Copy the tensors at each commit, because groups of ranks train on their own in between.
+
+        Args:
+            local_group: a number that the ranks with the same optimizer state share.
+        """
+        self.context.local_group = local_group
+
+    # ------------------------------------------------------------ the step in progress
+
+    @property
+    def registry(self) -> ProtectedObjects | None:
+        """The objects of the current generation. It is None between two generations."""
+        return self.live.registry
+
+    @property
+    def num_commits(self) -> int:
+        """The number of commits in the current generation."""
+        return self.live.num_commits
+
+    @property
+    def verdict(self) -> Verdict | None:
+        """The newest verdict on which the values of this rank depend. None: all is confirmed."""
+        return self.context.verdict
+
+    @verdict.setter
+    def verdict(self, verdict: Verdict | None) -> None:
+        self.context.verdict = verdict
+
+    @property
+    def writes_early(self) -> bool:
+        """Whether the script is known to change its tensors before its optimizer steps."""
+        return bool(self.live.known_writes.early)
+
+    def expect_late_writes(self) -> None:
+        """Note that some code writes to the tensors between the optimizers and the commit."""
+        self.live.known_writes.learn(late=True)
+
+    # ------------------------------------------------------------ what may leave the process
+
+    def may_publish(self, step: int) -> bool:
+        """Return whether anything of this step may leave the process, as a record or as a copy."""
+        return self.context.may_publish(step)
+
+    @property
+    def first_public_step(self) -> int:
+        """The first step that `may_publish`."""
+        return self.context.first_public_step
+
+    def publish_all_steps(self) -> None:
+        self.context.first_public_step = 0
+
+    @property
+    def memory_checkpoints(self) -> MemoryCheckpoints | None:
+        return self.context.memory_checkpoints
+
+    @property
+    def stores_checkpoints(self) -> bool:
+        """Whether the job has a place for checkpoints that outlive it."""
+        return self.context.stores_checkpoints
+
+    @property
+    def has_own_comparison(self) -> bool:
+        """Whether an extension compares the replicas, and asks for each checkpoint."""
+        return self.context.has_own_comparison
+
+    def wait_for_writer(self, timeout_s: float = math.inf) -> None:
+        """Wait for the checkpoints that the writer process of this node is writing."""
+        self.context.wait_for_writer(timeout_s)
 
 
 for _hook in (Protected._before_step, LiveState.count_step):  # `optimizer.step` may be compiled

@@ -47,13 +47,14 @@ class Rounds:
 
     def __init__(self, options: DiLoCo, protected: Protected) -> None:
         self._options, self._protected = options, protected
+        self._live = self._protected.live
         self.num_batches = 0
         self._error: RuntimeError | None = None
         node, rank = int(os.environ.get("GROUP_RANK", "0")), dist.get_rank()
         ranks = [other for other, words in enumerate(gather_words([node], None)) if words == [node]]
         size = options.group_size or len(ranks)
         first = ranks.index(rank) // size * size
-        protected.context.local_group = ranks[first]
+        protected.keep_copies(ranks[first])
         self.group = dist.new_group(ranks[first : first + size], use_local_synchronization=True)
 
     def make_outer_optimizer(self, objects: Mapping[str, Any], params: list[Tensor]) -> Optimizer:
@@ -121,7 +122,7 @@ class Rounds:
     @torch.no_grad()
     def _exchange(self) -> None:
         params = self._outer.param_groups[0]["params"]
-        before = self._protected.live.committed_parameters()
+        before = self._live.committed_parameters()
         inner_gradients = [param.grad for param in params]
         self._outer.zero_grad()
         for bucket in _buckets(params):
@@ -136,7 +137,7 @@ class Rounds:
                     param.grad = part.view(param.shape).to(param.dtype)
             self._outer.step()  # it leaves out the parameters without a gradient
             self._outer.zero_grad()
-            self._protected.context.progress()
+            self._protected.progress()
         for param, gradient in zip(params, inner_gradients, strict=True):
             param.grad = gradient
 

@@ -186,8 +186,9 @@ def _flip_bit(protected: Protected) -> None:
 
     from resilient.state.snapshot import local_of
 
-    protected.context.wait_for_copies()
-    for tensor in map(local_of, protected.live.tensors().values()):
+    ranks, live = protected.context, protected.live
+    ranks.wait_for_copies()
+    for tensor in map(local_of, live.tensors().values()):
         if tensor.is_floating_point() and tensor.element_size() > 1 and tensor.any():
             index = torch.unravel_index(tensor.abs().argmax(), tensor.shape)
             tensor.data[tuple(map(int, index))].view(1).view(torch.uint8)[-2] ^= 0x40

@@ -38,7 +38,8 @@ class RecordedCall(CallExtension):
         # would go back, and the trial would test a recovery to another step in each run.
         call.steps.votes.wait_for_all()
         if trial.lists_paths and call.generation_context.rank == 0:
-            recorder.write_paths(call.context.protected.fields.fates())
+            fields = call.context.protected.fields
+            recorder.write_paths(fields.fates())
         if trial.stop_step is not None and call.steps.step >= trial.stop_step:
             call.stopping.stop_now()
         if recorder.last_step + 1 >= trial.num_steps:

@@ -94,7 +94,7 @@ class Anomalies(CallExtension):
 
     def _continue_roll_back(self) -> None:
         """Drop what a roll-back has given up, and raise Interrupted if one is still to be made."""
-        place, memory = self._generation_context, self._protected.context.memory_checkpoints
+        place, memory = self._generation_context, self._protected.memory_checkpoints
         if self._precautions.spike and memory is not None:
             memory.give_up_after(place.resume_point.step)
         reads = place.rank == 0 or self._context.settings.checkpoints is None
@@ -172,7 +172,7 @@ class Anomalies(CallExtension):
             self.before_commit()
         if (step := steps.step + steps.is_made) != self._scanned_step:
             steps.leave_with(self._poison.in_objects(step))
-            if waits and self._protected.live.placement.num_shards > 1:
+            if waits and self._protected.placement.num_shards > 1:
                 steps.votes.wait_for_all()  # no rank may save its shard if another one is poisoned
             self._scanned_step = step
 

@@ -220,7 +220,7 @@ class RollBacks:
         """
         from resilient.ext.storage.checkpoint_catalog import steps_in
 
-        memory = self._protected.context.memory_checkpoints
+        memory = self._protected.memory_checkpoints
         try:
             on_disk = steps_in(self._directory) if self._options else []
         except CheckpointError as error:

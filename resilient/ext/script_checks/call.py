@@ -38,7 +38,8 @@ class CheckedCall(CallExtension):
 
     def begin_training(self, objects: Objects) -> None:
         call = self._call
-        is_restored = call.context.protected.fields.is_restored_tensor
+        fields = call.context.protected.fields
+        is_restored = fields.is_restored_tensor
         self._checks = ScriptChecks(
             objects, call.generation_context, call.steps, is_restored, call.handled_names
         )

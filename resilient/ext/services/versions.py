@@ -215,7 +215,7 @@ class Versions(Protectable):
         """
         if not (parent := self._directory or context.node_directory):
             raise ConfigError("job.versions() needs directory= in a job without resilient-run")
-        self._refuse_copies(context.protected.live.registry)
+        self._refuse_copies(context.protected.registry)
         if self._first < 0:
             steps.check_state()
             with steps.sections.begin(name) as section:  # it amends the step
@@ -229,14 +229,14 @@ class Versions(Protectable):
 
         own_writer = writer(Path(parent, name), outlives_node=bool(self._directory))
         self._cache = _Published(own_writer, steps.check_state, step)
-        context.protected.live.known_writes.learn(late=True)
+        context.protected.expect_late_writes()
         self._cache.adopt({step: self._cached_names.get(step, "") for step in self._steps})
         self.publish()
 
     def take_if_due(self, context: ProcessContext, steps: Steps) -> None:
         """Copy the weights of the step that is made, if it gets a version."""
         if (context.step + 1) % self._every == 0:
-            self._refuse_copies(context.protected.live.registry)
+            self._refuse_copies(context.protected.registry)
             steps.settle()  # the gate of an optimizer would not withhold this copy
             context.protected.hold_step()
             self._take(context.step + 1)

@@ -109,7 +109,7 @@ class DiskTrigger(DurableCopies):
         if not is_due and survey.newest_step >= newest_due:
             return
         # A later start could not know that the code after job.commit() was interrupted.
-        steps, reduce = self._steps, self._protected.context.reduce
+        steps, reduce = self._steps, self._protected.reduce
         if steps.body.goes_on and not any(reduce([not steps.keeps_step_until_optimizer])):
             self._deferred_step = step
         else:
@@ -137,7 +137,7 @@ class DiskTrigger(DurableCopies):
         for _ in range(int(WRITE_TIMEOUT_S / _POLL_S) if waits else 0):
             if not survey.is_busy:
                 break
-            self._protected.context.progress()
+            self._protected.progress()
             time.sleep(_POLL_S)
             self._steps.check()
             survey = self._protected.extensions[DiskSaver].survey(step, lists=False)

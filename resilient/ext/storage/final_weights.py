@@ -33,6 +33,7 @@ class FinalWeights(CallExtension):
 
     def __init__(self, call: TrainCall) -> None:
         self._context, self._protected = call.context, call.context.protected
+        self._result = self._protected.result
         self._steps, self._epochs = call.steps, call.epochs
         self._has_peers = call.generation_context.has_peers
         self._loop_ended_at = -1  # the step after which the newest loop has ended
@@ -71,7 +72,7 @@ class FinalWeights(CallExtension):
         place = hash(
             tuple((id(frame.f_code), line) for frame, line in traceback.walk_stack(sys._getframe()))
         )
-        if self._loads.setdefault(place, step) == step and not self._protected.result.is_kept:
+        if self._loads.setdefault(place, step) == step and not self._result.is_kept:
             self._keep(is_sure=True)
 
     def _may_be_over(self) -> bool:
@@ -100,22 +101,22 @@ class FinalWeights(CallExtension):
         steps = self._steps
         steps.settle()
         is_open = steps.is_made or steps.is_after_batches or steps.sections.is_amending
-        self._protected.result.keep(is_committed=not is_open, is_sure=is_sure)
+        self._result.keep(is_committed=not is_open, is_sure=is_sure)
 
     def begin_return(self, *, is_stopped: bool) -> None:
         """Let the next commit take the result, because the train function has returned."""
-        if self._protected.result.is_overwritten():
+        if self._result.is_overwritten():
             # The restored state lacks these weights, so the code after the loop must run again.
             self._context.has_result = True
         elif self._loop_ended_at != self._steps.step:  # the script has put its weights back
-            self._protected.result.forget()
+            self._result.forget()
 
     def end_return(self, *, is_stopped: bool) -> None:
         """Return to the result if a section after the last step has committed other weights.
         Collective."""
         if self._section_ended_at != self._steps.step:
             return
-        has_result = (int(self._protected.result.is_kept),)
+        has_result = (int(self._result.is_kept),)
         if (1,) in (distinct_words(has_result, None) if self._has_peers else {has_result}):
             with self._steps.sections.begin("the result") as section:
                 section.end()

@@ -52,20 +52,20 @@ class StorageWorker(WorkerExtension):
             return
         self.context.protected.extensions[DiskSaver].start_id = start.seed
         if point.precautions.spike:  # no checkpoint may appear after the newer ones are set aside
-            self.context.protected.context.wait_for_writer()
+            self.context.protected.wait_for_writer()
         if (self._persisted_step() or 0) > point.step:  # the job has given that checkpoint up
             self.context.page.set_persisted(-1)
         if point.kind is ResumeKind.INITIAL and start.rank == 0:
             if not point.precautions.running_recomputation:
                 starts.check_beginning(checkpoints)
         elif point.kind is ResumeKind.MEMORY and checkpoints.is_regular:
-            copies = self.context.protected.context.memory_checkpoints
+            copies = self.context.protected.memory_checkpoints
             turn = None if copies is None else copies.memory.disk_turn
             timed = turn.step if turn is not None and turn.step <= point.step else 0
             due = max(checkpoints.newest_regular(point.step), timed)
             if due > (self._persisted_step() or 0) and predecessor is not None:
                 self._write_records(due, predecessor.all_kept(due))
-                stored = self.context.protected.records.stored(due, start.local_rank)
+                stored = self.context.protected.stored_records(due, start.local_rank)
                 self._write_records(due, stored, replaces=False)
 
     def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
@@ -99,7 +99,7 @@ class StorageWorker(WorkerExtension):
     def _report_checkpoint(self, order: ev.ScanCheckpoints) -> None:
         """Report the newest checkpoint. A rank on another node may have written it."""
         try:
-            self.context.protected.context.wait_for_writer(WRITER_WAIT_S)
+            self.context.protected.wait_for_writer(WRITER_WAIT_S)
             step = self._find_checkpoint(order.damaged_steps, order.last_step)
             answer = ev.Persisted(wire.SELF, step)
         except Exception as error:
@@ -113,7 +113,7 @@ class StorageWorker(WorkerExtension):
 
     def _leave_records(self, order: wire.LeaveRandom, page: Page | None) -> None:
         if page is None:
-            stored = self.context.protected.records.stored(order.step)
+            stored = self.context.protected.stored_records(order.step)
             self._write_records(order.step, stored, replaces=False)
         else:
             records = page.all_kept(order.step)

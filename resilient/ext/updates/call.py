@@ -39,7 +39,7 @@ class KeepForUpdate(CallExtension):
             steps.leave_with(extension.objection_to_copy())
         steps.begin(step, hooks=[])
         if is_kept:  # or the next process would get a further copy
-            context.protected.sources.give_up()
+            context.protected.give_up()
         context.page.act(Activity.PERSISTING)  # a change of the leader is no hang
         context.client.wait_abort(self._call.generation_context.generation, threading.TIMEOUT_MAX)
         steps.check()
@@ -66,7 +66,7 @@ class Probation(CallExtension):
         """Let no rank commit the last step of a probation before all states are known to be finite.
         Collective."""
         steps = self._steps
-        if self._context.step + 1 != self._context.protected.context.first_public_step:
+        if self._context.step + 1 != self._context.protected.first_public_step:
             return
         if steps.optimizers and steps.strategy.ends_with_update and not self._has_optimized:
             # A gradient scaler or the script would keep a NaN out of the state for ever.

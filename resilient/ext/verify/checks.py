@@ -27,6 +27,7 @@ class ReplicaChecks(CallExtension):
             call.monitors,
             call.context.protected,
         )
+        self._memory = self._protected.memory
         self._verifier = Verifier(every, call.generation_context.resume_point)
         call.monitors.schedule = self
 
@@ -50,9 +51,9 @@ class ReplicaChecks(CallExtension):
         is_first, verifier.last_due_step = verifier.last_due_step is None, step
         if step and step % verifier.every == 0:
             self._monitors.durable.write_if_due()
-            self._protected.memory.checkpoint_now()
+            self._memory.checkpoint_now()
         elif is_first:  # this reserves the memory
-            self._protected.memory.checkpoint()
+            self._memory.checkpoint()
 
     def _compare_tensors(self) -> None:
         """Raise Interrupted if the states of the ranks differ, although they are replicas."""
@@ -64,7 +65,7 @@ class ReplicaChecks(CallExtension):
 
     def finish(self) -> None:
         """Tell the user if the final state is not verified."""
-        has_replicas = self._protected.live.placement.is_whole
+        has_replicas = self._protected.placement.is_whole
         if has_replicas and self._generation_context.rank == 0:
             self._verifier.warn_if_unverified(self._context.step)
 
@@ -76,9 +77,10 @@ class RepeatedSteps(CallExtension):
         context, place = call.context, call.generation_context
         self._call, self._every, self._steps = call, every, call.steps
         self._context, self._generation_context, self._protected = context, place, context.protected
+        self._fields = self._protected.fields
         self._precautions = place.resume_point.precautions
         self._repetitions = context.extensions[VerifyWorker].repetitions
-        generators = self._protected.fields.generators
+        generators = self._fields.generators
         self._place = CheckSite(place, call.device, context.node_directory, generators)
         self._must_repeat = False  # the step in progress is computed again
         self._is_on = call.device.type == "cpu" or torch.are_deterministic_algorithms_enabled()
@@ -102,7 +104,7 @@ class RepeatedSteps(CallExtension):
         """
         place = self._generation_context
         advice = "call torch.use_deterministic_algorithms(True) before job.protect()"
-        if not self._protected.live.placement.is_whole:
+        if not self._protected.placement.is_whole:
             raise ConfigError(f"with shards, --verify-every needs deterministic kernels: {advice}")
         if place.rank == place.generation == 0:
             say(f"--verify-every only compares the replicas. To find wrong gradients, {advice}")
@@ -150,7 +152,7 @@ class RepeatedSteps(CallExtension):
         Args:
             optimizer: None: this rank has skipped its optimizer, but other ranks may wait for it.
         """
-        registry = self._protected.live.registry
+        registry = self._protected.registry
         if not self._must_repeat or registry is None:
             return
         self._must_repeat = False

@@ -58,13 +58,18 @@ class Monitors(StepHooks):
         self.needed_step: int | None = None
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected = context.protected
+        self._memory = self._protected.memory
+        self._live = self._protected.live
+        self._records = self._protected.records
+        self._replicas = self._protected.replicas
+        self._changes = self._protected.changes
         self._compared_step = max(1, generation_context.resume_point.step)
         self._seen_version = -1, 0  # the step and its sections at the last `_compare_small_state`
 
     def after_commit(self) -> None:
-        self._protected.memory.keep_budget()
+        self._memory.keep_budget()
         if self.schedule is None:
-            self._protected.memory.note_commit()
+            self._memory.note_commit()
         self.name_changes()
 
     def between_steps(self) -> None:
@@ -74,9 +79,9 @@ class Monitors(StepHooks):
             self.schedule.copy_if_due()
             return
         self.durable.write_if_due()
-        self._protected.memory.checkpoint()
+        self._memory.checkpoint()
         if self._context.step == self.needed_step:
-            self._protected.memory.checkpoint_now()
+            self._memory.checkpoint_now()
             self._copy_committed_step()
 
     def before_last_step(self) -> None:
@@ -91,11 +96,10 @@ class Monitors(StepHooks):
 
     def _copy_committed_step(self) -> None:
         """Copy the step to the memory of the node, or else to a durable place. Collective."""
-        protected = self._protected
         self._steps.settle()
         self._compare_digests()
-        protected.memory.checkpoint_if_ready()
-        if not (protected.memory.is_on or protected.live.keeps_copy):
+        self._memory.checkpoint_if_ready()
+        if not (self._memory.is_on or self._live.keeps_copy):
             self.durable.write_and_wait()
 
     def verify(self, *, may_copy: bool = True) -> None:
@@ -116,17 +120,17 @@ class Monitors(StepHooks):
         """Compare the ranks if it is time, or if a checkpoint would take them for replicas."""
         step = self._context.step
         # A rank comes here again if it alone looks at a batch, and the others would not answer.
-        if (version := (step, self._protected.records.num_sections)) == self._seen_version:
+        if (version := (step, self._records.num_sections)) == self._seen_version:
             return
         self._seen_version = version
-        is_saved = self.durable.may_write(step) or self._protected.memory.is_due(step)
+        is_saved = self.durable.may_write(step) or self._memory.is_due(step)
         if is_comparison_due(step):
             self._compare_ranks()
-        elif is_saved or step <= self._protected.replicas.suspect_step:
+        elif is_saved or step <= self._replicas.suspect_step:
             self._compare_digests()
 
     def _compare_digests(self) -> None:
-        if self._context.step > self._compared_step and self._protected.replicas.digests_differ():
+        if self._context.step > self._compared_step and self._replicas.digests_differ():
             self._compare_ranks()
 
     def _compare_ranks(self) -> None:
@@ -136,7 +140,7 @@ class Monitors(StepHooks):
 
     def name_changes(self) -> None:
         """Say once how the script differs from the checkpoint of an earlier start."""
-        changes, place = self._protected.changes.take(), self._generation_context
+        changes, place = self._changes.take(), self._generation_context
         if changes and place.rank == 0:
             step = place.resume_point.step
             say(f"changed since the checkpoint of step {step}: {'; '.join(changes)}")

@@ -105,6 +105,11 @@ class Evidence(CallExtension):
             call.device,
         )
         self._protected, self._point = context.protected, place.resume_point
+        self._rank_state = self._protected.rank_state
+        self._changes = self._protected.changes
+        self._live = self._protected.live
+        self._records = self._protected.records
+        self._section_commit = self._protected.sections
         self._order = self._point.precautions.recomputation
         self._running = self._point.precautions.running_recomputation  # until its conclusion
         self._is_on = (
@@ -122,7 +127,7 @@ class Evidence(CallExtension):
         self._has_ended_batches = False  # in the repeated steps
         self._skipped_saves = ExitStack()
         self._has_read_newer = False  # see `_keep_files`
-        self._protected.rank_state.flag = self._has_suspicion
+        self._rank_state.flag = self._has_suspicion
         if path := _path_of(context, CODE.digest):
             suspicions.listen("file", partial(files.append, path))
 
@@ -139,7 +144,7 @@ class Evidence(CallExtension):
         """Return whether this rank has one. The ranks exchange this with their small state."""
         if not self._is_on:
             return False
-        if self._protected.changes.are_found:
+        if self._changes.are_found:
             self._note_changes()
         self._stored = self._read_files()
         return bool(self._own().suspicions)
@@ -150,7 +155,7 @@ class Evidence(CallExtension):
         point, order, ranks = self._point, self._order, self._protected.context
         if not self._is_on or not point.step or self._running is not None:
             return False
-        if not self._protected.rank_state.was_flagged or not (known := self._of_all()).suspicions:
+        if not self._rank_state.was_flagged or not (known := self._of_all()).suspicions:
             self._is_open = order is None
             return False
         # The correction may be an argument of the script, which leaves its code as it is.
@@ -169,7 +174,7 @@ class Evidence(CallExtension):
         return self._finding is not None
 
     def _note_changes(self) -> None:
-        self._has_changes, committed = True, self._protected.live.committed
+        self._has_changes, committed = True, self._live.committed
         self.history.cut("the protected objects have changed")
         assert committed is not None
         committed.snapshot.metadata.objects[TrainingHistory.NAME] = self.history.state_dict()
@@ -203,7 +208,7 @@ class Evidence(CallExtension):
     def _of_all(self) -> _Knowledge:
         """Return what the ranks know together. Collective."""
         messages = [encode(self._own())]
-        if (group := self._protected.context.peers()) is not None:
+        if (group := self._protected.peers()) is not None:
             messages = gather_merged(messages[0], group, lambda some: encode(_joined(some)))
         self._earlier = list((known := _joined(messages)).suspicions)
         return known
@@ -213,7 +218,7 @@ class Evidence(CallExtension):
         from resilient.ext.storage.checkpoint_catalog import steps_in
 
         point, place, options = self._point, self._place, self._context.settings.checkpoints
-        values, group = checksums.read(self._protected.live), self._protected.context.peers()
+        values, group = checksums.read(self._protected.live), self._protected.peers()
         names = checksums.names_of_all(values, group)
         sums = checksums.of_all(values, names, place.rank, group)
         on_disk = steps_in(options.directory) if options and not place.rank else []
@@ -221,7 +226,7 @@ class Evidence(CallExtension):
             RecomputationStage.REQUESTED,
             point.step,
             known.suspicions[:MAX_IN_PLAN],
-            num_sections=self._protected.records.num_sections,
+            num_sections=self._records.num_sections,
             checksums=tuple(pair for pair in sums if pair[0] not in self.history.clocks),
             mesh=place.sizes,
             first_step=known.first_step,
@@ -243,7 +248,7 @@ class Evidence(CallExtension):
                 self._note_late(suspicion)
         if running is None:
             return
-        self._protected.sections.after_end.append(self._read_values)
+        self._section_commit.after_end.append(self._read_values)
         if running.mesh != self._place.sizes:
             self._end(replace(running, problem="the number of ranks or the mesh has changed"))
         elif self._point.step < running.first_step:
@@ -291,7 +296,7 @@ class Evidence(CallExtension):
         if self._problem:
             self._warn()
         if self._running is not None:
-            self._has_changes |= self._protected.changes.are_found
+            self._has_changes |= self._changes.are_found
             self._read_values()
 
     def _warn(self) -> None:
@@ -314,7 +319,7 @@ class Evidence(CallExtension):
             self._values = checksums.read(live)
 
     def between_steps(self) -> None:
-        running, num_sections = self._running, self._protected.records.num_sections
+        running, num_sections = self._running, self._records.num_sections
         if running and (self._context.step, num_sections) >= (running.step, running.num_sections):
             self._compare(running)
 
@@ -337,7 +342,7 @@ class Evidence(CallExtension):
         """Compare, if the train function has returned within the repeated steps. Collective."""
         if (running := self._running) is not None:
             may_be_old_stop = self.ignores_stop()
-            (has_stopped,) = self._protected.context.reduce([is_stopped])
+            (has_stopped,) = self._protected.reduce([is_stopped])
             if self._values is not None or not has_stopped:
                 self._compare(running)
             else:
@@ -353,7 +358,7 @@ class Evidence(CallExtension):
         self._skipped_saves.close()
         differing: Checksums = ((_LAST_STEP, self._context.step),)
         if self._values is not None:
-            group, rank = self._protected.context.peers(), self._place.rank
+            group, rank = self._protected.peers(), self._place.rank
             sums = checksums.of_all(self._values, expected, rank, group)
             differing = tuple(
                 (name, checksum) for name, checksum in sums if checksum != expected[name]
@@ -391,14 +396,14 @@ class Evidence(CallExtension):
             [] if self._has_ended_batches else [suspicion.name for suspicion in known.suspicions]
         )
         late = names and read_after_batches(names, sys._getframe())
-        if any(self._protected.context.reduce([bool(late)])):
+        if any(self._protected.reduce([bool(late)])):
             reason = f"The steps collect {', '.join(late) or 'it'} for the code after the batches"
             self._refuse(running, known, reason)
 
     def _why_inexact(self, running: Recomputation, known: _Knowledge) -> str:
         """Return why the repeated steps may differ although no value is lost, or "".
         Collective."""
-        if any(self._protected.context.reduce([self._has_read_newer])):
+        if any(self._protected.reduce([self._has_read_newer])):
             return "the repeated steps read a file that they also write"
         if not self._point.step:
             return "the training has given another result when it began again at step 0"
@@ -441,8 +446,8 @@ class Evidence(CallExtension):
         """Remove the hooks that would outlive the call."""
         suspicions.listen("recovery", None)
         self._skipped_saves.close()
-        self._protected.rank_state.flag = bool
-        self._protected.sections.after_end.clear()
+        self._rank_state.flag = bool
+        self._section_commit.after_end.clear()
         self._protected.after_checkpoint.clear()
 
 
