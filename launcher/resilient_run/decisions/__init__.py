@@ -5,10 +5,8 @@ They use no clock, no socket and no torch. resilient/protocol has their events a
     state.py, draft.py   what the coordinator knows, and the decision that it is making
     records.py           what it knows and has decided about each node
     members/             who can be in the next generation, and at which place
+    policy.py, news.py   how the extensions take part
     faults/              what a fault means: its root cause, and who is to blame
     job/                 what the leader does about it
-    hardware/            how it finds a broken machine, and goes on without it
-    outages/             what it does while something outside the job fails
-    updates.py           how a running job gets new code
     cluster/             how the nodes agree: leases, the leader, and the order of the changes
 """

@@ -1,4 +1,4 @@
-"""The ranks of a script with a suspicion, after resilient/ext/script_checks/evidence/recomputation.py.
+"""The ranks of a script with a suspicion, after ext/script_checks/evidence/recomputation.py.
 
 A simulated state has no bits. So the settings say whether repeated steps are equal.
 """

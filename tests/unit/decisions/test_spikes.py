@@ -65,7 +65,11 @@ def test_requests_of_one_generation_make_one_roll_back_up_to_the_limit(older, st
     assert start_of(job) == (*start, BOTH)
     job.enter()
     job.stepped("w0", start[1] + 1)
-    assert (job.core[NanHistory].roll_back, job.core[NanHistory].num_skips, job.core.records.marked) == (None, 1, {})
+    assert (
+        job.core[NanHistory].roll_back,
+        job.core[NanHistory].num_skips,
+        job.core.records.marked,
+    ) == (None, 1, {})
     assert job.core[NanHistory].skipped == BOTH
     assert ask(job).core.outcome is Outcome.TRAIN_FUNCTION_FAILED
     assert job.core.wait.text == "step 50 to be on disk"

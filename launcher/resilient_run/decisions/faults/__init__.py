@@ -1,1 +1,1 @@
-"""Finds the root cause of a fault, and its rank or node. Begin to read at policy.py."""
+"""Finds the root cause of a fault, and its rank or node. Begin to read at verdict.py."""

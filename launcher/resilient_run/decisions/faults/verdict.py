@@ -305,7 +305,7 @@ def _crash_key(fault: Fault) -> Symptom:
     return fault.step, str(fault.status), fault.place
 
 
-def _have_deaths_moved(state: JobState, suspects: Sequence[Slot]) -> bool:
+def _have_deaths_moved(state: JobState, slots: Sequence[Slot]) -> bool:
     """Return whether the same step fails in these slots, after another slot was excluded for it.
 
     The work has not succeeded elsewhere, so further exclusions would only hit healthy slots. But if
@@ -314,8 +314,8 @@ def _have_deaths_moved(state: JobState, suspects: Sequence[Slot]) -> bool:
     assert state.plan is not None
     limit = state.config.max_deaths_per_slot
     before = [slot for slot in state.excluded if state.deaths.get(slot, 0) >= limit]
-    nodes = {slot.node for slot in (*before, *suspects)}
-    return bool(before and suspects) and (len(nodes) > 1 or state.plan.num_nodes == 1)
+    nodes = {slot.node for slot in (*before, *slots)}
+    return bool(before and slots) and (len(nodes) > 1 or state.plan.num_nodes == 1)
 
 
 def why_no_start(state: JobState) -> str:

@@ -183,7 +183,7 @@ def layout_of(plan: Plan) -> MeshLayout | None:
 def in_memory_of(state: JobState, node: str) -> tuple[StateCopy, ...]:
     """Return the memory checkpoints of a node from which a job with a mesh can continue."""
     known = state.in_memory.get(node, ())
-    return tuple(its for its in known if its.sharding_id and state.is_continued(its))
+    return tuple(copy for copy in known if copy.sharding_id and state.is_continued(copy))
 
 
 def held_by_all(state: JobState, chosen: Membership) -> list[Group]:
@@ -196,7 +196,7 @@ def held_by_all(state: JobState, chosen: Membership) -> list[Group]:
     if any(state.in_memory.values()):
         nodes = [slot.node for slot, _ in _ready(state, chosen)]
         for node in dict.fromkeys([*nodes, *(worker.node for worker, _ in outside.read)]):
-            shards = tuple(its for its in in_memory_of(state, node) if its.num_shards > 1)
+            shards = tuple(copy for copy in in_memory_of(state, node) if copy.num_shards > 1)
             groups += [alone(0, shards)] if shards else []
     return groups
 

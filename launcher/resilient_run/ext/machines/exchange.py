@@ -1,7 +1,7 @@
 """Chooses the ranks that exchange their places, to see whether a fault stays with its machine.
 
 An exchange is the comparison with other hardware for a job that has no standby node. It changes
-neither the number of ranks nor their work. hardware/trials.py orders it.
+neither the number of ranks nor their work. trials.py orders it.
 
 The slots of one node count as different hardware only if each has a device of its own.
 """
@@ -31,7 +31,7 @@ def with_healthy_ranks(state: JobState, ranks: frozenset[int]) -> tuple[Move, ..
     assert plan is not None
     members = plan.members
     if plan.num_nodes == 1:
-        healthy = [its.slot for its in reversed(members) if its.rank not in ranks]
+        healthy = [member.slot for member in reversed(members) if member.rank not in ranks]
         return _within_nodes(state, ranks, healthy)
     nodes = {members[rank].slot.node for rank in ranks}
     # The node of rank 0 comes last, because it often has files that the others lack.
@@ -41,7 +41,7 @@ def with_healthy_ranks(state: JobState, ranks: frozenset[int]) -> tuple[Move, ..
     groups = {rank // tp for rank in ranks}
     moves: list[Move] = []
     for node, other in zip(sorted(nodes), others, strict=False):
-        own = sorted(plan.members_on(node), key=lambda its: its.rank // tp not in groups)
+        own = sorted(plan.members_on(node), key=lambda member: member.rank // tp not in groups)
         pairs = zip(own, plan.members_on(other), strict=False)
         moves += [Move(one.rank, one.slot, partner.slot) for one, partner in pairs]
     return tuple(moves) if ranks <= {move.rank for move in moves} else ()
@@ -87,10 +87,10 @@ def has_stayed(exchange: Trial, slots: frozenset[Slot]) -> bool:
 
 def in_words(exchange: Trial) -> str:
     """Return a text like "ranks 2-3 from node a to node b"."""
-    ranks = describe(from_ranks(its.rank for its in exchange.moves))
+    ranks = describe(from_ranks(move.rank for move in exchange.moves))
     if exchange.is_within_nodes:
-        old = ", ".join(str(its.source.local_rank) for its in exchange.moves)
-        new = ", ".join(str(its.target.local_rank) for its in exchange.moves)
+        old = ", ".join(str(move.source.local_rank) for move in exchange.moves)
+        new = ", ".join(str(move.target.local_rank) for move in exchange.moves)
         return f"{ranks} from GPU {old} to GPU {new}"
-    old = describe_nodes({its.source.node for its in exchange.moves})
-    return f"{ranks} from {old} to {describe_nodes({its.target.node for its in exchange.moves})}"
+    old = describe_nodes({move.source.node for move in exchange.moves})
+    return f"{ranks} from {old} to {describe_nodes({move.target.node for move in exchange.moves})}"

@@ -80,15 +80,15 @@ def judge(
     linked = {node for pair, problem in problems.items() if not problem for node in pair}
     failures = _failures(problems, linked, excluded)
     bad = {
-        node: f"it has failed the node test with {' and '.join(its)}: {next(iter(its.values()))}"
-        for node, its in failures.items()
-        if linked & its.keys() and len(its) > 1
+        node: f"it has failed the node test with {' and '.join(why)}: {next(iter(why.values()))}"
+        for node, why in failures.items()
+        if linked & why.keys() and len(why) > 1
     }
     doubtful = frozenset(node for node in bad if _may_be_outage(results, node))
-    wrong = {node: its.problem for node, its in sorted(results.items()) if its.problem}
+    wrong = {node: result.problem for node, result in sorted(results.items()) if result.problem}
     if 2 * len(wrong) <= len(results):  # otherwise the test is at fault, and not the devices
-        bad |= {node: f"it has failed the node test: {its}" for node, its in wrong.items()}
-    good = frozenset(its for its in linked - bad.keys() if not results[its].has_untested_devices)
+        bad |= {node: f"it has failed the node test: {problem}" for node, problem in wrong.items()}
+    good = frozenset(node for node in linked - bad.keys() if not results[node].has_untested_devices)
     failed = [node for node in failures if node not in excluded]
     if failed and len(failed) >= len(linked):
         return NodeFindings(good, {}, next(iter(failures[failed[0]].values())))
@@ -102,8 +102,8 @@ def _split(results: Mapping[str, NodeResult], linked: Container[str]) -> str:
     racks. It then cuts the ring at least twice, between nodes that pass with other partners."""
     cuts = {
         tuple(sorted((node, link.partner))): link.problem
-        for node, its in sorted(results.items())
-        for link in its.links
+        for node, result in sorted(results.items())
+        for link in result.links
         if link.problem and node in linked and link.partner in linked
     }
     if len(cuts) < 2:
@@ -127,22 +127,28 @@ def _failures(
 
 def _may_be_outage(results: Mapping[str, NodeResult], node: str) -> bool:
     """Return whether nothing shows that the network has worked while this node failed."""
-    partners = (results[its.partner] for its in results[node].links if its.partner in results)
-    return not results[node].problem and all(its.links and its.links[0].problem for its in partners)
+    partners = (results[link.partner] for link in results[node].links if link.partner in results)
+    return not results[node].problem and all(
+        result.links and result.links[0].problem for result in partners
+    )
 
 
 def _problems(results: Mapping[str, NodeResult], limit: Limit) -> dict[tuple[str, str], str]:
     """Return the problem of each pair, or "" if it has passed."""
-    links = {(node, link.partner): link for node, its in results.items() for link in its.links}
+    links = {
+        (node, link.partner): link for node, result in results.items() for link in result.links
+    }
     pairs = {(a, b): (links[a, b], links[b, a]) for a, b in links if a < b and (b, a) in links}
     problems = {pair: one.problem or other.problem for pair, (one, other) in pairs.items()}
     # The node that begins first also waits for the other one.
     times_s = {
-        pair: min(its.time_s for its in both) for pair, both in pairs.items() if not problems[pair]
+        pair: min(link.time_s for link in both)
+        for pair, both in pairs.items()
+        if not problems[pair]
     }
     for on_devices in (False, True):
         alike_s = {
-            pair: its for pair, its in times_s.items() if links[pair].on_devices == on_devices
+            pair: time_s for pair, time_s in times_s.items() if links[pair].on_devices == on_devices
         }
         problems |= _too_slow(alike_s, limit)
     return problems

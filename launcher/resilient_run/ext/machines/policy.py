@@ -86,7 +86,7 @@ def _renews_last_copy(draft: DecisionDraft) -> bool:
 
 
 def _readmit(nodes: Collection[str], reason: str) -> Act | None:
-    """Return the act that lets these suspects or excluded nodes have ranks again, if there are any."""
+    """Return the act that lets these nodes have ranks again; None if there are none."""
 
     def readmit(draft: DecisionDraft) -> None:
         standing.readmit(draft, nodes, reason, is_needed=True)

@@ -1,6 +1,6 @@
 """Finds the node whose link slows the job down, and lets a standby node take over from it.
 
-faults/slowdowns.py decides when the search pays off. The generation then ends with a pause, and all
+slowdowns.py decides when the search pays off. The generation then ends with a pause, and all
 nodes run the node test (inspection.py). Its usual limit finds only links that are as good as dead.
 This search has a far lower one, which a busy machine can also exceed by chance. **So a node counts
 as slow only if it is slow with both of its neighbours, in several tests in a row.** A link that

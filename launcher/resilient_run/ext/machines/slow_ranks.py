@@ -311,7 +311,7 @@ def _report_slow_nodes(
         is_new = any(known.slow.get(rank) != plan.generation for rank in ranks)
         remedy = _choose_remedy(known, ranks, plan, now_s, has_standby=has_standby)
         if (is_new and len(reports) < MAX_REPORTED_NODES) or remedy is Remedy.OTHER_NODE:
-            others = [its for its in stages[_stage_of(ranks[0], plan)] if its.rank not in slow]
+            others = [work for work in stages[_stage_of(ranks[0], plan)] if work.rank not in slow]
             known, report = _relieve(known, ranks, others, remedy, job, now_s)
             reports.append(report)
             if report.exclude or remedy:
@@ -336,8 +336,8 @@ def _stages(work: Mapping[int, RankWork], plan: Plan) -> dict[int, list[RankWork
     """Return the summaries of each pipeline stage of which most ranks have one. A job without a
     pipeline has one stage."""
     stages: dict[int, list[RankWork]] = {}
-    for rank, its in work.items():
-        stages.setdefault(_stage_of(rank, plan), []).append(its)
+    for rank, summary in work.items():
+        stages.setdefault(_stage_of(rank, plan), []).append(summary)
     size = plan.world_size // (plan.mesh[0] if plan.mesh else 1)
     return {number: stage for number, stage in stages.items() if 2 * len(stage) > size}
 
@@ -396,7 +396,7 @@ def _uneven_stage(stages: Mapping[int, Sequence[RankWork]], plan: Plan) -> Slown
     work, others = usual.pop(number), _usual(list(usual.values()))
     if not _is_slow(work, others):
         return None
-    ranks = sorted(its.rank for its in stages[number])
+    ranks = sorted(work.rank for work in stages[number])
     text = (
         f"stage {number} of the pipeline is uneven: {1000 * _work_s(work):.0f} ms of work in a "
         f"step, the other stages need {1000 * _work_s(others):.0f} ms. Give it fewer layers"
@@ -446,7 +446,7 @@ def _may_have_replicas(plan: Plan) -> bool:
 
 
 def _has_standby(job: JobState) -> bool:
-    return any(its.ready and not its.num_excluded for its in standby_nodes(job))
+    return any(standby.ready and not standby.num_excluded for standby in standby_nodes(job))
 
 
 def _relieve(
@@ -524,7 +524,7 @@ def _describe(
     if work.data_s or usual.data_s:
         is_data = work.data_s - usual.data_s > (_work_s(work) - _work_s(usual)) / 2
         notes = ["mostly data loading" if is_data else "mostly computing", *notes]
-    who = f"{describe(from_ranks([its.rank for its in slow]))} on {slot.node}"
+    who = f"{describe(from_ranks([one.rank for one in slow]))} on {slot.node}"
     if len(slow) == 1 and slot.local_rank != work.rank:
         who += f" (local rank {slot.local_rank})"  # this names the GPU
     stage = f" of stage {_stage_of(work.rank, plan)}" if plan.mesh and plan.mesh[0] > 1 else ""

@@ -19,7 +19,7 @@ because a busy machine has short moments of both.
 With `--slow-ranks replace`, the job tests its links if the slowdown is in the waits of all ranks.
 The test stops the training, and the slowdown may end by itself. So the job tests only when it has
 lost as much time as the test takes. This is the rule for renting skis, as FALCON applies it (Wu et
-al., arXiv:2410.12588). hardware/slow_links.py carries the test out.
+al., arXiv:2410.12588). slow_links.py carries the test out.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Finds out whether an outage is only one of an old process, or of one machine.
 
-For other faults, it is a proof if a standby node passes the step (hardware/trials.py). But an
+For other faults, it is a proof if a standby node passes the step (ext/machines). But an
 outage may simply have ended during the move. So **a node is excluded only if it fails while another
 node does its former work without an error.** If a few back-offs have not helped, the job tries
 these:

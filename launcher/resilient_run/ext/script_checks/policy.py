@@ -1,7 +1,7 @@
 """The return to an older checkpoint, with which the ranks find out whether a lost value matters.
 
-resilient/ext/script_checks/evidence/recomputation.py has the part of the ranks, which also draw the conclusion. The
-leader only does what they cannot do:
+resilient/ext/script_checks/evidence/recomputation.py has the part of the ranks, which also draw the
+conclusion. The leader only does what they cannot do:
 
 1. It has the restored step written to disk, as at the end of a job. So this step outlasts a stop, a
    refusal and the loss of all nodes.

@@ -126,7 +126,7 @@ class TrainingsPolicy(Policy):
             if finish.outcome is Outcome.DONE and (why := _why_unfinished(state)):
                 finish = replace(finish, outcome=Outcome.UNRECOVERABLE, reason=why)
             return finish if state.drain else replace(finish, next_training=following)
-        # The scripts belong to the next job by now, so the loss of their nodes does not end this one.
+        # The scripts belong to the next job by now, so the loss of their nodes is its business.
         finish = replace(finish, outcome=ending.outcome, reason=ending.reason)
         if ending.outcome is not Outcome.DONE:
             return finish

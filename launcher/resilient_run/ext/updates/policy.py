@@ -1,4 +1,4 @@
-"""The update, which gives a running job new code. ext/updates/requests.py has the part before the request.
+"""The update, which gives a running job new code. requests.py has the part before the request.
 
 Theory of operation
 -------------------
