@@ -1,4 +1,4 @@
-"""Turns what an earlier release has stored into the form of today. No other module knows old forms.
+"""Turns what an earlier release has stored into the form of today.
 
 `FORMAT_VERSION` covers everything in a checkpoint directory: the files of a checkpoint with the
 state of each object of this package, the results of trainings, and the requests for a roll-back.
@@ -8,30 +8,24 @@ release, so they have none.
 Most functions take the bytes of a file and its version, and return the bytes that this release
 would have written. They use plain lists and dicts, and spell out each name, because the classes and
 constants of today will change again. Some facts of format 5 make sense only together with the
-objects of the script. The last section has these, and a restore calls it.
+objects of the script. resilient/state/moving/format_5.py has these, and a restore calls it.
 
 Nothing here touches a file or imports torch. CONTRIBUTING.md says how to change a stored form.
 """
 
 from __future__ import annotations
 
-import hashlib
 import re
 import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 from msgspec.msgpack import decode, encode
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from resilient.errors import UnsupportedFormat
-
-if TYPE_CHECKING:
-    from resilient.state.manifest import Mesh, StateDivision
-    from resilient.state.objects.registry import ProtectedObjects
-    from resilient.state.parts import Part
 
 FORMAT_VERSION = 7
 OLDEST_VERSION = 5
@@ -172,7 +166,7 @@ def journal_line(line: bytes) -> bytes:
     return msgspec.json.encode(value)
 
 
-def _items(node: Any) -> dict[Any, Any]:
+def items_in(node: Any) -> dict[Any, Any]:
     """Return the nodes in the node of a dict by key, and nothing for any other node."""
     if type(node) is list and node[0] == _DICT:
         pairs = zip(node[1::2], node[2::2], strict=True)
@@ -186,7 +180,7 @@ def _node_of(items: Mapping[str, Any]) -> list[Any]:
 
 def _with_items(node: Any, **items: Any) -> Any:
     """Return the node of a dict with further plain values, or with other ones."""
-    merged = _items(node) | items
+    merged = items_in(node) | items
     return merged if type(node) is dict else _node_of(merged)
 
 
@@ -195,7 +189,7 @@ def has_built_loader(node: Any) -> bool:
 
     Format 5 has only such loaders, also where a framework would now keep its own.
     """
-    return {"num_taken", "global_batch_size", "accumulate"} <= _items(node).keys()
+    return {"num_taken", "global_batch_size", "accumulate"} <= items_in(node).keys()
 
 
 # ---------------------------------------------------------------- from format 6 to 7
@@ -217,7 +211,9 @@ def _complete_record(own: list[Any], other: list[Any]) -> None:
     It takes each value that the other rank has changed since then, if both had the same before.
     """
     keys = ".python", ".numpy", ".torch", ".device"
-    values, theirs = (dict(zip(keys, its[0], strict=True), **its[1]) for its in (own, other))
+    values, theirs = (
+        dict(zip(keys, record[0], strict=True), **record[1]) for record in (own, other)
+    )
     on_device = {key for keys in own[14:] for key in keys}
     were_equal = {
         key for key, checksums in other[5].items() if zlib.crc32(values.get(key, b"")) in checksums
@@ -252,7 +248,7 @@ def _metadata_to_6(value: dict[str, Any]) -> None:
 
 def _loader_to_6(node: Any) -> Any:
     new: dict[str, Any] = {"first_substitute": None, "first_num_later": 0, "substitute": None}
-    if sampler := _items(node).get("sampler"):
+    if sampler := items_in(node).get("sampler"):
         # All ranks drew their order with the generators of rank 0. Today they do so only after a
         # change of the size, which the last flag stands for.
         attributes, start = decode(sampler)
@@ -292,7 +288,7 @@ def _values_to_6(values: Mapping[str, bytes], holder: str) -> dict[str, bytes]:
     for key, data in values.items() if holder == "means" else ():
         if data and re.fullmatch(r"model\.(?!training$|requires_grad$|metric_state$)\w+", key):
             node, tensors = decode(data)
-            if "" in (by_submodule := dict(_items(node))):
+            if "" in (by_submodule := dict(items_in(node))):
                 # The record lacks the class of the module. "" stands for the first owner.
                 new[key.replace("model", "attributes.", 1)] = encode(
                     [by_submodule.pop(""), tensors]
@@ -301,7 +297,7 @@ def _values_to_6(values: Mapping[str, bytes], holder: str) -> dict[str, bytes]:
     return new
 
 
-# ---------------------------------------------------------------- format 5, with the objects
+# ---------------------------------------------------------------- format 5, for the loaders
 
 
 def read_loaders(objects: Mapping[str, Any]) -> list[int]:
@@ -311,103 +307,5 @@ def read_loaders(objects: Mapping[str, Any]) -> list[int]:
     Args:
         objects: `Metadata.objects` of a checkpoint.
     """
-    numbers: list[int] = _items(objects.get("job.epochs")).get("read_loaders", [])[1:]
+    numbers: list[int] = items_in(objects.get("job.epochs")).get("read_loaders", [])[1:]
     return numbers
-
-
-def digest_in_5(data: bytes) -> int:
-    """Return the hash that format 5 has in place of `digest_of`."""
-    return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little", signed=True)
-
-
-def sharding_id_in_5(division: StateDivision, mesh: Mesh, facts: bytes) -> int:
-    """Return the `Placement.sharding_id` that format 5 has for a state with one component.
-
-    Args:
-        facts: `Layouts.tables` on a mesh, and else the encoded `declared_digest_in_5` of all ranks.
-    """
-    return digest_in_5(encode([division, mesh, digest_in_5(facts)])) % (2**63 - 1) + 1
-
-
-def declared_digest_in_5(registry: ProtectedObjects, numbers: list[int]) -> int:
-    """Return the hash of the shards that a framework has made on this rank.
-
-    Args:
-        numbers: the `Shard.number` of each shard.
-    """
-    engines, forms = _engines_in(registry), list[Any]()
-    for key in registry.parameters:
-        name, _, path = key.partition(".")
-        if name not in engines:
-            forms.append((key, registry.entries[key].shape, registry.entries[key].axes))
-        elif path == "weights.0":
-            forms += ((k, (*t.shape,), ()) for k, t in _scalars_of(name, engines[name]).items())
-    for name in engines:
-        moved = _masters_of(name, registry).items()
-        forms += ((old, registry.entries[new].shape, ()) for old, new in moved if old != new)
-    layouts = [shard.layout for shard in registry.shards.values()]
-    return digest_in_5(encode([numbers, (layouts, forms)]))
-
-
-def part(saved: Part, registry: ProtectedObjects) -> Part:
-    """Return a part with the state that only the objects of the script can convert.
-
-    This may write to the objects. The restore that follows writes all of them again.
-    """
-    first_call = _items(saved.metadata.objects.get("job.first_call"))
-    for name in (optimizer.name for optimizer in registry.optimizers):
-        # An optimizer with its own `state_dict()` was stored with this method.
-        if saved.metadata.objects.get(name) is not None and f"{name}.class" in first_call:
-            saved = registry.load_optimizer(name, saved)
-    for name, shard in _engines_in(registry).items():
-        if f"{name}.weights.0" not in saved.tensors and name in saved.metadata.objects:
-            saved = _with_weights(saved, registry, name, shard)
-    return saved
-
-
-def _engines_in(registry: ProtectedObjects) -> dict[str, Any]:
-    shards = registry.shards.items()
-    return {k: v for k, v in shards if type(v).__module__ == "resilient.frameworks.deepspeed"}
-
-
-def _scalars_of(name: str, shard: Any) -> dict[str, Any]:
-    """Return the only weights of an engine of DeepSpeed that were stored beside the master weights:
-    the trained ones with one element."""
-    trained = {id(param) for group in shard.groups for param in group}
-    return {
-        f"{name}.{path}": getattr(param, "ds_tensor", param).detach()
-        for path, param in shard.parts()["module"].named_parameters()
-        if id(param) in trained and getattr(param, "ds_numel", param.numel()) == 1
-    }
-
-
-def _masters_of(name: str, registry: ProtectedObjects) -> dict[str, str]:
-    """Return the name that each master weight of an engine has today, by its stored name. They
-    differ for ZeRO 3 in float32, where the master weights are the shares."""
-    (optimizer,) = (one for one in registry.optimizers if one.name == f"{name}/optimizer")
-    return {f"{optimizer.name}.param.{index}": key for index, key in enumerate(optimizer.names)}
-
-
-def _with_weights(saved: Part, registry: ProtectedObjects, name: str, shard: Any) -> Part:
-    """Return a part in which an engine has its share of the weights, and not only the scalars."""
-    masters = _masters_of(name, registry)
-    shares = {f"{name}.{path}": share.detach() for path, share in shard.tensors().items()}
-    for share, master in zip(shares.values(), masters, strict=True):
-        share.copy_(saved.tensors[master])
-    for key, scalar in (scalars := _scalars_of(name, shard)).items():
-        scalar.copy_(saved.tensors[key])  # it has the memory of a share
-    saved = saved.select(lambda key: key not in scalars and masters.get(key, key) == key)
-    entries = {
-        key: replace(entry, parameter=masters.get(entry.parameter, entry.parameter))
-        for key, entry in saved.manifest.entries.items()
-    } | {key: registry.entries[key] for key in shares}
-    old = saved.metadata.optimizers[key := f"{name}/optimizer"]
-    groups = [replace(one, parameters=[masters[k] for k in one.parameters]) for one in old.groups]
-    new = replace(old, groups=groups, state={masters[k]: node for k, node in old.state.items()})
-    optimizers = saved.metadata.optimizers | {key: new}
-    objects = saved.metadata.objects | {f"{name}/internals": None}
-    return saved._replace(
-        manifest=replace(saved.manifest, entries=entries),
-        metadata=replace(saved.metadata, objects=objects, optimizers=optimizers),
-        tensors=saved.tensors | {key: share.to("cpu", copy=True) for key, share in shares.items()},
-    )

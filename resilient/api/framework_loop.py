@@ -20,7 +20,7 @@ from resilient.loop.protect import protect
 from resilient.loop.sections import Section
 from resilient.notices import warn
 from resilient.protocol.model import ResumeKind
-from resilient.state.settings import differences
+from resilient.state.committed_step.settings import differences
 from resilient.stderr import say
 
 if TYPE_CHECKING:

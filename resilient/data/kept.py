@@ -49,8 +49,8 @@ from resilient.data.same_samples.probe import has_same_samples
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.notices import warn
+from resilient.state.committed_step.settings import differences
 from resilient.state.gather import broadcast, gather_words, maxima, reduce_words
-from resilient.state.settings import differences
 from resilient.state.small_state.rng import Generators, RandomState
 from resilient.torch_private.data_loader import failed_indices
 from resilient.torch_private.process_groups import is_group_fake

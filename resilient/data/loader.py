@@ -52,7 +52,7 @@ from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
 from resilient.gradients.batches import GlobalBatch, Microbatch
 from resilient.notices import warn
-from resilient.state.settings import differences
+from resilient.state.committed_step.settings import differences
 from resilient.torch_private.data_loader import pin_memory
 
 if TYPE_CHECKING:

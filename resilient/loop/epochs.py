@@ -51,7 +51,7 @@ from resilient.loop.new_loaders import NewLoaders
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol.model import ResumeKind
 from resilient.setup import repeated_saves
-from resilient.state import settings
+from resilient.state.committed_step import settings
 from resilient.state.gather import distinct_words
 from resilient.state.objects.protectable import Replicated
 from resilient.state.small_state.record import EpochStart

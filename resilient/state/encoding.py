@@ -187,7 +187,9 @@ def pack(value: Any, path: str, put: Put) -> Node:
         kind is dict
         and _PLAIN_INT.issuperset(map(type, value.values()))
         and _KEYS.issuperset(map(type, value))
-        and all(its in _SMALL_INTS for its in (*value, *value.values()) if type(its) is int)
+        and all(
+            element in _SMALL_INTS for element in (*value, *value.values()) if type(element) is int
+        )
     ):
         return value.copy()  # a shortcut for most objects, which are packed at every commit
     tag = _MAPPINGS.get(kind)

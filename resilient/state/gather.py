@@ -223,10 +223,10 @@ def gather(data: bytes, group: Any) -> list[bytes]:
         return _gather_by_doubling(data, own)
     data = len(data).to_bytes(_LENGTH_BYTES, "little") + data
     found = _gather_padded(data[:_HEAD_BYTES], _HEAD_BYTES, group)
-    ends = [_LENGTH_BYTES + int.from_bytes(its[:_LENGTH_BYTES], "little") for its in found]
+    ends = [_LENGTH_BYTES + int.from_bytes(piece[:_LENGTH_BYTES], "little") for piece in found]
     if max(ends) > _HEAD_BYTES:
         found = _gather_padded(data, max(ends), group)
-    return [its[_LENGTH_BYTES:end] for its, end in zip(found, ends, strict=True)]
+    return [piece[_LENGTH_BYTES:end] for piece, end in zip(found, ends, strict=True)]
 
 
 def _gather_by_doubling(data: bytes, group: Any) -> list[bytes]:
@@ -299,7 +299,7 @@ def _gather_padded(data: bytes, size: int, group: Any) -> list[bytes]:
     mine = torch.frombuffer(bytearray(data.ljust(size, b"\0")), dtype=torch.uint8)
     gathered = [torch.empty_like(mine) for _ in range(dist.get_world_size(group))]
     gloo.wait(dist.all_gather(gathered, mine, group=group, async_op=True))
-    return [its.numpy().tobytes() for its in gathered]
+    return [piece.numpy().tobytes() for piece in gathered]
 
 
 def gather_distinct(blobs: Sequence[bytes], group: Any) -> list[list[bytes]]:

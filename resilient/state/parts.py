@@ -58,7 +58,7 @@ class Part(NamedTuple):
         """Return only the tensors and the values with some names. The record stays as it is."""
 
         def some(by_name: Mapping[str, Any]) -> dict[str, Any]:
-            return {name: its for name, its in by_name.items() if is_wanted(name)}
+            return {name: value for name, value in by_name.items() if is_wanted(name)}
 
         manifest, old, tensors = self
         objects, optimizers = some(old.objects), some(old.optimizers)

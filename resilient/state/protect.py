@@ -171,12 +171,12 @@ class Protected:
         params = registry.parameters.values()
         if not registry.shards:  # a framework may keep buffers there
             self._reset_gradients(registry.parameters, resume_point)
-        num_trained = sum(its.numel() for its in params if its.requires_grad)
+        num_trained = sum(param.numel() for param in params if param.requires_grad)
         is_whole = not (mesh or registry.shards)
         self.context.is_mostly_frozen = is_whole and 4 * num_trained < sum(
             map(Tensor.numel, params)
         )
-        modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
+        modules = {name: value for name, value in objects.items() if isinstance(value, nn.Module)}
         place = Placement(mesh or (1, world_size, 1), generation=generation)
         self.records.local_rank = rank if local_rank is None else local_rank
         self.rank_state.attach(

@@ -504,7 +504,7 @@ class Arena:
 
     def labels(self) -> list[StateCopy]:
         """Return the labels of the orphans of this node, also of an adopted one."""
-        return [*self.adopted, *(its.label for its in self._node.orphans().values())]
+        return [*self.adopted, *(orphan.label for orphan in self._node.orphans().values())]
 
     def open(self, label: StateCopy, *, adopts: bool = False) -> Part:
         """Return the part in an orphan, after its checksum was compared. No large tensor is copied.

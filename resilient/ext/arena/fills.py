@@ -151,7 +151,9 @@ class Fills(TorchFunctionMode):
         for tensor in map(local_tensor, overwritten):
             if (storage := plain_storage(tensor)) is not None and storage in _pending:
                 writes = _pending[storage]
-                _pending[storage] = tuple(its for its in writes if not its[0].is_within(tensor))
+                _pending[storage] = tuple(
+                    write for write in writes if not write[0].is_within(tensor)
+                )
         unused = [storage for storage, writes in _pending.items() if not writes]
         for storage, writes in list(_pending.items()):
             if writes or allocates:
@@ -200,7 +202,7 @@ class Fills(TorchFunctionMode):
     def _note_use_of_watched(self, args: Any, kwargs: Any) -> None:
         if self._watched and not self._has_used_watched:
             storages = map(_storage_of, _tensors_in((args, kwargs)))
-            self._has_used_watched = any(its in self._watched for its in storages)
+            self._has_used_watched = any(storage in self._watched for storage in storages)
 
     def _fill(self, name: str, func: Any, tensor: Tensor, args: Any, kwargs: Any) -> Tensor | None:
         """Put off a fill, or else run and record it. Return None for an unusual one."""
@@ -264,8 +266,8 @@ def _run(func: Any, args: Any, kwargs: Any) -> Any:
     """Run a call that is not put off, after making up for the writes to the tensors it uses."""
     for used in _tensors_in((args, kwargs)) if _unread else ():
         storage = _storage_of(used)
-        for its in list(_unread) if storage is None else [storage]:  # it may wrap any tensor
-            _make_up(its)
+        for unread in list(_unread) if storage is None else [storage]:  # it may wrap any tensor
+            _make_up(unread)
     return func(*args, **kwargs)
 
 
@@ -277,7 +279,7 @@ def _is_new(tensor: Tensor) -> bool:
 def _put_off(name: str, func: Any, tensor: Tensor, args: Any, kwargs: Any) -> Tensor | None:
     """Put off a method of a pending tensor and return its result, or return None."""
     needs_graph = torch.is_grad_enabled() and any(
-        its.requires_grad for its in _tensors_in((tensor, args))
+        value.requires_grad for value in _tensors_in((tensor, args))
     )
     if tensor.untyped_storage() not in _pending or needs_graph:
         return None
@@ -358,7 +360,7 @@ def _covers(tensor: Tensor) -> bool:
 
 
 def _are_constants(args: Any, kwargs: Any) -> bool:
-    return all(isinstance(its, int | float | str | None) for its in (*args, *kwargs.values()))
+    return all(isinstance(value, int | float | str | None) for value in (*args, *kwargs.values()))
 
 
 def _tensors_in(values: Any) -> Iterator[Tensor]:

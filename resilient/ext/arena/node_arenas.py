@@ -109,7 +109,9 @@ class NodeArenas(RegionFiles):
         """Create the empty memory, in the agent. Each of so many ranks may leave an orphan."""
         arenas = cls(memfd_create(_NAME))
         if has_file_limit():
-            arenas._add_files(_NAME, (range(its + 1, its + 2) for its in range(2 * num_ranks)))
+            arenas._add_files(
+                _NAME, (range(index + 1, index + 2) for index in range(2 * num_ranks))
+            )
         return arenas
 
     def records(self) -> dict[int, ArenaRecord]:
@@ -168,11 +170,11 @@ class NodeArenas(RegionFiles):
         """Return the records of the arenas that have memory and no owner."""
         free = {index for index in self.records() if not self._has_owner(index)}
         # An owner may have changed its record just before its end, so read the records again.
-        return {index: its for index, its in self.records().items() if index in free}
+        return {index: record for index, record in self.records().items() if index in free}
 
     def orphans(self) -> dict[int, ArenaRecord]:
         """Return the records of the sealed arenas without an owner."""
-        return {index: its for index, its in self.abandoned().items() if its.is_sealed}
+        return {index: record for index, record in self.abandoned().items() if record.is_sealed}
 
     def _has_owner(self, index: int) -> bool:
         wish = FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, index * _PAIR_BYTES, 1, 0)

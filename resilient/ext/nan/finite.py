@@ -68,7 +68,7 @@ class Scan:
 
 def grade_of(*values: Any) -> int:
     """Return the worst grade in a `Scan` of these values. This waits for their devices."""
-    grades = Scan({str(index): its for index, its in enumerate(values)}).grades()
+    grades = Scan({str(index): value for index, value in enumerate(values)}).grades()
     return max(grades.values(), default=FINITE)
 
 

@@ -97,14 +97,20 @@ def folders_in(directory: Location) -> list[Folder]:
         matches = filter(None, map(FOLDER.fullmatch, place.names()))
     folders = [Folder(int(match["step"]), place / match[0]) for match in matches]
     return sorted(
-        folders, key=lambda its: (its.step, its.has_plain_name, its.place.name), reverse=True
+        folders,
+        key=lambda folder: (folder.step, folder.has_plain_name, folder.place.name),
+        reverse=True,
     )
 
 
 def published(folders: list[Folder], step: int) -> list[Folder]:
     """Return the published folders of a step. All processes use the first one, which has the most
     sections. Raises CheckpointUnreadable."""
-    found = [its for its in folders if its.step == step and its.status() is FolderStatus.PUBLISHED]
+    found = [
+        folder
+        for folder in folders
+        if folder.step == step and folder.status() is FolderStatus.PUBLISHED
+    ]
     return sorted(found, key=_num_sections, reverse=True) if len(found) > 1 else found
 
 
@@ -123,13 +129,13 @@ def checkpoints_in(directory: Location) -> Iterator[Folder]:
     Raises:
         CheckpointUnreadable: the storage has failed.
     """
-    for step, folders in itertools.groupby(folders_in(directory), lambda its: its.step):
+    for step, folders in itertools.groupby(folders_in(directory), lambda folder: folder.step):
         yield from published(list(folders), step)[:1]
 
 
 def steps_in(directory: Location) -> list[int]:
     """Return the steps of `checkpoints_in`."""
-    return [its.step for its in checkpoints_in(directory)]
+    return [folder.step for folder in checkpoints_in(directory)]
 
 
 def find(directory: Location, step: int) -> Folder | None:
@@ -150,7 +156,7 @@ def is_superseded(directory: Location, step: int, num_sections: int = 0) -> bool
     """Return whether there is a complete checkpoint of this state or of a newer one."""
     # The first look misses a folder that its writer renames just then.
     newest = (next(complete_versions(directory), (-1, 0)) for _ in range(2))
-    return any(its >= (step, num_sections) for its in newest)
+    return any(version >= (step, num_sections) for version in newest)
 
 
 def refuse_step_0_after_set_aside(directory: Place) -> None:
@@ -161,8 +167,10 @@ def refuse_step_0_after_set_aside(directory: Place) -> None:
     """
     with storage_errors(directory):
         names = sorted(name for name in directory.names() if name.startswith(f"{SET_ASIDE}-"))
-    moved = (its for name in names for its in folders_in(directory / name))
-    marked = (its for its in folders_in(directory) if its.status() is FolderStatus.SET_ASIDE)
+    moved = (folder for name in names for folder in folders_in(directory / name))
+    marked = (
+        folder for folder in folders_in(directory) if folder.status() is FolderStatus.SET_ASIDE
+    )
     if found := next(itertools.chain(moved, marked), None):
         raise ConfigError(
             f"this training has had checkpoints, such as {found.place}, but all of them are set "

@@ -88,8 +88,8 @@ class NewFolder:
         are read, because a damage would otherwise pass to every later checkpoint.
         """
         with suppress(OSError, CheckpointError):  # to write the file is always right
-            older = (its.place for its in checkpoints_in(self._directory))
-            if source := next((its for its in older if its.has(name)), None):
+            older = (folder.place for folder in checkpoints_in(self._directory))
+            if source := next((place for place in older if place.has(name)), None):
                 self.place.duplicate(name, source)
                 with self.place.open(name) as file:
                     return measure(file, measures[0]) == measures
@@ -128,7 +128,7 @@ class NewFolder:
 
     def _is_needless(self, index: FileIndex) -> bool:
         """Return whether the step has a checkpoint that is as good. Set damaged ones aside."""
-        others = [its for its in folders_in(self._directory) if its.place != self.place]
+        others = [folder for folder in folders_in(self._directory) if folder.place != self.place]
         for rival in published(others, self._step):
             try:
                 if check_files(rival.place).num_sections >= index.num_sections:

@@ -64,7 +64,11 @@ def step_to_resume(
         CheckpointUnreadable: the directory cannot be read.
     """
     chosen = options.chosen_step()
-    steps = (its.step for its in checkpoints_in(options.directory) if its.step not in damaged_steps)
+    steps = (
+        folder.step
+        for folder in checkpoints_in(options.directory)
+        if folder.step not in damaged_steps
+    )
     steps = (step for step in steps if last_step is None or step <= last_step)
     return next((step for step in steps if chosen in (0, step)), None)
 
@@ -123,7 +127,10 @@ def read_manifest(folder: Place, index: FileIndex, shard: int) -> Manifest:
     if (manifest.step, place.shard, place.num_shards) != (index.step, shard, index.num_shards):
         raise CheckpointCorrupt(f"{name} describes another step or another shard")
     for file, boxes in boxes_by_file(manifest).items():  # else a small file could fill the memory
-        if file not in index.files or sum(its.num_bytes for its in boxes) > index.files[file][0]:
+        if (
+            file not in index.files
+            or sum(stored.num_bytes for stored in boxes) > index.files[file][0]
+        ):
             raise CheckpointCorrupt(f"{name} describes more tensors than {file} has")
     return manifest
 
@@ -167,10 +174,12 @@ def read_tensors(
         with reading(name), folder.open(name) as file:
             compare(index, name, size_of(file))
     # A lack of memory is no damage, so this is outside of `reading`.
-    tensors = {k: its.empty() for k, its in manifest.entries.items() if only is None or k in only}
+    tensors = {
+        k: entry.empty() for k, entry in manifest.entries.items() if only is None or k in only
+    }
     for name, boxes in files.items():
         with reading(name), folder.open(name) as file:
-            start = index.files[name][0] - sum(its.num_bytes for its in boxes)
+            start = index.files[name][0] - sum(stored.num_bytes for stored in boxes)
             if header_bytes(length := file.read(LENGTH_BYTES)) != start:
                 raise CheckpointCorrupt(f"{name} is damaged")
             checksum = zlib.crc32(length + file.read(start - LENGTH_BYTES))
@@ -271,7 +280,9 @@ def newest_objects(directory: Location, last_step: int) -> dict[str, Node]:
     """Return `Metadata.objects` of the newest checkpoint up to this step; {} if none can be
     read."""
     with suppress(CheckpointError):
-        for step in (its.step for its in checkpoints_in(directory) if its.step <= last_step):
+        for step in (
+            folder.step for folder in checkpoints_in(directory) if folder.step <= last_step
+        ):
             with suppress(CheckpointError), _opened(directory, step) as (folder, index):
                 return read_metadata(folder, index, 0).objects
     return {}

@@ -45,7 +45,8 @@ def prune(directory: Location, keep: int, keep_every: int = 0) -> None:
         CheckpointError, OSError: the storage has failed.
     """
     by_step = {
-        step: list(its) for step, its in itertools.groupby(folders_in(directory), lambda f: f.step)
+        step: list(of_step)
+        for step, of_step in itertools.groupby(folders_in(directory), lambda f: f.step)
     }
     folders_of = functools.cache(lambda step: published(by_step[step], step))
     index_of = functools.cache(Folder.index_if_complete)
@@ -152,7 +153,7 @@ def set_aside(folders: Sequence[Folder], after_step: int) -> str:
     directory = folders[0].place.parent
     first, taken = f"{SET_ASIDE}-after-{checkpoint_name(after_step)}", directory.names()
     names = itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2)))
-    name = next(its for its in names if its not in taken)
+    name = next(name for name in names if name not in taken)
     where = f"in {directory / name}"
     for folder in folders:
         old = folder.place.name

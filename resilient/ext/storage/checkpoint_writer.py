@@ -101,7 +101,9 @@ def forget_records(directory: Location, rank: int, after_step: int) -> None:
     with contextlib.suppress(OSError):
         names = place.names()
     matches = filter(None, map(_LEFT_RECORD.fullmatch, names))
-    place.remove(*(its[0] for its in matches if int(its[1]) > after_step and int(its[2]) == rank))
+    place.remove(
+        *(match[0] for match in matches if int(match[1]) > after_step and int(match[2]) == rank)
+    )
 
 
 # ---------------------------------------------------------------- shards
@@ -206,7 +208,9 @@ def _collect_shards(
             return msgspec.json.decode(folder.notes.read(name), type=dict[str, Measures])
 
     files = {
-        name: its for shard in folder.place.each(read, receipts) for name, its in shard.items()
+        name: file_info
+        for shard in folder.place.each(read, receipts)
+        for name, file_info in shard.items()
     }
     check_names(files)
     return files

@@ -368,10 +368,10 @@ class NodeMemory(RegionFiles):
         if all(words[_TO_SEND + slot] == words[_SENT + slot] for slot in self.ledger.slots()):
             return []
         return [
-            its
-            for its in self.checkpoints()
-            if words[_TO_SEND + its.slot] == its.number != words[_SENT + its.slot]
-            if its.label.generation == self.generation
+            image
+            for image in self.checkpoints()
+            if words[_TO_SEND + image.slot] == image.number != words[_SENT + image.slot]
+            if image.label.generation == self.generation
         ]
 
     def end_sending(self, checkpoint: Image, *, has_arrived: bool) -> None:

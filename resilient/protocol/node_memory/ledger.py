@@ -111,7 +111,9 @@ class Ledger:
         words, wishes = self._words, {}
         for use in _OF_SLOTS:
             if sizes := self._array(_WISHED[use]):
-                wishes[use] = {slot: max(its, words[_TAKEN + slot]) for slot, its in sizes.items()}
+                wishes[use] = {
+                    slot: max(size, words[_TAKEN + slot]) for slot, size in sizes.items()
+                }
         if num_bytes := words[_SPARES_WISHED]:
             wishes[Use.SPARES] = {_NO_SLOT: num_bytes}
         held_bytes = sum(self.held().values())

@@ -75,8 +75,8 @@ class LooseImages:
     def records(self) -> list[Image]:
         """Return the entries of the records, beginning with the newest turn."""
         images = self._memory.images(self._memory.ledger.held())
-        records = (its for its in images if its.kind == ImageKind.RECORD)
-        return sorted(records, key=lambda its: its.turn, reverse=True)
+        records = (image for image in images if image.kind == ImageKind.RECORD)
+        return sorted(records, key=lambda image: image.turn, reverse=True)
 
     def read_record(self, image: Image) -> bytes | None:
         """Return a record, or None if it has been freed meanwhile."""
@@ -87,14 +87,16 @@ class LooseImages:
 
     def records_of(self, step: int, local_rank: int | None = None) -> list[bytes]:
         """Return the records of a step, newest first. With a local rank, return only its own."""
-        images = (its for its in self.records() if its.step == step)
-        found = (self.read_record(its) for its in images if local_rank in (None, its.local_rank))
+        images = (image for image in self.records() if image.step == step)
+        found = (
+            self.read_record(image) for image in images if local_rank in (None, image.local_rank)
+        )
         return [record for record in found if record is not None]
 
     def _free_old_records(self) -> None:
         memory, records, seen = self._memory, self.records(), set()
-        of_checkpoints = {its.turn for its in memory.checkpoints()}
-        turns = retain_records([its.turn for its in records], of_checkpoints)
+        of_checkpoints = {image.turn for image in memory.checkpoints()}
+        turns = retain_records([image.turn for image in records], of_checkpoints)
         for image in records:
             key = image.turn, image.rank, image.local_rank
             if (image.turn not in turns or key in seen) and (claim := self._claim(image.slot)):

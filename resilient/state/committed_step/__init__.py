@@ -4,16 +4,13 @@ Each of them uses only those above it. Their methods are called from the trainin
 
     context.py      knows the rank, its peers and its options
     live.py         keeps the last committed step, and knows whether it is intact
-    poison.py       keeps a state that is not finite out of all checkpoints
-    skips.py        leaves out the batches of some steps
+    settings.py     reads and writes the hyperparameters
     changes.py      keeps what a script has changed since the start that wrote its checkpoint
     replay.py       undoes the effects of code that runs again after a fault
     result.py       sets the result of a training aside
-    sealing.py      lets the committed step outlive this process
     memory.py       makes the memory checkpoints
     sections.py     adds the changes of a section to the committed step
     sources.py      lists and opens the copies that this process can give
-    disk.py         makes the checkpoints on disk
     replicas.py     finds out whether the ranks have the same state
     resumption.py   loads the resume point into the objects of a new generation
 """

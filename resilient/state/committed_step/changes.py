@@ -6,7 +6,7 @@ user is told of each change, and the code that runs again before the first step 
 
 from __future__ import annotations
 
-from resilient.state import settings
+from resilient.state.committed_step import settings
 from resilient.state.committed_step.live import LiveState
 from resilient.state.objects.values import load
 from resilient.state.small_state.record import EpochStart
@@ -61,7 +61,7 @@ class ScriptChanges:
         first = settings.settings_of(load(start.schedules), with_schedulers=False)
         now = settings.settings_of(self._live.registry.read_schedules(), with_schedulers=False)
         if self.new_settings is not None:
-            kept = {k: its for k, its in self.new_settings.items() if now.get(k, its) == its}
+            kept = {k: data for k, data in self.new_settings.items() if now.get(k, data) == data}
             new = settings.changed(first | start.rates, now) if keeps_new else {}
             self.new_settings = kept | new
         return dict(now.items() - first.items())

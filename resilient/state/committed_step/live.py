@@ -492,7 +492,9 @@ class LiveState:
         of_buffers, of_fields = self._copies
         gate = self._gate if self._open and self._open.before else None
         buffers = of_buffers.take(registry.read_buffers(), gate, is_apart=is_apart)
-        shard_checks.check_others({key: its for key, its in fields.items() if is_dtensor(its)})
+        shard_checks.check_others(
+            {key: tensor for key, tensor in fields.items() if is_dtensor(tensor)}
+        )
         others |= of_fields.take(fields, gate, is_apart=is_apart)
         others |= derived_checksums(registry.shards)
         parameters = registry.parameters

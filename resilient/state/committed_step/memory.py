@@ -66,9 +66,9 @@ class MemorySaver:
         if (checkpoints := context.memory_checkpoints) is None:
             return
         options, rank, places = context.options, context.rank, context.places
-        every = _common_interval([its.checkpoint_every for its in options])
-        copy_every = _common_interval([its.copy_every for its in options])
-        racks = [its.rack for its in options]
+        every = _common_interval([of_rank.checkpoint_every for of_rank in options])
+        copy_every = _common_interval([of_rank.copy_every for of_rank in options])
+        racks = [of_rank.rack for of_rank in options]
         checkpoints.schedule.setbacks = context.resume_point.setbacks
         if context.has_own_comparison and every:
             # With an interval of 1, each call of `checkpoint` makes a checkpoint.

@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from resilient.errors import CheckpointMissing
-from resilient.state import settings
 from resilient.state.committed import NOTHING, PARAMETERS, CommittedState
+from resilient.state.committed_step import settings
 from resilient.state.committed_step.changes import ScriptChanges
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import LiveState, host_copies

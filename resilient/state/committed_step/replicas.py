@@ -168,7 +168,9 @@ class Replicas:
         # The large values of an owner are in its shard, unless a replica could replace it.
         own = placement.owners if self._context.lone_shard == placement.shard else ()
         others = snapshot.others.items()
-        shard_checks.check_others({key: its for key, its in others if object_of(key) not in own})
+        shard_checks.check_others(
+            {key: tensor for key, tensor in others if object_of(key) not in own}
+        )
         if live.num_commits <= FIRST_STEPS:  # optimizers create their state in these steps
             self._say(shard_checks.check_states(registry))
 
@@ -200,7 +202,7 @@ class Replicas:
             self._keep_apart(key)
         known, registry = self._live.known_writes, self._live.registry
         declared = sorted(registry.declared.items()) if registry else []
-        digest = digest_of(encode([with_checksums(its.state_dict(), k) for k, its in declared]))
+        digest = digest_of(encode([with_checksums(value.state_dict(), k) for k, value in declared]))
         for *words, other in self._context.distinct([*known.state_dict().values(), digest]):
             known.learn(*words)
             if other != digest and declared:

@@ -134,7 +134,9 @@ class KeptResult:
         state = copy(self._result.state)
         self._result = self._result._replace(state=state)
         own = [
-            name for name, its in self._live.registry.objects.items() if isinstance(its, Replicated)
+            name
+            for name, value in self._live.registry.objects.items()
+            if isinstance(value, Replicated)
         ]
         kept, later = state.snapshot.metadata, snapshot.metadata
         metadata = structs.replace(

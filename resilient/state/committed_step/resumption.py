@@ -12,7 +12,6 @@ from functools import partial
 
 import msgspec
 
-from resilient import migration
 from resilient.checks.suspicions import suspect
 from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing, ConfigError
 from resilient.protocol.model import ResumeKind, ResumePoint
@@ -25,6 +24,7 @@ from resilient.state.committed_step.memory import MemorySaver
 from resilient.state.committed_step.sources import LoadedParts, Sources, copies_in
 from resilient.state.extension import StoredCheckpoints
 from resilient.state.manifest import Placement, StateDivision
+from resilient.state.moving import format_5
 from resilient.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
 from resilient.state.moving.transfer import Link
 from resilient.state.objects.registry import ProtectedObjects
@@ -236,7 +236,7 @@ class Resumption:
         """Return a part of another script with the objects that this script protects."""
         if not (part := read()).manifest.placement.is_main:
             return part
-        part, changes = registry.fit_objects(migration.part(part, registry))
+        part, changes = registry.fit_objects(format_5.part(part, registry))
         self._changes.note(changes)
         return part
 

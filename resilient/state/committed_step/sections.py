@@ -124,8 +124,11 @@ class SectionCommit:
 
     def has_prepared(self, version: Version) -> bool:
         """Return whether this rank was interrupted in the vote for this version."""
-        its = self._section
-        return its is not None and (its.step, record_of(its.record).num_sections) == version
+        section = self._section
+        return (
+            section is not None
+            and (section.step, record_of(section.record).num_sections) == version
+        )
 
     def include(self, version: Version) -> None:
         """End the prepared section if the job continues with its version. Otherwise forget it."""

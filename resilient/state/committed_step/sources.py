@@ -167,7 +167,9 @@ class Sources:
         """
         copies = self._copies()
         # The own part has become a borrowed one if the worker has continued in a new process.
-        moved = (read for its, read in copies.items() if replace(its, source=label.source) == label)
+        moved = (
+            read for other, read in copies.items() if replace(other, source=label.source) == label
+        )
         if (read := copies.get(label) or next(moved, None)) is None:
             text = f"this process does not have shard {label.shard} of step {label.step}"
             raise CheckpointMissing(text, step=label.step)

@@ -36,11 +36,14 @@ class FrozenParameters:
     def identify(self, part: Part) -> Part:
         """Return the part with its `Manifest.frozen_id`. This waits for the device."""
         manifest, entries = part.manifest, part.manifest.entries
-        untrained = {name for name, its in entries.items() if its.is_frozen}
+        untrained = {name for name, entry in entries.items() if entry.is_frozen}
         if manifest.frozen_id or not untrained:
             return part
         sums = checksums_of({name: part.tensors[name] for name in untrained - self._changed})
-        old, new = self._checksums, {(name, entries[name]): its for name, its in sums.items()}
+        old, new = (
+            self._checksums,
+            {(name, entries[name]): checksum for name, checksum in sums.items()},
+        )
         self._changed |= {
             name for name, entry in old.keys() & new if old[name, entry] != sums[name]
         }

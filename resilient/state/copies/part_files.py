@@ -90,8 +90,10 @@ def boxes_by_file(manifest: Manifest) -> dict[str, list[StoredBox]]:
             stored = StoredBox(name, entry, box, size_of(box) * item_bytes)
             files.setdefault(f"{suffix}-box-{index}" if index else suffix, []).append(stored)
     for boxes in files.values():
-        boxes.sort(key=lambda its: (-gcd(its.num_bytes, _ALIGNMENT), its.name))
-    return {tensors_name(manifest.placement.shard, suffix): its for suffix, its in files.items()}
+        boxes.sort(key=lambda stored: (-gcd(stored.num_bytes, _ALIGNMENT), stored.name))
+    return {
+        tensors_name(manifest.placement.shard, suffix): boxes for suffix, boxes in files.items()
+    }
 
 
 def files_of(part: Part) -> dict[str, list[Piece]]:
@@ -100,7 +102,7 @@ def files_of(part: Part) -> dict[str, list[Piece]]:
     files: dict[str, list[Piece]] = {}
     key = shard, manifest.placement.is_leading, manifest.frozen_id, tuple(manifest.entries.items())
     for name, header, boxes in _lay_out(*key):
-        files[name] = [header, *(its.of(part.tensors[its.name].detach()) for its in boxes)]
+        files[name] = [header, *(stored.of(part.tensors[stored.name].detach()) for stored in boxes)]
     files[manifest_name(shard)] = [msgspec.json.encode(manifest)]
     files[metadata_name(shard)] = wrap(encode(part.metadata))
     return files
@@ -179,12 +181,12 @@ def decode_manifest(data: bytes) -> Manifest:
     manifest = msgspec.json.decode(data, type=Manifest)
     for name, entry in manifest.entries.items():
         # Torch also computes the strides of an empty tensor, which must not overflow.
-        sizes = (prod(dim or 1 for dim in its) for its in (entry.shape, entry.local_shape))
+        sizes = (prod(dim or 1 for dim in shape) for shape in (entry.shape, entry.local_shape))
         is_possible = max(sizes) * dtype_of(entry.dtype).itemsize < 2**63
         for dim, size, position, factor in entry.axes:
             is_possible &= 0 <= dim < len(entry.shape) and min(size, position + 1, factor) > 0
-        is_possible &= prod(its.size for its in entry.axes) <= _MAX_RANKS
-        is_possible &= prod(its.split_factor for its in entry.axes) <= _MAX_SPLIT_FACTOR
+        is_possible &= prod(axis.size for axis in entry.axes) <= _MAX_RANKS
+        is_possible &= prod(axis.split_factor for axis in entry.axes) <= _MAX_SPLIT_FACTOR
         if not is_possible or not entry.is_consistent():
             raise CheckpointCorrupt(f"its manifest gives {name} an impossible shape")
     return manifest
@@ -255,7 +257,9 @@ class PartImage:
 def estimate_bytes(snapshot: StateSnapshot) -> int:
     """Return roughly the size of the image of a state, without making a part."""
     tensors = snapshot.tensors().values()
-    return sum(local_tensor(its).nbytes for its in tensors) + _DESCRIPTION_BYTES * len(tensors)
+    return sum(local_tensor(tensor).nbytes for tensor in tensors) + _DESCRIPTION_BYTES * len(
+        tensors
+    )
 
 
 def read_image(data: memoryview) -> tuple[Part, bytes]:
@@ -270,12 +274,12 @@ def read_image(data: memoryview) -> tuple[Part, bytes]:
     metadata = decode(unwrap(read(metadata_name(table.shard))), Metadata)
     views: dict[str, list[tuple[StoredBox, Tensor]]] = {name: [] for name in manifest.entries}
     for name, boxes in boxes_by_file(manifest).items():
-        start = table.files[name][1] - sum(its.num_bytes for its in boxes)
-        for its in boxes:
-            view = view_of(data, start, dtype_of(its.entry.dtype), shape_of(its.box))
-            views[its.name].append((its, view))
-            start += its.num_bytes
-    tensors: Tensors = {name: _local(manifest.entries[name], its) for name, its in views.items()}
+        start = table.files[name][1] - sum(stored.num_bytes for stored in boxes)
+        for tensor in boxes:
+            view = view_of(data, start, dtype_of(tensor.entry.dtype), shape_of(tensor.box))
+            views[tensor.name].append((tensor, view))
+            start += tensor.num_bytes
+    tensors: Tensors = {name: _local(manifest.entries[name], view) for name, view in views.items()}
     return Part(manifest, metadata, tensors), table.attachment
 
 

@@ -118,8 +118,8 @@ def assemble(
     registry.check_names(metadata)
     if common.placement.mesh[0] == 1:  # else the groups have the parameters of only one stage
         registry.fit_groups(metadata)
-    old = exchange({shard: _placed(its.manifest) for shard, its in parts.items()}, group)
-    own = [(_report_of(registry, its), shard) for shard, its in parts.items()]
+    old = exchange({shard: _placed(part.manifest) for shard, part in parts.items()}, group)
+    own = [(_report_of(registry, part), shard) for shard, part in parts.items()]
     found = gather_grouped(own, int, group)
     reports = [(decode(data, _PartReport), shards) for data, shards in found.items()]
     left_out = _add_own_tensors(old, reports)
@@ -136,7 +136,7 @@ def assemble(
         saved, state = metadata.optimizers[optimizer.name], _merged_state(optimizer.name, reports)
         _make_state(optimizer, replace(saved, state=state, made_as=made_as), old)
     new = registry.read_tensors()
-    new.buffers = {name: its for name, its in new.buffers.items() if name not in left_out}
+    new.buffers = {name: tensor for name, tensor in new.buffers.items() if name not in left_out}
     held = {shard: dict(parts.pop(shard).tensors) for shard in list(parts)}
     target = as_part(new, Manifest(aliases=registry.aliases))
     reshard(old, held, target, group, nodes=nodes, link=link, give_up=give_up)
@@ -160,7 +160,7 @@ def _broadcast(part: Part | None, group: Any) -> _Undivided:
     own = []
     if part is not None:
         manifest = part.manifest
-        others = {name: node_of_tensor(its) for name, its in part.snapshot().others.items()}
+        others = {name: node_of_tensor(tensor) for name, tensor in part.snapshot().others.items()}
         own = [(encode(_Undivided(manifest.step, manifest.placement, part.metadata, others)), 0)]
     (data,) = gather_grouped(own, int, group)
     common: _Undivided = decode(data, _Undivided)
@@ -170,18 +170,25 @@ def _broadcast(part: Part | None, group: Any) -> _Undivided:
 def _placed(manifest: Manifest) -> Manifest:
     """Return a manifest with only the tensors whose boxes say where they belong."""
     entries = manifest.entries.items()
-    placed = {k: its for k, its in entries if its.kind != "others" and its.scope is not Scope.OWN}
+    placed = {
+        k: entry for k, entry in entries if entry.kind != "others" and entry.scope is not Scope.OWN
+    }
     return replace(manifest, entries=placed)
 
 
 def _report_of(registry: ProtectedObjects, part: Part) -> bytes:
     entries = part.manifest.entries
-    own = {name: its for name, its in part.tensors.items() if entries[name].scope is Scope.OWN}
+    own = {
+        name: tensor for name, tensor in part.tensors.items() if entries[name].scope is Scope.OWN
+    }
     declared = sorted(part.tensors.keys() & undivided_declared(registry, entries))
     report = _PartReport(
-        {name: _OwnTensor(entries[name], its) for name, its in sorted(checksums_of(own).items())},
-        dict.fromkeys(name for name, its in entries.items() if its.axes),
-        {name: its.state for name, its in part.metadata.optimizers.items()},
+        {
+            name: _OwnTensor(entries[name], checksum)
+            for name, checksum in sorted(checksums_of(own).items())
+        },
+        dict.fromkeys(name for name, entry in entries.items() if entry.axes),
+        {name: saved.state for name, saved in part.metadata.optimizers.items()},
         undivided_values(part.metadata),
         hyperparameters_in(part.metadata),
         dict(pair for saved in part.metadata.optimizers.values() for pair in saved.made_as.items()),
@@ -199,7 +206,7 @@ def _add_own_tensors(old: Layouts, reports: _Reports) -> list[str]:
         ConfigError: another tensor cannot move.
     """
     left_out = []
-    tensors = {name: its for report, _ in reports for name, its in report.own.items()}
+    tensors = {name: own for report, _ in reports for name, own in report.own.items()}
     for name, own in sorted(tensors.items()):
         having = {shard for report, shards in reports if name in report.own for shard in shards}
         # Any replica may send a shard. And the state of a parameter needs all of its pieces.
@@ -216,7 +223,7 @@ def _add_own_tensors(old: Layouts, reports: _Reports) -> list[str]:
             left_out.append(name)
             old.tensors.pop(name, None)
         else:
-            raise _refusal(name, any(own.entry.parameter in its.cut for its, _ in reports))
+            raise _refusal(name, any(own.entry.parameter in report.cut for report, _ in reports))
     return left_out
 
 
@@ -255,7 +262,7 @@ def _refusal(name: str, has_cut_parameter: bool) -> ConfigError:
 def _make_buffers(registry: ProtectedObjects, old: Layouts, group: Any) -> None:
     """Give the modules the buffers that were created or resized after `job.protect`. Collective."""
     entries = old.entries.items()
-    late = {k: its for k, its in entries if (its.kind, its.scope) == ("buffers", Scope.OWN)}
+    late = {k: entry for k, entry in entries if (entry.kind, entry.scope) == ("buffers", Scope.OWN)}
     if not late:
         return
     present = sorted(late.keys() & registry.read_buffers().keys())
@@ -314,7 +321,11 @@ def _make_state(optimizer: ProtectedOptimizer, saved: OptimizerMetadata, old: La
                 local_of(made[name]).untyped_storage().resize_(0)
         return made[name]
 
-    state = {name: saved.state[its] for name, its in old_names.items() if its in saved.state}
+    state = {
+        name: saved.state[old_name]
+        for name, old_name in old_names.items()
+        if old_name in saved.state
+    }
     made_as = dict(saved.made_as)
     for name, old_name in old_names.items():
         for paths in saved.made_as.items() if name != old_name else ():

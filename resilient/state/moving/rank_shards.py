@@ -118,14 +118,16 @@ def find_difference(
         unused.drop()
     survey = _survey({group.rank(): _summarize_live(registry, owned)}, group)
     conflicts = _conflicts(survey)
-    trained = {id(p) for its in registry.hooked for g in its.param_groups for p in g["params"]}
+    trained = {
+        id(p) for optimizer in registry.hooked for g in optimizer.param_groups for p in g["params"]
+    }
     for name, param in registry.parameters.items() if is_first and not has_ddp else ():
         if name in conflicts and id(param) in trained:
             raise ConfigError(
                 f"{name} differs between the ranks: wrap the model in DistributedDataParallel. "
                 "For local steps, use its no_sync()"
             )
-    partial = (key for key, its in survey.items() if len(its) < group.size())
+    partial = (key for key, found in survey.items() if len(found) < group.size())
     name, (limit, _) = next(chain(conflicts, partial)), _limit(registry, survey, group.size())
     sentences = [shard_line(name, registry.of_some)]
     if is_start and name in conflicts and _is_copy(name, registry, survey, trained):
@@ -177,7 +179,7 @@ def spread(
     Raises:
         ConfigError: some state fits only the old number of ranks.
     """
-    snapshots = {rank: without(its, registry.of_some).snapshot() for rank, its in parts.items()}
+    snapshots = {rank: without(part, registry.of_some).snapshot() for rank, part in parts.items()}
     summaries = {rank: _summarize(snapshot) for rank, snapshot in snapshots.items()}
     survey = _survey(summaries, group)
     limit, is_fatal = _limit(registry, survey, num_old)
@@ -199,14 +201,14 @@ def spread(
     saved.append(own.metadata.optimizers)  # the last of equally full states is chosen
     for entry in registry.optimizers:
         # A rank that does not keep the state of a parameter may have an empty dict for it.
-        found = (pair for its in saved for pair in its[entry.name].state.items())
+        found = (pair for group in saved for pair in group[entry.name].state.items())
         fullest = dict(sorted(found, key=lambda pair: len(pair[1])))
-        ids = {id(param) for its in entry.keeper.param_groups for param in its["params"]}
+        ids = {id(param) for group in entry.keeper.param_groups for param in group["params"]}
         kept = compress(entry.names, (id(param) in ids for param in entry.params))
         state = {name: fullest[name] for name in kept if name in fullest}
         metadata = structs.replace(own.metadata.optimizers[entry.name], state=state)
         entry.write_state(metadata, get, own.states)
-    held = {rank: its.states for rank, its in snapshots.items()}
+    held = {rank: snapshot.states for rank, snapshot in snapshots.items()}
     reshard(old, held, as_part(new), group, nodes=nodes, link=link)
 
 
@@ -217,10 +219,10 @@ def _gather_rare(
     rank. Collective."""
     own = [
         _RareStates(
-            {k: its.entries[k] for k in its.states if len(survey[k]) < num_old},
-            its.metadata.optimizers,
+            {k: snapshot.entries[k] for k in snapshot.states if len(survey[k]) < num_old},
+            snapshot.metadata.optimizers,
         )
-        for its in snapshots.values()
+        for snapshot in snapshots.values()
     ]
     old, saved = Layouts({}, {}, {}), []
     for data in gather(encode(own), group):

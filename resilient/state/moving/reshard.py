@@ -114,10 +114,10 @@ def join(manifests: Mapping[int, Manifest], read: Callable[[int], Tensors]) -> T
     for name, shard in plan.kept.items():
         plans[shard].kept[name] = shard
     tensors = {name: entry.empty() for name, entry in new.entries.items()}
-    for shard, its in plans.items():
-        if its.copies or its.kept:
+    for shard, of_shard in plans.items():
+        if of_shard.copies or of_shard.kept:
             boxes = Boxes(old.tensors, new.tensors, {shard: read(shard)}, tensors, 0)
-            carry_out(its, boxes, Link(None))
+            carry_out(of_shard, boxes, Link(None))
     return tensors
 
 
@@ -131,7 +131,7 @@ def _match(old: Layouts, new: Layouts) -> dict[str, str]:
     Raises:
         ConfigError: there are other names or shapes than before.
     """
-    found = {name: old.find(name, its.parameter) for name, its in new.entries.items()}
+    found = {name: old.find(name, entry.parameter) for name, entry in new.entries.items()}
     fresh = sorted(name for name, source in found.items() if source is None)
     unused = old.tensors.keys() - found.values()
     gone = sorted(name for name in unused if not new.find(name, old.entries[name].parameter))

@@ -27,7 +27,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from resilient import migration
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.model import DISTANCES, Copies, Group, StateCopy
@@ -37,7 +36,7 @@ from resilient.state.extension import OrphanSource
 from resilient.state.fingerprint import digest_of
 from resilient.state.gather import gather, gather_distinct, gather_words
 from resilient.state.manifest import Manifest, Mesh, Placement, StateDivision
-from resilient.state.moving import holders, rank_shards, shard_checks
+from resilient.state.moving import format_5, holders, rank_shards, shard_checks
 from resilient.state.moving.assembly import assemble
 from resilient.state.moving.holders import ShardMap, pieces_of
 from resilient.state.moving.routes import (
@@ -224,14 +223,17 @@ class Restoration:
         """Take the shards that a framework has made. Collective."""
         registry, rank = self._registry, self._rank
         declared = registry.shards.values()
-        numbers = [-1 - rank if its.number is None else its.number for its in declared]
+        numbers = [-1 - rank if shard.number is None else shard.number for shard in declared]
         entries = ((key, registry.entries[key]) for key in registry.parameters)
-        form = [its.layout for its in declared], [(k, its.shape, its.axes) for k, its in entries]
+        form = (
+            [shard.layout for shard in declared],
+            [(k, entry.shape, entry.axes) for k, entry in entries],
+        )
         digests = self._gather_word(digest_of(encode([numbers, form])))
         pieces, digest = pieces_of(digests), digest_of(encode(digests))
         self.shard_map = ShardMap.of(self._place.mesh, StateDivision.FIXED, pieces, digest)
         if self._old_id not in (None, self.shard_map.sharding_id):
-            digests = self._gather_word(migration.declared_digest_in_5(registry, numbers))
+            digests = self._gather_word(format_5.declared_digest_in_5(registry, numbers))
             self._migrate_id(self.shard_map, encode(digests))
             if not self.is_divided_alike:
                 raise ConfigError(OTHER_DIVISION)
@@ -242,7 +244,7 @@ class Restoration:
     def _migrate_id(self, shard_map: ShardMap, facts: bytes) -> None:
         """Take the old state for one with these shards, if an earlier release has divided it so."""
         main, *further = shard_map.components
-        known = migration.sharding_id_in_5(main.division, shard_map.mesh, facts)
+        known = format_5.sharding_id_in_5(main.division, shard_map.mesh, facts)
         if self._old_id == known and not further:
             self._old_id = shard_map.sharding_id
 
@@ -271,7 +273,7 @@ class Restoration:
 
     @property
     def _nodes(self) -> list[int]:
-        return [its.node for its in self.options]
+        return [of_rank.node for of_rank in self.options]
 
     @property
     def _has_new_boxes(self) -> bool:
@@ -335,13 +337,13 @@ class Restoration:
         was_alone = any(report.mesh == (1, 1, 1) for report in self._reports)
         self.had_no_replicas = was_alone or self._old_division is StateDivision.MESH
         first = self._reports[0]
-        for rank, its in enumerate(() if self._is_cut else self._reports):
-            if its.num_optimizers != first.num_optimizers:
+        for rank, other in enumerate(() if self._is_cut else self._reports):
+            if other.num_optimizers != first.num_optimizers:
                 raise ConfigError(
                     f"the number of protected optimizers is {first.num_optimizers} on rank 0 and "
-                    f"{its.num_optimizers} on rank {rank}: protect the same objects on every rank"
+                    f"{other.num_optimizers} on rank {rank}: protect the same objects on every rank"
                 )
-            if its.orders != first.orders:
+            if other.orders != first.orders:
                 raise ConfigError(f"an optimizer {OTHER_ORDER}")
 
     def _gather(self, own: _Report | _OwnParts) -> list[bytes]:
@@ -420,12 +422,12 @@ class Restoration:
         """
         chosen = self._choose(step)
         mine = chosen.of_rank(self._rank)
-        if not any(its.is_live for its in mine.values()):
+        if not any(label.is_live for label in mine.values()):
             holdings.give_up_own()
         parts = {shard: self._open(label, holdings, chosen) for shard, label in mine.items()}
         holdings.copies.clear()
         self._records = [
-            parts[its.shard].metadata.record for its in mine.values() if not its.is_live
+            parts[label.shard].metadata.record for label in mine.values() if not label.is_live
         ]
         if not self.is_divided_alike:
             self._share_old(parts)
@@ -455,11 +457,13 @@ class Restoration:
         """Return a part that this rank gives. It adopts an orphan if it alone wants this shard."""
         if not label.is_orphan or holdings.orphans is None:
             return holdings.copies[label]()
-        for rank, its in (pair for givers in chosen.values() for pair in givers.items()):
-            if its.is_live and not self._reports[rank].fits_orphans:
+        for rank, given in (pair for givers in chosen.values() for pair in givers.items()):
+            if given.is_live and not self._reports[rank].fits_orphans:
                 holdings.orphans.refuse()
-                text = f"rank {rank} cannot show that its shard is unchanged since step {its.step}"
-                raise CheckpointMissing(text, step=its.step)
+                text = (
+                    f"rank {rank} cannot show that its shard is unchanged since step {given.step}"
+                )
+                raise CheckpointMissing(text, step=given.step)
         adopts = self.is_divided_alike and self.shard_map.holders[label.shard] == [self._rank]
         return holdings.orphans.open(label, adopts=adopts)
 
@@ -501,8 +505,8 @@ class Restoration:
         The layouts list the modules of the owners, but not their large values. These move whole.
         """
         registry, rank = self._registry, self._rank
-        entries = (pair for its in parts.values() for pair in its.manifest.entries.items())
-        in_modules = {object_of(key) for key, its in entries if its.kind != "others"}
+        entries = (pair for part in parts.values() for pair in part.manifest.entries.items())
+        in_modules = {object_of(key) for key, entry in entries if entry.kind != "others"}
         names = registry.of_some - in_modules
         owned = (only(part, names) for part in parts.values())
         large = {record_of(one.metadata.record).rank: one for one in owned if one.metadata.fields}
@@ -520,7 +524,7 @@ class Restoration:
                 having.setdefault(old, []).append(holder)
         heirs = self.heirs
         for old, ranks in sorted(having.items()):
-            if lacking := sorted({its for its in heirs if heirs[its] == old}.difference(ranks)):
+            if lacking := sorted({heir for heir in heirs if heirs[heir] == old}.difference(ranks)):
                 large |= copy_parts(large, {old: Route(ranks[:1], lacking)}, self._link)
         self._link.confirm()
         mine = large.get(heirs.get(rank, -1))
@@ -562,7 +566,9 @@ class Restoration:
         old, ranks, had = self._old, range(self._size), self._had
         if self._has_groups:  # the moments of two groups do not fit together
             members = self.shard_map.holders.values()
-            of_groups = [next((had[rank] for rank in its if had[rank] >= 0), -1) for its in members]
+            of_groups = [
+                next((had[rank] for rank in ranks if had[rank] >= 0), -1) for ranks in members
+            ]
             of_groups = inherit(of_groups, old.main.num_shards, {})
             return [[of_groups[group] for group in self.shard_map.shards[0]]]
         heirs = self.heirs if old.world_size != self._size else {rank: rank for rank in ranks}
@@ -692,9 +698,13 @@ class Restoration:
         """Return the newest record from another mesh for each old rank that has an heir."""
         wanted, mesh = set(self.heirs.values()), self._place.mesh
         found = sorted(
-            ((record_of(data), data) for data in records), key=lambda its: its[0].version
+            ((record_of(data), data) for data in records), key=lambda pair: pair[0].version
         )
-        return {its.rank: data for its, data in found if its.layout != mesh and its.rank in wanted}
+        return {
+            record.rank: data
+            for record, data in found
+            if record.layout != mesh and record.rank in wanted
+        }
 
     def _of_other_mesh(self, records: list[bytes], own: bytes | None) -> bytes | None:
         """Return the record from another mesh with which this rank continues, or None.
@@ -730,5 +740,5 @@ class Restoration:
 def _newest_by_rank(records: Iterable[bytes], mesh: Mesh) -> dict[int, bytes]:
     """Return the newest record for each rank of a mesh. Of equal versions, the first one counts."""
     found = [(record_of(data), data) for data in records]
-    found.sort(key=lambda its: its[0].version, reverse=True)
+    found.sort(key=lambda pair: pair[0].version, reverse=True)
     return {record.rank: data for record, data in reversed(found) if record.layout == mesh}

@@ -29,9 +29,11 @@ def inherit(had: Sequence[int], num_shards: int, heirs: Mapping[int, int]) -> li
         return list(range(num_shards))
     heirs = {rank: shard for rank, shard in heirs.items() if shard < num_shards}
     taken = set(heirs.values())
-    had = [heirs.get(rank, -1 if its in taken else its) for rank, its in enumerate(had)]
+    had = [heirs.get(rank, -1 if shard in taken else shard) for rank, shard in enumerate(had)]
     free = iter(sorted(set(range(num_shards)).difference(had)))
-    return [its if its >= 0 else next(free, rank % num_shards) for rank, its in enumerate(had)]
+    return [
+        shard if shard >= 0 else next(free, rank % num_shards) for rank, shard in enumerate(had)
+    ]
 
 
 def with_one_reader(
@@ -45,12 +47,12 @@ def with_one_reader(
     Args:
         wanting: the ranks that hold the new shard with this number.
     """
-    readers = [rank for rank, its in givers.items() if its.is_orphan]
+    readers = [rank for rank, label in givers.items() if label.is_orphan]
     if not readers:
         return dict(givers)
     shard = givers[readers[0]].shard
     reader = next((rank for rank in readers if rank in wanting), readers[shard % len(readers)])
-    return {rank: its for rank, its in givers.items() if rank == reader or rank not in readers}
+    return {rank: label for rank, label in givers.items() if rank == reader or rank not in readers}
 
 
 class Givers(Mapping[int, dict[int, StateCopy]]):

@@ -209,7 +209,7 @@ def check_restored(
     lost = [name for name in part.states if name not in state.states]
     # The script may have let these differ since `check_declared`. The state is still intact then.
     own = set(undivided_declared(registry, registry.entries))
-    state.parameters = {key: its for key, its in state.parameters.items() if key not in own}
+    state.parameters = {key: tensor for key, tensor in state.parameters.items() if key not in own}
     if problem := _find_inconsistency(state, layouts, lost, group):
         raise CheckpointCorrupt(f"the state is inconsistent: {problem}", step=part.step)
 

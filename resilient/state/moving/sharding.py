@@ -151,7 +151,7 @@ def exchange(manifests: Mapping[int, Manifest], group: Any, orders: Sequence[int
                 outsiders[name] = outsiders.get(name, frozenset()) | outside
     return Layouts(
         _merge(found),
-        {name: its[0][0] for name, its in found.items()},
+        {name: layout[0][0] for name, layout in found.items()},
         {alias: name for alias, name in aliases.items() if alias not in found},
         encode(tables),
         of_holders,
@@ -163,12 +163,12 @@ def _table_of(manifest: Manifest, number: int, orders: Sequence[int]) -> tuple[b
     indexes: dict[_Axes, int] = {}
     entries = {
         name: (
-            replace(its, local_shape=its.shape, axes=(), device="cpu", is_frozen=False),
-            indexes.setdefault(its.axes, len(indexes)),
+            replace(entry, local_shape=entry.shape, axes=(), device="cpu", is_frozen=False),
+            indexes.setdefault(entry.axes, len(indexes)),
         )
-        for name, its in sorted(manifest.entries.items())
+        for name, entry in sorted(manifest.entries.items())
     }
-    axes = [tuple(axis._replace(position=0) for axis in its) for its in indexes]
+    axes = [tuple(axis._replace(position=0) for axis in index) for index in indexes]
     table = _Table(entries, axes, dict(sorted(manifest.aliases.items())), orders)
     positions = tuple(tuple(axis.position for axis in of_tensor) for of_tensor in indexes)
     return encode(table), _Holder(number, positions)
@@ -226,8 +226,10 @@ class _Grids:
         """Return the grid of a tensor that has the axes with this index."""
         if (shape, index) not in self._grids:
             axes = self._axes[index]
-            cuts = [_cut(n, [its for its in axes if its.dim == dim]) for dim, n in enumerate(shape)]
-            key = index, *((cuts[its.dim].split.parts, cuts[its.dim].cells) for its in axes)
+            cuts = [
+                _cut(n, [axis for axis in axes if axis.dim == dim]) for dim, n in enumerate(shape)
+            ]
+            key = index, *((cuts[axis.dim].split.parts, cuts[axis.dim].cells) for axis in axes)
             if key not in self._assigned:
                 self._assigned[key] = self._assign(cuts, index)
             self._grids[shape, index] = Grid([cut.split for cut in cuts], self._assigned[key])

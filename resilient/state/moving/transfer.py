@@ -116,10 +116,12 @@ def copy_parts(
             description = _receive_bytes(senders[0], link.host)
             manifest, metadata = decode(description, tuple[Manifest, Metadata])
         if rank in receivers:
-            tensors = {name: memory(name, its) for name, its in manifest.entries.items()}
+            tensors = {name: memory(name, entry) for name, entry in manifest.entries.items()}
             received[shard] = Part(manifest, metadata, tensors)
         own = (received if rank in receivers else parts)[shard].tensors
-        of_all, of_first, wanting = (Holders([its]) for its in (senders, senders[:1], receivers))
+        of_all, of_first, wanting = (
+            Holders([ranks]) for ranks in (senders, senders[:1], receivers)
+        )
         for name, entry in manifest.entries.items():
             label, itemsize = f"{name} {shard}", dtype_of(entry.dtype).itemsize
             splits = [Even(size, 1) for size in entry.local_shape]
@@ -130,7 +132,7 @@ def copy_parts(
                 targets[label] = own[name]
             elif name in own:
                 held[label] = own[name]
-    where = {its: [its] for senders, _ in routes.values() for its in senders}
+    where = {sender: [sender] for senders, _ in routes.values() for sender in senders}
     plan = reshard_plan.plan(
         old, new, reshard_plan.World(nodes or [0] * link.host.size(), where), rank
     )
@@ -182,9 +184,11 @@ class Boxes:
         self._old, self._new, self._held, self._state, self._rank = old, new, held, state, rank
         self._targets: Tensors = {}
         self._shadows: list[tuple[Tensor, Tensor]] = []
-        olds = (local_of(its) for part in held.values() for its in part.values())
-        news = {local_of(its).untyped_storage().data_ptr() for its in state.values()}
-        self._in_both = news.intersection(its.untyped_storage().data_ptr() for its in olds) - {0}
+        olds = (local_of(tensor) for part in held.values() for tensor in part.values())
+        news = {local_of(tensor).untyped_storage().data_ptr() for tensor in state.values()}
+        self._in_both = news.intersection(
+            tensor.untyped_storage().data_ptr() for tensor in olds
+        ) - {0}
 
     def dtype(self, name: str) -> torch.dtype:
         """Return the dtype in which a tensor is sent, which is its old one."""
@@ -347,7 +351,9 @@ def carry_out(
         num_bytes -= message.num_bytes
         link.progress()
     local.do()
-    sent, received = (sum(p.num_bytes for m in its for p in m.parts) for its in (sends, receives))
+    sent, received = (
+        sum(p.num_bytes for m in routes for p in m.parts) for routes in (sends, receives)
+    )
     return Moved(sent, received, local.copied_bytes)
 
 
@@ -358,7 +364,7 @@ class _LocalWork:
         self.copied_bytes = 0
         self._boxes = boxes
         kept = [(name, None, held) for name, held in plan.kept.items()]
-        self._todo = deque(sorted([*kept, *plan.copies], key=lambda its: its[0]))
+        self._todo = deque(sorted([*kept, *plan.copies], key=lambda pair: pair[0]))
         self._num_uses = Counter(part.name for message in sends for part in message.parts)
         self._num_uses.update(name for name, _, _ in self._todo)
         boxes.release_except(self._num_uses)

@@ -29,13 +29,15 @@ class Aliases:
     """
 
     def __init__(self, objects: Mapping[str, Any]) -> None:
-        self._modules = {name: its for name, its in objects.items() if isinstance(its, nn.Module)}
+        self._modules = {
+            name: value for name, value in objects.items() if isinstance(value, nn.Module)
+        }
         self.follow_modules()
 
     def follow_modules(self) -> None:
         """Find all tensors, because the script may have replaced parameters or submodules."""
         modules = self._modules.items()
-        self._owners = [its for name, top in modules for its in submodules(top, name).items()]
+        self._owners = [pair for name, top in modules for pair in submodules(top, name).items()]
         self._buffer_dicts = [module_buffers(owner) for _, owner in self._owners]
         self._parameters = self._entries_in(module_dicts(owner)[0] for _, owner in self._owners)
         self._make_tables()
@@ -90,7 +92,7 @@ class Aliases:
             return form + self._by_id[number] if is_alias else key
 
         has_only_texts = {str}.issuperset(map(type, items))
-        return items if has_only_texts else {name(key): its for key, its in items.items()}
+        return items if has_only_texts else {name(key): value for key, value in items.items()}
 
     def find(self, name: Any) -> Any:
         """Return the alias with this name. Any other key is returned as it is.

@@ -3,7 +3,7 @@
 An attribute that has changed since `job.protect` is copied at each commit. All other attributes
 stay as the train function has set them. They may depend on the rank, or be too large to copy.
 
-**Each attribute that changes is restored, or is suspected** (unsaved/unrestored.py). walk.py says
+**Each attribute that changes is restored, or is suspected.** walk.py says
 which parts count, and a `Mark` shows each change of them. Three cases lead to a suspicion:
 
 * The value cannot be copied, because it is a function or a new module, for example. Or it belongs
@@ -427,7 +427,9 @@ class Attributes(AttributeWatch, Fields):
         """Return the attributes that have changed, and that were not left out so far."""
         self._find_changes()
         values = ((k, self._value_of(k)) for k in sorted(self._changed - self._left_out.keys()))
-        return {k: its for k, its in values if k in self._first or not self._is_as_absent(k, its)}
+        return {
+            k: value for k, value in values if k in self._first or not self._is_as_absent(k, value)
+        }
 
     def _is_as_absent(self, key: _Key, value: Any) -> bool:
         """Return whether an owner behaves as without this attribute. Lightning replaces `forward`
@@ -515,7 +517,7 @@ class Attributes(AttributeWatch, Fields):
         return not is_readable(tensor) or (tensor.requires_grad and tensor.is_leaf)
 
     def _field_path_of(self, key: _Key) -> str:
-        """Return the path under which `RankState` knows an attribute."""
+        """Return the path under which `ProtectedFields` knows an attribute."""
         return self.path_of(key)
 
     def _flags_in(self, values: Mapping[_Key, Any], incomplete: set[str]) -> list[_Key]:
@@ -553,7 +555,7 @@ class Attributes(AttributeWatch, Fields):
             if not is_of_platform(base) and not belongs_to(base, (*self._frameworks, *MODELS))
         )
 
-    # ------------------------------------------------------------ for `RankState`
+    # ------------------------------------------------------------ for `ProtectedFields`
 
     def objects(self) -> dict[str, Any]:
         found = ((key, value) for key, value in self._find_all().items() if not _is_flat(value))
@@ -742,7 +744,9 @@ class ModuleAttributes(Attributes):
         further: dict[str, Any] = {f"({k.__name__})": k for k in kinds if _is_class_of_script(k)}
         further |= wrappers_in(parts)
         if not self._surroundings.has_shards:  # a tied parameter has one path
-            further |= dict({id(its): (path, its) for path, its in self._params.items()}.values())
+            further |= dict(
+                {id(param): (path, param) for path, param in self._params.items()}.values()
+            )
         self._further = further
         self.owners |= further
         self._classifier = self._classifier.variant(further.values())

@@ -77,7 +77,7 @@ class ProtectedModule(Protectable):
         self._buffer_dicts = list(map(module_buffers, owners))
         self._parts, self._in_modules = self._read_parts(), _values_in(self._parameter_dicts)
         self.with_extra_state: dict[str, nn.Module] = {}
-        taken = {id(owner) for its in earlier for owner in its.with_extra_state.values()}
+        taken = {id(owner) for other in earlier for owner in other.with_extra_state.values()}
         for path, owner in self._submodules.items():
             has_extra = type(owner).get_extra_state is not nn.Module.get_extra_state
             if has_extra and id(owner) not in taken:

@@ -45,7 +45,7 @@ def with_parts(objects: Mapping[str, Any]) -> dict[str, Any]:
     found = dict(objects)
     for name, shard in shards_in(objects).items():
         for key, part in shard.parts().items():
-            if part is not None and not any(part is its for its in found.values()):
+            if part is not None and not any(part is value for value in found.values()):
                 found[f"{name}{SEPARATOR}{key}"] = part
     return found
 
@@ -59,7 +59,7 @@ def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dic
         unwrap: removes a wrapper, such as DistributedDataParallel.
     """
     found = dict(objects)
-    covered = {its for value in objects.values() for its in _ids_of_state(value)}
+    covered = {identity for value in objects.values() for identity in _ids_of_state(value)}
     modules = [value for value in objects.values() if isinstance(value, nn.Module)]
     covered.update(id(part) for module in modules for part in module.modules())
     covered.update(map(id, objects.values()))
@@ -72,7 +72,7 @@ def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dic
     for name, value in objects.items():
         for path, part in _in_attributes(name, value) if isinstance(value, nn.Module) else ():
             inner = filter(_has_state, attributes_of(part).values())
-            is_holder = any(not covered.issuperset(_ids_of_state(unwrap(its))) for its in inner)
+            is_holder = any(not covered.issuperset(_ids_of_state(unwrap(value))) for value in inner)
             if is_holder or _is_lifted(part):
                 add(path, part)
     for name, value in list(found.items()):

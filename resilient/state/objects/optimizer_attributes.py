@@ -7,7 +7,7 @@ be the number of the rank, so it stays as the set-up has made it.
 
 The objects that the set-up has made are *anchors*; see values.py. A saved value refers to an anchor
 by its path, and a restore writes into it. So other names for it stay valid, and so do its views.
-What cannot be saved is *left out*, and is suspected if it changes; see unsaved/unrestored.py.
+What cannot be saved is *left out*, and is suspected if it changes.
 """
 
 from __future__ import annotations

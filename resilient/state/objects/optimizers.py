@@ -397,7 +397,7 @@ class ProtectedOptimizer(Protectable):
             self._group_values = [None] * len(groups)
             self._group_nodes = [None] * len(groups)
             names = iter(self.names)
-            self._names_by_group = [list(islice(names, len(its["params"]))) for its in groups]
+            self._names_by_group = [list(islice(names, len(group["params"]))) for group in groups]
             self._is_regrouped = self.is_regrouped()
             self._in_groups.clear()
         changed = False

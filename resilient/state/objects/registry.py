@@ -63,7 +63,9 @@ class _Scaler(Protectable):
         return scaler_state(self._scaler)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        numbers = {k: its.item() if isinstance(its, Tensor) else its for k, its in state.items()}
+        numbers = {
+            k: value.item() if isinstance(value, Tensor) else value for k, value in state.items()
+        }
         self._scaler.load_state_dict(numbers)
 
 
@@ -115,9 +117,9 @@ class ProtectedObjects:
             if isinstance(value, nn.Module):
                 self._add_module(name, value)
         self.declared: dict[str, Protectable] = {
-            name: its
-            for name, its in self.objects.items()
-            if isinstance(its, Protectable) and not isinstance(its, Replicated)
+            name: value
+            for name, value in self.objects.items()
+            if isinstance(value, Protectable) and not isinstance(value, Replicated)
         }
         for name, value in self.declared.items():
             check_methods(name, value)
@@ -137,13 +139,15 @@ class ProtectedObjects:
         params = (param for entry in self.optimizers for param in entry.params)
         trained = {id(param) for param in params if param.requires_grad}
         entries = {
-            key: structs.replace(entry_of(key, its, "parameters"), is_frozen=id(its) not in trained)
-            for key, its in self.parameters.items()
+            key: structs.replace(
+                entry_of(key, param, "parameters"), is_frozen=id(param) not in trained
+            )
+            for key, param in self.parameters.items()
         }
         if before is not None:
             return before.entries | entries
-        for key, its in self.read_buffers().items():
-            entry = entry_of(key, its, "buffers")
+        for key, buffer in self.read_buffers().items():
+            entry = entry_of(key, buffer, "buffers")
             entries[key] = entry if entry.axes else structs.replace(entry, scope=Scope.ANY)
         return entries
 
@@ -185,7 +189,7 @@ class ProtectedObjects:
     def extra_states(self) -> list[str]:
         """The key in `Metadata.objects` of each module with `get_extra_state()`."""
         modules = self._modules.items()
-        return [f"{name}.{key}" for name, its in modules for key in its.with_extra_state]
+        return [f"{name}.{key}" for name, module in modules for key in module.with_extra_state]
 
     def is_outdated(self) -> bool:
         """Return whether an optimizer has other groups now, or a module has other parts."""
@@ -196,10 +200,10 @@ class ProtectedObjects:
         """Return whether an object has other parameters, other children or more buffers now."""
         if self.declared and self._read_declared() != self._declared_ids:
             return True
-        return any(its.has_new_parts() for its in self._modules.values())
+        return any(module.has_new_parts() for module in self._modules.values())
 
     def _read_declared(self) -> list[tuple[str, int]]:
-        return [(k, id(t)) for its in self.declared.values() for k, t in its.tensors().items()]
+        return [(k, id(t)) for value in self.declared.values() for k, t in value.tensors().items()]
 
     # ------------------------------------------------------------ registering
 
@@ -271,7 +275,7 @@ class ProtectedObjects:
             entry.first_groups = before.optimizers[len(self.optimizers)].first_groups
         self.optimizers.append(entry)
         # A new process has the parameters of the first groups, whatever the script does later.
-        for index, param in enumerate(p for its in entry.first_groups for p in its["params"]):
+        for index, param in enumerate(p for group in entry.first_groups for p in group["params"]):
             key = f"{name}.param.{index}"
             self._check(param, key)
             if id(param) not in self._claimed:
@@ -313,7 +317,7 @@ class ProtectedObjects:
     def check_same_parameters(self, before: ProtectedObjects) -> None:
         """Raise ConfigError if a new process would lack a parameter, or have another one."""
         old, new = (
-            {(key, its.dtype, its.shape) for key, its in registry.parameters.items()}
+            {(key, param.dtype, param.shape) for key, param in registry.parameters.items()}
             for registry in (before, self)
         )
         if not (changed := sorted(key for key, _, _ in old ^ new)):
@@ -342,14 +346,18 @@ class ProtectedObjects:
     def read_tensors(self, *, with_optimizers: bool = True) -> StateSnapshot:
         """Return the current state of the modules and of the optimizers, by reference."""
         optimizers = self.optimizers if with_optimizers else []
-        metadata = Metadata(optimizers={its.name: its.state_dict() for its in optimizers})
-        states = {key: tensor for its in optimizers for key, tensor in its.tensors().items()}
+        metadata = Metadata(
+            optimizers={optimizer.name: optimizer.state_dict() for optimizer in optimizers}
+        )
+        states = {
+            key: tensor for optimizer in optimizers for key, tensor in optimizer.tensors().items()
+        }
         tensors = self.parameters, self.read_buffers(), states
         return StateSnapshot(0, metadata, *tensors, entries=self.all_entries())
 
     def all_entries(self) -> Mapping[str, Entry]:
         """Return `entries`, and those of the optimizer state that was read last."""
-        return reduce(or_, (its.entries for its in self.optimizers), self.entries)
+        return reduce(or_, (optimizer.entries for optimizer in self.optimizers), self.entries)
 
     def read_objects(self) -> tuple[dict[str, Node], Tensors]:
         """Read the state of everything except modules and optimizers.
@@ -379,7 +387,7 @@ class ProtectedObjects:
 
     def replicated(self) -> list[Any]:
         """Return the objects that this class restores, and the parts of them that scripts use."""
-        found = [its for name, its in self.objects.items() if name not in self.of_rank]
+        found = [value for name, value in self.objects.items() if name not in self.of_rank]
         found += self._in_optimizers
         return [*found, *self.parameters.values(), *self.read_buffers().values()]
 
@@ -407,11 +415,13 @@ class ProtectedObjects:
         """
         tensors = {**self.parameters, **self.read_buffers()}
         names = {id(tensor): name for name, tensor in tensors.items()}
-        found = {k: {"": names[id(its)]} for k, its in self.objects.items() if id(its) in names}
+        found = {
+            k: {"": names[id(value)]} for k, value in self.objects.items() if id(value) in names
+        }
         for name, value in self.declared.items():
             for key, tensor in value.tensors().items():
                 found.setdefault(name, {})[str(key)] = names.get(id(tensor), f"{name}.{key}")
-        return found | {name: its.saved_names(names) for name, its in self._modules.items()}
+        return found | {name: module.saved_names(names) for name, module in self._modules.items()}
 
     def read_buffers(self) -> Tensors:
         """Return the current buffers, without copying them."""
@@ -461,10 +471,12 @@ class ProtectedObjects:
             having -= set(map(object_of, [*part.snapshot().parameters, *part.manifest.aliases]))
             new |= self._of_all(filter(self.has_own_name, having))
             new |= first.metadata.optimizers.keys() - saved
-        with_state = {object_of(key) for key, its in entries.items() if its.kind == "states"}
+        with_state = {object_of(key) for key, entry in entries.items() if entry.kind == "states"}
         gone = self._of_all(saved - objects.keys() - self.objects.keys() - with_state)
         # The parameters that only an optimizer has are weights, too.
-        first.parameters = {k: its for k, its in first.parameters.items() if self.has_own_name(k)}
+        first.parameters = {
+            k: param for k, param in first.parameters.items() if self.has_own_name(k)
+        }
         first.buffers, weights = {}, part.snapshot().parameters
         added = as_part(first, part.manifest).select(lambda key: _is_within(key, new))
         part = part.select(lambda key: key in weights or not _is_within(key, gone))
@@ -495,7 +507,9 @@ class ProtectedObjects:
         """Return the snapshot with the current parameters of the modules that only some ranks have,
         if it lacks these modules."""
         lacking = self.of_some.difference(map(object_of, snapshot.parameters))
-        first = {k: its.detach() for k, its in self.parameters.items() if object_of(k) in lacking}
+        first = {
+            k: param.detach() for k, param in self.parameters.items() if object_of(k) in lacking
+        }
         return replace(snapshot, parameters=snapshot.parameters | first)
 
     def check_names(self, metadata: Metadata) -> None:
@@ -509,7 +523,7 @@ class ProtectedObjects:
                 f"the state to be restored holds {', '.join(sorted(names)) or 'nothing'}: protect "
                 "the same objects at each entry"
             )
-        optimizers = {its.name for its in self.optimizers}
+        optimizers = {optimizer.name for optimizer in self.optimizers}
         if changed := self._of_all(metadata.optimizers.keys() ^ optimizers):
             raise ConfigError(
                 f"{min(changed)} is another kind of object than in the state to be restored: "
@@ -524,7 +538,7 @@ class ProtectedObjects:
             entry.drop_added()
             # An inner optimizer learns only of a whole group, and only through the outer one.
             is_plain = entry.keeper is entry.optimizer
-            for index, names in enumerate(its.parameters for its in old.groups):
+            for index, names in enumerate(group.parameters for group in old.groups):
                 if not params.keys() >= set(names):  # `ProtectedOptimizer.check` refuses the state
                     break
                 saved = [params[name] for name in names]

@@ -79,7 +79,9 @@ class OptimizerView(Optimizer):
         self._inner = lambda: inner  # an attribute would count as a further optimizer
         self._due: list[Callable[[], object]] = []
         super().__init__([{"params": []}], {})
-        views: list[Any] = [_GroupView(inner, index, list(its)) for index, its in enumerate(groups)]
+        views: list[Any] = [
+            _GroupView(inner, index, list(group)) for index, group in enumerate(groups)
+        ]
         self.param_groups = views
 
     @property
@@ -140,12 +142,12 @@ class _GroupView(MutableMapping[str, Any]):
 
 def shards_in(objects: Mapping[str, Any]) -> dict[str, Shard]:
     """Return the shards among the protected objects, by name."""
-    return {name: its for name, its in objects.items() if isinstance(its, Shard)}
+    return {name: value for name, value in objects.items() if isinstance(value, Shard)}
 
 
 def derived_ids(objects: Mapping[str, Any]) -> set[int]:
     """Return the identities of all results of `Shard.derived`."""
-    return {id(its) for shard in shards_in(objects).values() for its in shard.derived()}
+    return {id(tensor) for shard in shards_in(objects).values() for tensor in shard.derived()}
 
 
 def derived_checksums(objects: Mapping[str, Any]) -> Tensors:

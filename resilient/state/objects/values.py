@@ -143,7 +143,7 @@ class Converter:
             return self._plain(value, path, USUAL_DEPTH)
         except _Deep:
             pass  # only such a value is worth a measurement
-        check_shape(value, path, lambda its: {} if self.is_foreign(its) else parts_of(its))
+        check_shape(value, path, lambda value: {} if self.is_foreign(value) else parts_of(value))
         try:
             return self._plain(value, path, MAX_DEPTH)
         except _Deep:  # the cycle leads through an object that is restored in another way
@@ -155,7 +155,9 @@ class Converter:
             return value
         if depth < 0:
             raise _Deep
-        anchor = next((name for name, its in self._anchors.items() if its.get(path) is value), None)
+        anchor = next(
+            (name for name, element in self._anchors.items() if element.get(path) is value), None
+        )
         # A restore can come before the script has reached a later anchor.
         is_from_set_up = anchor == next(iter(self._anchors), "")
         alias = None if is_from_set_up else self._aliases.name_of(value)
@@ -186,7 +188,7 @@ class Converter:
             return value
         parts = self._parts_of(value)
         if not ATOMS.issuperset(map(type, parts.values())):
-            parts = {k: self._plain(its, f"{path}.{k}", depth - 1) for k, its in parts.items()}
+            parts = {k: self._plain(value, f"{path}.{k}", depth - 1) for k, value in parts.items()}
         if kind is deque:
             return deque(parts.values(), value.maxlen)
         if kind in (list, tuple):
@@ -315,21 +317,27 @@ def check_shape(value: Any, path: str, parts_of: Callable[[Any], Mapping[Any, An
     stack: list[tuple[Any, Any, list[Any], Iterator[tuple[Any, Any]]]] = []
 
     def enter(key: Any, part: Any) -> None:
-        inner = {name: its for name, its in parts_of(part).items() if type(its) not in ATOMS}
+        inner = {name: value for name, value in parts_of(part).items() if type(value) not in ATOMS}
         entered.add(id(part))
         stack.append((key, part, [*inner.values()], iter(inner.items())))
 
     enter(path, value)
     while stack:
         _, whole, inner, rest = stack[-1]
-        key, part = next(((key, its) for key, its in rest if id(its) not in measured), (None, None))
+        key, part = next(
+            ((key, value) for key, value in rest if id(value) not in measured), (None, None)
+        )
         if part is None:
-            below = [measured[id(its)] for its in inner]
-            num_levels = 1 + max((its[0] for its in below), default=0)
-            measured[id(whole)] = num_levels, min(1 + sum(its[1] for its in below), 2**63), whole
+            below = [measured[id(value)] for value in inner]
+            num_levels = 1 + max((value[0] for value in below), default=0)
+            measured[id(whole)] = (
+                num_levels,
+                min(1 + sum(value[1] for value in below), 2**63),
+                whole,
+            )
             stack.pop()
         elif id(part) in entered:
-            place = ".".join([*(str(its[0]) for its in stack[:USUAL_DEPTH]), str(key)])
+            place = ".".join([*(str(value[0]) for value in stack[:USUAL_DEPTH]), str(key)])
             raise ConfigError(f"{place} contains itself: protect its parts instead")
         else:
             enter(key, part)
@@ -360,9 +368,9 @@ def content_of(plain: Any, tensor_at: Callable[[str], Any]) -> Any:
             return tensor_at(key_of_alias(plain["name"]))
         plain = plain.get("value")
     if isinstance(plain, dict):
-        return {key: content_of(its, tensor_at) for key, its in plain.items()}
+        return {key: content_of(value, tensor_at) for key, value in plain.items()}
     if isinstance(plain, (list, tuple, deque)):
-        items = [content_of(its, tensor_at) for its in plain]
+        items = [content_of(value, tensor_at) for value in plain]
         return tuple(items) if isinstance(plain, tuple) else items
     return plain
 
@@ -477,7 +485,7 @@ def write_generator(generator: Any, state: Any) -> None:
 def _make_generator(kind: str, state: Any) -> Any:
     generator: Any
     if kind in ("numpy", "legacy"):
-        algorithms = {its.__name__: its for its in numpy.random.BitGenerator.__subclasses__()}
+        algorithms = {kind.__name__: kind for kind in numpy.random.BitGenerator.__subclasses__()}
         bits = algorithms[state["bit_generator"]]()
         generator = (numpy.random.Generator if kind == "numpy" else numpy.random.RandomState)(bits)
     else:

@@ -33,7 +33,7 @@ class Generators(NamedTuple):
     def without(self, other: Generators) -> Generators:
         """Return only those of these states that differ from the other ones."""
         pairs = zip(self, other, strict=True)
-        return Generators(*(b"" if own == its else own for own, its in pairs))
+        return Generators(*(b"" if own == other else own for own, other in pairs))
 
 
 class RandomState:

@@ -13,7 +13,7 @@ generations follow:
    would load one from disk.
 
 **Nothing that a rank computes on probation leaves its process:** no checkpoint, no arena, and no
-small state (`RankContext.withholds`). So a return has nothing to clean up. The job kills these
+small state (`Protected.may_publish`). So a return has nothing to clean up. The job kills these
 ranks, and the usual recovery finds the state of the update.
 
 **The job keeps no step of new code that has not passed its probation.** For the coordinator, this

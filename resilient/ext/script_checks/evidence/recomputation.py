@@ -7,7 +7,7 @@ A recovery restores its step as usual. If any rank has a suspicion, the ranks th
 checksums of this state, and rank 0 asks for a *recomputation*. The leader has the state written to
 disk, and lets the next generation begin at an older checkpoint; see ext/script_checks/policy.py.
 That generation has lost the same values, and makes the steps again. **Nothing of these steps leaves
-its process** (`RankContext.withholds`), so they cannot replace a good copy. Then it compares.
+its process** (`Protected.may_publish`), so they cannot replace a good copy. Then it compares.
 
 * If the states are equal, the lost values do not matter, or the steps have rebuilt them. The
   generation trains on. But equal steps say nothing about a value that only the code after the

@@ -269,8 +269,12 @@ class _WatchedCall:
         self.gradients = CarriedGradients(objects.values())
         self._with_threads = _with_threads(objects, parts)
         with_state = {name: value for name, value in objects.items() if _declares_state(value)}
-        self._declaring = {name: its for name, its in with_state.items() if _has_own_class(its)}
-        self._of_libraries = {k: its for k, its in with_state.items() if k not in self._declaring}
+        self._declaring = {
+            name: value for name, value in with_state.items() if _has_own_class(value)
+        }
+        self._of_libraries = {
+            k: value for k, value in with_state.items() if k not in self._declaring
+        }
 
         restored = [*objects.values(), *(variables.take_left_out() if variables else ())]
         restored += [owner for attributes in kept for owner in attributes.owners.values()]

@@ -84,7 +84,9 @@ class GlobalVariables:
                 continue
             seen.add(id(value))
             found = _variables_in(value).items()
-            own = (name for name, its in found if path or not is_container_of_library(name, its))
+            own = (
+                name for name, value in found if path or not is_container_of_library(name, value)
+            )
             self._roots.append((path, value, frozenset(own)))
             yield self._read(*self._roots[-1])
             while met:
@@ -109,8 +111,8 @@ def is_container_of_library(name: str, value: Any) -> bool:
     the counters of the compiler."""
     modules = list(sys.modules.values()) if isinstance(value, (dict, list, set)) else []
     return any(
-        type(its) is ModuleType and vars(its).get(name) is value and not is_of_script(its)
-        for its in modules
+        type(module) is ModuleType and vars(module).get(name) is value and not is_of_script(module)
+        for module in modules
     )
 
 

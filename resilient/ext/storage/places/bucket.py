@@ -54,14 +54,14 @@ class BucketPlace(Place):
 
     def names(self) -> list[str]:
         with suppress(FileNotFoundError), self._using() as (client, path):
-            found = (its.rstrip("/") for its in client.ls(path, detail=False))
-            return [os.path.basename(its) for its in found if its != path]
+            found = (entry.rstrip("/") for entry in client.ls(path, detail=False))
+            return [os.path.basename(entry) for entry in found if entry != path]
         return []
 
     def _all_sizes(self) -> dict[str, int]:
         with suppress(FileNotFoundError), self._using() as (client, path):
             found = client.find(path, detail=True).items()
-            return {its.removeprefix(f"{path}/"): details["size"] for its, details in found}
+            return {entry.removeprefix(f"{path}/"): details["size"] for entry, details in found}
         return {}
 
     def files(self) -> list[str]:

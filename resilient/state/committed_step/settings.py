@@ -22,7 +22,11 @@ Settings = dict[str, bytes]
 
 def settings_of(schedules: Mapping[str, Any], *, with_schedulers: bool = True) -> Settings:
     """Return copies of all values in the schedules."""
-    wanted = {n: its for n, its in schedules.items() if with_schedulers or isinstance(its, list)}
+    wanted = {
+        n: schedule
+        for n, schedule in schedules.items()
+        if with_schedulers or isinstance(schedule, list)
+    }
     return {name: dump(owner[key], name) for name, owner, key in _places(wanted)}
 
 
