@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import importlib
 import sys
 from types import SimpleNamespace
+from typing import ClassVar
 
 import pytest
+import torch
 
 from resilient import notices
-from resilient.adapter import ConfigError, registry
+from resilient.adapter import Adapter, CallPlace, ConfigError, registry
 from resilient.frameworks.names import require_release
 from resilient.protocol.startup import WorkerSettings, as_variable
 
@@ -39,3 +42,35 @@ def test_a_newer_release_runs_with_one_line_in_the_whole_job(monkeypatch, capsys
         said = capsys.readouterr().err
         assert said.count("lightning 99.1.0 is not tested") == num_lines
         assert said.count("`resilient check`") == num_lines
+
+
+class Joining(Adapter):
+    steps: ClassVar[list[int]] = []
+
+    def begin_call(self, place: CallPlace) -> None:
+        self.steps.append(place.step)
+
+
+def test_an_adapter_joins_the_call_that_imports_its_framework_once(monkeypatch, tmp_path):
+    names = "early_framework", "late_framework"
+    entries = [(name, f"{__name__}:Joining") for name in names]
+    for name in names:
+        (tmp_path / f"{name}.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(registry, "REGISTERED", entries)
+    monkeypatch.setattr(registry, "_IMPORTED_IN_CALLS", entries)
+    monkeypatch.setattr(registry, "_watch_imports", registry._watch_imports.__wrapped__)
+    monkeypatch.setattr(Joining, "steps", [])
+    try:
+        registry.begin_call(CallPlace(torch.device("cpu"), rank=0, step=3))
+        assert not registry.active() and not Joining.steps
+        for name in names:
+            importlib.import_module(name)
+            assert Joining.steps == [3] and len(registry.active()) == 1
+        registry.end_call()
+        registry.begin_call(CallPlace(torch.device("cpu"), rank=0, step=5))
+        assert Joining.steps == [3, 5]
+    finally:
+        registry.end_call()
+        for name in names:
+            sys.modules.pop(name, None)
