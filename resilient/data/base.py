@@ -15,6 +15,7 @@ from resilient.errors import ConfigError
 from resilient.state.objects.protectable import Replicated
 
 if TYPE_CHECKING:
+    from resilient.data.prefetch import Prefetcher
     from resilient.data.streams.shards import Shards
 
 READ_TWICE = (
@@ -27,6 +28,12 @@ SAME_DATA = (
     "To get the same data in each call, sort lists of files, give a random split or random data a "
     "fixed seed, and shuffle no global list in place. An attribute of the dataset is not compared "
     'if its name contains "cache"'
+)
+
+
+NOT_PREPARED = (
+    "lookahead= does not work with a loader that Accelerate has prepared: leave this loader out of "
+    "accelerator.prepare(), and move its batches to the device in the loop"
 )
 
 
@@ -198,6 +205,25 @@ class StandIn:
         self.iterable = prepared
 
 
+class WithPrefetcher:
+    """Gives a loader the further attributes of its prefetcher, because it takes its place in the
+    script."""
+
+    prefetcher: Prefetcher | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        if self.prefetcher is None or name.startswith("__"):
+            return object.__getattribute__(self, name)  # raises the usual AttributeError
+        return getattr(self.prefetcher.iterable, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        is_own = self.prefetcher is None or name in vars(self) or hasattr(type(self), name)
+        if is_own or not hasattr(self, name):
+            super().__setattr__(name, value)
+        else:
+            setattr(self.prefetcher.iterable, name, value)  # type: ignore[union-attr]
+
+
 class PassIterator(Iterator[Any]):
     """The batches of one pass. Unlike a generator, it notices the requests after its end."""
 
@@ -243,3 +269,18 @@ def check_numbers(**numbers: int | None) -> None:
     for name, value in numbers.items():
         if value is not None and (type(value) is not int or value < 1):
             raise ConfigError(f"{name} must be a whole number of at least 1, not {value!r}")
+
+
+def check_lookahead(lookahead: int | None) -> None:
+    if lookahead is not None and (type(lookahead) is not int or lookahead < 0):
+        raise ConfigError(f"lookahead must be a whole number of at least 0, not {lookahead!r}")
+
+
+def num_in_sight(lookahead: int, skips: range, index: int, num_per_step: int) -> int:
+    """Return the largest number of later batches that the current list may have.
+
+    Args:
+        skips: see `Hooks.next_skips`.
+        index: the place of the current batch among the `num_per_step` batches of its step.
+    """
+    return max(0, min(lookahead, skips.start * num_per_step - index - 1)) if skips else lookahead

@@ -21,6 +21,7 @@ import numpy
 import torch
 from torch import Tensor, nn
 
+from resilient.errors import ConfigError
 from resilient.imports import is_script_module
 from resilient.state.fingerprint import checksums_of, hash_of
 from resilient.state.objects.marks import MAX_COST, without_repeats
@@ -301,3 +302,14 @@ def is_part(value: Any) -> bool:
     if isinstance(value, Iterator) and kind.__module__.startswith(("torch", "grain.", "_io")):
         return False  # its counters belong to its own processes or files
     return callable(value) or hasattr(kind, "__iter__") or hasattr(kind, "__getitem__")
+
+
+def own_copy(batch: Any) -> Any:
+    """Return a copy that shares nothing with the batch, or raise ConfigError."""
+    try:
+        return deep_copy(batch)
+    except (TypeError, ValueError, NotImplementedError, RecursionError) as error:
+        raise ConfigError(
+            f"lookahead= gives the loop copies, but a batch cannot be copied ({error}): let it "
+            "consist of tensors, arrays and plain values"
+        ) from None

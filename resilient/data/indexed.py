@@ -22,14 +22,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from torch.utils.data import BatchSampler, DataLoader
 
 from resilient.checks.suspicions import suspect
 from resilient.data.beside.passes import NO_CYCLE
-from resilient.data.contents import BatchChecksum, describe_samples
+from resilient.data.contents import BatchChecksum, describe_samples, own_copy
 from resilient.data.interfaces import (
     FOLLOWED,
     PASS,
@@ -38,10 +38,10 @@ from resilient.data.interfaces import (
     UNEQUAL_BATCHES,
     Division,
     Hooks,
+    LoadInputs,
     Position,
+    TooFewBatches,
 )
-from resilient.data.lookahead import LoadInputs, Window, own_copy
-from resilient.data.prefetch import Prefetcher, ReadAhead, TooFewBatches
 from resilient.data.processes import FORK, Loader, Loading, LoadRequest, Requests, WorkerRandom
 from resilient.data.samples import checksum_of_samples
 from resilient.data.sampling import OR_KEEP, UNEQUAL_SHARDS, DrawStart, EpochSampler, Shuffler
@@ -60,6 +60,10 @@ from resilient.outages import outage_of
 from resilient.state.gather import is_equal_on_all_ranks
 from resilient.state.objects.values import dump, load
 from resilient.state.small_state.rng import Generators, RandomState, set_seed
+
+if TYPE_CHECKING:
+    from resilient.data.lookahead import Window
+    from resilient.data.prefetch import Prefetcher, ReadAhead
 
 _FIXED = ("worker_init_fn", "multiprocessing_context")
 _OWN_DRAWS = "draws other random numbers on each rank: let it use a seed and the epoch"
@@ -266,7 +270,7 @@ class Indexed:
         self.base_seed: int | None = None
         self._hooks, self._prefetcher, self._place = hooks, prefetcher, place
         self._ahead: ReadAhead[WorkerRandom | None] | None = None
-        self._window = Window(hooks, is_seeded=division.seeds_each_load)
+        self._window: Window | None = None  # from the first `load_list` of a pass on
         self._next_number = 0  # of the request whose batch leaves the prefetcher next
         self._random = self._random_before = _Random()  # the latter is for `take_back`
         is_batched = plain.batch_sampler is not None
@@ -678,10 +682,15 @@ class Indexed:
         assert current is not None
         began_ns, before = time.perf_counter_ns(), self._random
         requests = list(itertools.islice(current.requests(request.number), 1 + num_later))
-        batches, workers = self._window.take(
+        if self._window is None:
+            from resilient.data.lookahead import Window
+
+            self._window = Window(self._hooks, is_seeded=self.division.seeds_each_load)
+        window = self._window
+        batches, workers = window.take(
             requests, functools.partial(self._load, current), before.workers, before.later
         )
-        self._keep(_Random(workers, later=self._window.inputs))
+        self._keep(_Random(workers, later=window.inputs))
         self._hooks.loaded(began_ns, len(request.indices) if current.is_batched else 1)
         return batches
 
@@ -700,6 +709,8 @@ class Indexed:
                 yield self._place(data), workers
 
         if self._ahead is None or self._next_number != first:
+            from resilient.data.prefetch import ReadAhead
+
             self._end_reading_ahead()
             workers, earlier = self._random.workers, self._random.ahead
             length = min(len(self), (current.stop or current.num_steps) * self.num_per_step) - first
@@ -787,7 +798,7 @@ class Indexed:
     def end_pass(self, *, is_final: bool = False) -> None:
         """Stop the data workers, unless they are persistent and the loader may be read again."""
         self._end_reading_ahead()
-        self._window.clear()
+        self._window = None
         if self._workers is not None and (is_final or not self._is_persistent):
             self._workers.close()
 

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 from resilient.data.beside.passes import Passes
-from resilient.data.variables import Writes
+from resilient.data.variables import Values, Writes
 from resilient.gradients.batches import GlobalBatch, Microbatch
+from resilient.state.small_state.rng import Generators
 
 FOLLOWED = ("num_workers", "prefetch_factor", "pin_memory")
 """The attributes of a DataLoader that torch reads for each pass, and that a recovery restores."""
@@ -104,6 +105,28 @@ class Way(enum.IntEnum):
     """
 
     STATE, PASS, START, NONE = range(4)
+
+
+class TooFewBatches(RuntimeError):
+    """A prefetcher has failed at its start, because it needs more batches than are left."""
+
+
+class LoadInputs(NamedTuple):
+    """The things that the load of a later batch has depended on, besides its data workers.
+
+    Attributes:
+        key: stands for the request. Another number of ranks leads to other keys.
+        step: the value of `job.step`.
+        generators: the states of those from which the load has drawn.
+        variables: a result of `Writes.copied`.
+        checksum: of the batch.
+    """
+
+    key: int
+    step: int
+    generators: Generators
+    variables: Values
+    checksum: int
 
 
 class Source(Protocol):

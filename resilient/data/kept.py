@@ -32,18 +32,21 @@ from torch.utils.data import (
 from resilient.checks.suspicions import suspect
 from resilient.data import kinds, libraries
 from resilient.data.base import (
+    NOT_PREPARED,
     READ_TWICE,
     BaseLoader,
     LoaderContext,
     PassIterator,
     StandIn,
+    check_lookahead,
     check_numbers,
+    num_in_sight,
 )
 from resilient.data.beside.passes import NO_CYCLE
 from resilient.data.contents import describe_samples
 from resilient.data.interfaces import Way
 from resilient.data.kinds import iterator_of
-from resilient.data.lookahead import NOT_PREPARED, as_lists, check_lookahead, num_in_sight
+from resilient.data.lookahead import as_lists
 from resilient.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads
 from resilient.data.same_samples.probe import has_same_samples
 from resilient.errors import ConfigError

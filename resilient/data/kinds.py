@@ -11,6 +11,8 @@ from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampl
 
 from resilient.data import libraries
 from resilient.data.variables import parts_in
+from resilient.state.objects.values import is_plain_object
+from resilient.state.objects.walk import attributes_of
 
 WORKER_OPTIONS = (
     "num_workers", "drop_last", "timeout", "worker_init_fn", "prefetch_factor",
@@ -101,3 +103,15 @@ def starts_over(loader: Any) -> bool:
         return isinstance(loader, Sequence)
     has_new_workers = loader.num_workers > 0 and not loader.persistent_workers
     return has_new_workers or not is_stream(loader.dataset)
+
+
+def places_of_loaders(value: Any, depth: int = 3) -> Iterator[tuple[Any, str]]:
+    """Yield the owner and the attribute of each DataLoader in a wrapper, or in a wrapper in it."""
+    is_data = isinstance(value, (Dataset, DataLoader)) or hasattr(type(value), "__getitem__")
+    if not depth or is_data or not is_plain_object(value) or not hasattr(type(value), "__iter__"):
+        return
+    for name, part in attributes_of(value).items():
+        if isinstance(part, DataLoader):
+            yield value, name
+        else:
+            yield from places_of_loaders(part, depth - 1)

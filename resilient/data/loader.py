@@ -25,12 +25,16 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader
 
 from resilient.data.base import (
+    NOT_PREPARED,
     READ_TWICE,
     SAME_DATA,
     BaseLoader,
     LoaderContext,
     PassIterator,
+    WithPrefetcher,
+    check_lookahead,
     check_numbers,
+    num_in_sight,
 )
 from resilient.data.beside.passes import NO_CYCLE
 from resilient.data.interfaces import (
@@ -43,10 +47,8 @@ from resilient.data.interfaces import (
     Position,
     Source,
 )
-from resilient.data.kinds import arguments_of, is_stream, starts_over
+from resilient.data.kinds import arguments_of, is_stream, places_of_loaders, starts_over
 from resilient.data.libraries import is_stateful, refuse_rebuilding
-from resilient.data.lookahead import NOT_PREPARED, check_lookahead, num_in_sight
-from resilient.data.prefetch import Prefetcher, WithPrefetcher
 from resilient.data.sampling import EpochSampler, Shuffler
 from resilient.data.variables import parts_in
 from resilient.errors import ConfigError
@@ -57,6 +59,7 @@ from resilient.torch_private.data_loader import pin_memory
 
 if TYPE_CHECKING:
     from resilient.data.indexed import Indexed
+    from resilient.data.prefetch import Prefetcher
 
 _OPTIONS = frozenset(inspect.signature(DataLoader.__init__).parameters)
 _PASSES = "passes"  # a key of the state, which only a loader beside another one has
@@ -137,7 +140,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
         **options: Any,
     ) -> None:
         """Create a loader for one rank. `Job.loader` and `Division` describe the arguments."""
-        kind, prefetcher = DataLoader, Prefetcher.find(dataset)
+        kind, prefetcher = DataLoader, _prefetcher_of(dataset)
         if prefetcher is not None:
             dataset = prefetcher.plain
         refuse_rebuilding(dataset, parts_in(dataset).values())
@@ -775,6 +778,14 @@ def _pin(settings: DataLoader, data: Any) -> Any:
 def _per_replica(identity: Mapping[str, Any]) -> int:
     """Return the number of samples that one of the first replicas gets in a step."""
     return int((identity["batch_size"] or 1) * identity["accumulate"])
+
+
+def _prefetcher_of(data: Any) -> Prefetcher | None:
+    if next(places_of_loaders(data), None) is None:
+        return None
+    from resilient.data.prefetch import Prefetcher
+
+    return Prefetcher.find(data)
 
 
 def _class_of(loader: DataLoader) -> type[DataLoader]:

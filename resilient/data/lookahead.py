@@ -24,65 +24,13 @@ from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
 from resilient.checks.suspicions import suspect
-from resilient.data.contents import BatchChecksum, checksum_of, deep_copy
-from resilient.data.interfaces import Hooks
+from resilient.data.contents import BatchChecksum, checksum_of, own_copy
+from resilient.data.interfaces import Hooks, LoadInputs
 from resilient.data.processes import LoadRequest, WorkerRandom
-from resilient.data.variables import Values
-from resilient.errors import ConfigError
 from resilient.state.small_state.rng import Generators, RandomState
 from resilient.torch_private.data_loader import DataWorkerDied
 
-NOT_PREPARED = (
-    "lookahead= does not work with a loader that Accelerate has prepared: leave this loader out of "
-    "accelerator.prepare(), and move its batches to the device in the loop"
-)
-
-
-def check_lookahead(lookahead: int | None) -> None:
-    if lookahead is not None and (type(lookahead) is not int or lookahead < 0):
-        raise ConfigError(f"lookahead must be a whole number of at least 0, not {lookahead!r}")
-
-
-def num_in_sight(lookahead: int, skips: range, index: int, num_per_step: int) -> int:
-    """Return the largest number of later batches that the current list may have.
-
-    Args:
-        skips: see `Hooks.next_skips`.
-        index: the place of the current batch among the `num_per_step` batches of its step.
-    """
-    return max(0, min(lookahead, skips.start * num_per_step - index - 1)) if skips else lookahead
-
-
-def own_copy(batch: Any) -> Any:
-    """Return a copy that shares nothing with the batch, or raise ConfigError."""
-    try:
-        return deep_copy(batch)
-    except (TypeError, ValueError, NotImplementedError, RecursionError) as error:
-        raise ConfigError(
-            f"lookahead= gives the loop copies, but a batch cannot be copied ({error}): let it "
-            "consist of tensors, arrays and plain values"
-        ) from None
-
-
 # ---------------------------------------------------------------- map-style data
-
-
-class LoadInputs(NamedTuple):
-    """The things that the load of a later batch has depended on, besides its data workers.
-
-    Attributes:
-        key: stands for the request. Another number of ranks leads to other keys.
-        step: the value of `job.step`.
-        generators: the states of those from which the load has drawn.
-        variables: a result of `Writes.copied`.
-        checksum: of the batch.
-    """
-
-    key: int
-    step: int
-    generators: Generators
-    variables: Values
-    checksum: int
 
 
 class _Loaded(NamedTuple):
@@ -112,9 +60,6 @@ class Window:
     def inputs(self) -> list[LoadInputs]:
         """What another window needs in order to load the later batches of the newest list."""
         return [loaded.inputs for loaded in self._later.values()]
-
-    def clear(self) -> None:
-        self._later = {}
 
     def take(
         self,

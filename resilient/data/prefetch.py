@@ -22,17 +22,18 @@ from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import Any, Generic, TypeVar
 
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader
 
+from resilient.data.interfaces import TooFewBatches
+from resilient.data.kinds import places_of_loaders
 from resilient.data.sampling import parts_of
 from resilient.errors import ConfigError
-from resilient.state.objects.values import is_generator, is_plain_object
+from resilient.state.objects.values import is_generator
 from resilient.state.objects.walk import attributes_of
 from resilient.state.small_state.rng import Generators, RandomState
 
 Tag = TypeVar("Tag")
 
-_MAX_DEPTH = 3
 _END = object()
 
 
@@ -56,7 +57,7 @@ class Prefetcher:
             ConfigError: it has several DataLoaders, another length than its DataLoader, or state
                 that a recovery would lose.
         """
-        places = list(_places_of_loaders(value, _MAX_DEPTH))
+        places = list(places_of_loaders(value))
         if len(places) > 1:
             raise ConfigError(
                 f"job.loader() cannot divide the {len(places)} DataLoaders in this "
@@ -120,18 +121,6 @@ class Prefetcher:
         )
 
 
-def _places_of_loaders(value: Any, depth: int) -> Iterator[tuple[Any, str]]:
-    """Yield the owner and the attribute of each DataLoader in a wrapper, or in a wrapper in it."""
-    is_data = isinstance(value, (Dataset, DataLoader)) or hasattr(type(value), "__getitem__")
-    if not depth or is_data or not is_plain_object(value) or not hasattr(type(value), "__iter__"):
-        return
-    for name, part in attributes_of(value).items():
-        if isinstance(part, DataLoader):
-            yield value, name
-        else:
-            yield from _places_of_loaders(part, depth - 1)
-
-
 class _Feed:
     """Takes the place of the DataLoader in a prefetcher for one pass.
 
@@ -167,29 +156,6 @@ class _Feed:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self)["_prefetcher"].plain, name)
-
-
-class WithPrefetcher:
-    """Gives a loader the further attributes of its prefetcher, because it takes its place in the
-    script."""
-
-    prefetcher: Prefetcher | None = None
-
-    def __getattr__(self, name: str) -> Any:
-        if self.prefetcher is None or name.startswith("__"):
-            return object.__getattribute__(self, name)  # raises the usual AttributeError
-        return getattr(self.prefetcher.iterable, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        is_own = self.prefetcher is None or name in vars(self) or hasattr(type(self), name)
-        if is_own or not hasattr(self, name):
-            super().__setattr__(name, value)
-        else:
-            setattr(self.prefetcher.iterable, name, value)  # type: ignore[union-attr]
-
-
-class TooFewBatches(RuntimeError):
-    """A prefetcher has failed at its start, because it needs more batches than are left."""
 
 
 @dataclass

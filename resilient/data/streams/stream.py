@@ -33,9 +33,8 @@ from typing import Any, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from resilient.data.contents import copy_batch, copy_containers
+from resilient.data.contents import copy_batch, copy_containers, own_copy
 from resilient.data.interfaces import Division, Hooks, Position
-from resilient.data.lookahead import own_copy
 from resilient.data.streams.shards import OpenShard, ReadOptions, Saved, Shards
 from resilient.data.streams.splitting import Cut, ShardBatch, Splitter
 from resilient.errors import CheckpointCorrupt, ConfigError

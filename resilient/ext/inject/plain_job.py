@@ -25,7 +25,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
-from resilient.data.base import StandIn
+from resilient.data.base import StandIn, WithPrefetcher, check_lookahead
 from resilient.data.kinds import (
     arguments_of,
     in_own_loader,
@@ -33,8 +33,8 @@ from resilient.data.kinds import (
     is_own_loader,
     iterator_of,
 )
-from resilient.data.lookahead import BatchQueue, as_lists, check_lookahead
-from resilient.data.prefetch import Prefetcher, WithPrefetcher
+from resilient.data.lookahead import BatchQueue, as_lists
+from resilient.data.prefetch import Prefetcher
 from resilient.data.sampling import Shuffler
 from resilient.devices import groups
 from resilient.ext.inject.recorder import Recorder, simplify_layers

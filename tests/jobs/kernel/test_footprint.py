@@ -28,6 +28,7 @@ LOADERS = {
     "stream": ("resilient.data.streams",),
     "kept": ("resilient.data.kept", "resilient.data.reader", "resilient.data.same_samples"),
 }
+LOADER_OPTIONS = ("resilient.data.lookahead", "resilient.data.prefetch")
 ADAPTERS = ("resilient.frameworks", "resilient.adapter.data", "resilient.adapter.kept")
 BACK_ENDS = ("resilient_run.rendezvous.etcd", "resilient_run.rendezvous.tcp")
 
@@ -79,7 +80,7 @@ def other_loaders(kind: str) -> list[str]:
 def test_a_plain_job_loads_only_what_it_uses(tmp_path):
     plain = footprint_of("indexed", tmp_path)
     files, off = product(), extensions_that_are_off()
-    unused = [*off, *other_loaders("indexed"), *ADAPTERS, *BACK_ENDS]
+    unused = [*off, *other_loaders("indexed"), *LOADER_OPTIONS, *ADAPTERS, *BACK_ENDS]
     assert off and set(unused) <= files.keys()
     assert {"resilient_run.commands.run", *LOADERS["indexed"]} <= plain.imported
 
