@@ -637,7 +637,7 @@ def _check_config(config: Any, resizing_option: str) -> None:
             config.optim.ema, "offload_to_cpu", False
         ),
     }
-    if resizing_option and (reason := next(filter(obstacles.get, obstacles), None)):
+    if resizing_option and (reason := next(filter(obstacles.get, obstacles), "")):
         raise ConfigError(
             f"torchtitan cannot change its number of ranks with {reason}: remove "
             f"{resizing_option}, and add standby nodes"
