@@ -94,12 +94,14 @@ def _drain(arguments: argparse.Namespace) -> int:
 
 
 def _update(arguments: argparse.Namespace) -> int:
-    numbers = arguments.probation, math.ceil(arguments.timeout)
-    if min(numbers) < 1 or max(numbers) > MAX_NUMBER:
+    num_steps, timeout_s = arguments.probation, math.ceil(arguments.timeout)
+    if min(num_steps, timeout_s) < 1 or max(num_steps, timeout_s) > MAX_NUMBER:
         raise ConfigError(f"--probation and --timeout must be between 1 and {MAX_NUMBER}")
     lost = ControlReply(f"{_HAS_ENDED} the result: run resilient status on another node", UNKNOWN)
     try:
-        command = UpdateCommand(arguments.at_next_fault, *numbers, tuple(arguments.ignore))
+        command = UpdateCommand(
+            arguments.at_next_fault, num_steps, timeout_s, tuple(arguments.ignore)
+        )
         return _send(command, arguments.logdir, lost)
     except KeyboardInterrupt:
         say("an update that has passed its spare goes on: resilient status shows it")

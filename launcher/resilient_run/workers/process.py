@@ -10,7 +10,6 @@ does not show it, because a forked data-loader process may still hold the socket
 from __future__ import annotations
 
 import errno
-import math
 import os
 import select
 import signal
@@ -60,7 +59,6 @@ class WorkerProcess:
         must_end: the agent has begun to end the worker, so it gets no new process.
         outlives_job: a service takes it over after the job, so the agent does not kill it.
         listener: takes its messages and its exit event, if the job is to hear nothing of it.
-        queue_reading: the time of the last look at its steps, and its `diagnostics.queued_s` then.
     """
 
     worker: Worker
@@ -79,7 +77,6 @@ class WorkerProcess:
     must_end: bool = False
     outlives_job: bool = False
     listener: Callable[[object], None] | None = None
-    queue_reading: tuple[float, float] = (-math.inf, 0.0)
 
     def send(self, message: wire.Message, fds: tuple[int, ...] = ()) -> bool:
         """Send a message. Return False if the worker has ended, or if its socket is full because it

@@ -204,7 +204,9 @@ def _free_shared_memory(pids: Iterable[int]) -> None:
     torch_PID_NUMBER, and litdata does the same with its prefixes. The import of joblib gives
     the locks of multiprocessing the prefix of loky."""
     mine = tuple(prefix.format(pid) for pid in pids for prefix in _PREFIXES)
-    for name in _names_in(_SHARED_MEMORY) if mine else ():
+    if not mine:
+        return
+    for name in _names_in(_SHARED_MEMORY):
         if name.startswith(mine):
             try:
                 os.unlink(os.path.join(_SHARED_MEMORY, name))

@@ -16,9 +16,9 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import Slot
 from resilient_run.commands import run
 from resilient_run.ext.machines.node_testing.runner import NodeTests
+from resilient_run.ext.machines.node_testing.variables import of_tester
 from resilient_run.network.addresses import interface_of_nccl
 from resilient_run.options import Options
-from resilient_run.workers import environment
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote import zygote
 from tests.components.helpers.nodes import open_store
@@ -121,7 +121,7 @@ def test_a_tester_uses_the_interface_of_the_training(
 ) -> None:
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)
     options = run.parse([f"--log-dir={tmp_path}", __file__])
-    with_slot = environment.of_tester(options, Slot(options.node, 0), given)
-    alone = environment.of_tester(options, None, given)
+    with_slot = of_tester(options, Slot(options.node, 0), given)
+    alone = of_tester(options, None, given)
     assert with_slot["GLOO_SOCKET_IFNAME"] == of_rank
     assert (alone["GLOO_SOCKET_IFNAME"], alone["CUDA_VISIBLE_DEVICES"]) == (without_device, "")

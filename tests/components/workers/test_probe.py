@@ -26,13 +26,14 @@ def test_a_step_has_only_the_waits_for_a_processor_since_the_last_look() -> None
             os.sched_setaffinity(loop.pid, [min(os.sched_getaffinity(0))])
         pid = loops[0].pid
         process = WorkerProcess(Worker("n0", 0), None, page, None, None, pid)
+        meter = work.WorkMeter("n0")
         page.enter(0)
         page.act(Activity.TRAINING)
 
         def queued_in(step: int) -> float:
             page.add_times(StepTimes(step, 0, 10**9, 10**9, 1))
             page.commit(step)
-            return work.work_times(process, 0, step - 1)[step].queued_s
+            return meter.work_times(process, 0, step - 1)[step].queued_s
 
         assert queued_in(1) == 0, "the set-up does not count"
         before_s = diagnostics.queued_s(pid)

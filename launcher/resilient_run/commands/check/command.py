@@ -506,7 +506,9 @@ def _mirror(directory: Path, root: Path) -> Path:
     for real in (directory, *directory.parents):
         place = root / real.relative_to(real.anchor)
         place.mkdir(parents=True, exist_ok=True)
-        for name in os.listdir(real) if os.access(real, os.R_OK) else ():
+        if not os.access(real, os.R_OK):
+            continue
+        for name in os.listdir(real):
             if not os.path.lexists(place / name):
                 (place / name).symlink_to(real / name)
     return root / directory.relative_to(directory.anchor)

@@ -30,13 +30,13 @@ from resilient_run.exit_codes import CannotBegin
 from resilient_run.ext.machines.health.monitor import Health
 from resilient_run.ext.machines.node_policy import NodeHealth
 from resilient_run.ext.machines.node_testing.runner import NodeTests
+from resilient_run.ext.machines.node_testing.variables import of_network
 from resilient_run.ext.machines.record_access import MachineRecords
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.ext.machines.slowness import SlownessAnalysis, slow_ranks_of
 from resilient_run.ext.machines.work import WorkMeter
 from resilient_run.options import Options
 from resilient_run.report.journal import StepSeen
-from resilient_run.workers import environment
 
 UNFIT_S = 3.0  # between two health checks of a node that waits until it may train
 
@@ -51,7 +51,7 @@ class MachineService(AgentService):
             processes=agent.processes.pids,
             drain=lambda why: agent.pump.feed(nm.Unfit(why)),
             is_idle=self._is_idle,
-            variables=lambda: environment.of_network(options, agent.pool.network_variables),
+            variables=lambda: of_network(options, agent.pool.network_variables),
             budgeted_bytes=lambda: agent.memory.shared.ledger.total_bytes,
             step=self._newest_step,
         )

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import time
 from collections.abc import Iterable
+from datetime import timedelta
 
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
+from resilient.ext.storage.places import place_of
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.model import (
     Outcome,
 )
-from resilient.protocol.startup import WorkerSettings
+from resilient.protocol.startup import CheckpointOptions, WorkerSettings
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentResult, AgentService, Handlers, Preparation
 from resilient_run.decisions.cluster import node_messages as nm
@@ -23,7 +26,6 @@ from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import SUCCESSFUL, exit_code
 from resilient_run.ext.storage import access
 from resilient_run.ext.storage.copies import CheckpointCopies
-from resilient_run.ext.storage.options import checkpoint_options
 from resilient_run.options import Options
 from resilient_run.output.journal import digest_of
 from resilient_run.report.copies import NodeCopies
@@ -42,7 +44,7 @@ class StorageService(AgentService):
 
     def __init__(self, options: Options, agent: AgentContext) -> None:
         self._options, self._agent, self._memory = options, agent, agent.memory.shared
-        self._checkpoints = checkpoint_options(options)
+        self._checkpoints = _checkpoint_options(options)
         if not options.rendezvous.has_peers:
             agent.cleanup.enter_context(access.claim(options.checkpoint_dir))
         self._copies = CheckpointCopies(
@@ -185,3 +187,24 @@ def newest_checkpoint(agent: AgentContext) -> int | None:
     ranks = agent.heartbeats.living_ranks().values()
     steps = (process.page.read().persisted_step or 0 for process in ranks)
     return max([agent.memory.shared.persisted_step, *steps])
+
+
+def _checkpoint_options(options: Options) -> CheckpointOptions:
+    """Return the options for the checkpoints on disk, which the workers get."""
+    back = (options.roll_back, options.skip_steps) if options.roll_back else options.resume_from
+    command = repr((options.launch.target, options.launch.arguments, back))
+    every = options.checkpoint_every
+    every_s = every.total_seconds() if isinstance(every, timedelta) else 0.0
+    return CheckpointOptions(
+        str(place_of(options.checkpoint_dir)),
+        every if isinstance(every, int) else 0,
+        options.checkpoint_keep,
+        options.checkpoint_keep_every,
+        options.resume_from,
+        hashlib.sha256(command.encode()).hexdigest(),
+        options.roll_back,
+        options.skip_steps or (),
+        bool(options.checkpoint_copy_to),
+        options.has_sequel,
+        every_s=None if every is None else every_s,
+    )

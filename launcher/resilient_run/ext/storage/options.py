@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import glob
-import hashlib
 import re
 from argparse import Namespace
-from datetime import timedelta
 
 from resilient import migration
 from resilient.errors import ConfigError
 from resilient.ext.storage.places import place_of
-from resilient.protocol.startup import CheckpointOptions
 from resilient_run import values
-from resilient_run.options import Options
 
 
 def read_directory(text: str) -> str:
@@ -51,24 +47,3 @@ def check_places(args: Namespace) -> None:
     copy_to = args.checkpoint_copy_to
     if copy_to and place_of(copy_to) == place_of(args.checkpoint_dir):
         raise ConfigError("--checkpoint-copy-to must be another place than --checkpoint-dir")
-
-
-def checkpoint_options(options: Options) -> CheckpointOptions:
-    """Return the options for the checkpoints on disk, which the workers get."""
-    back = (options.roll_back, options.skip_steps) if options.roll_back else options.resume_from
-    command = repr((options.launch.target, options.launch.arguments, back))
-    every = options.checkpoint_every
-    every_s = every.total_seconds() if isinstance(every, timedelta) else 0.0
-    return CheckpointOptions(
-        str(place_of(options.checkpoint_dir)),
-        every if isinstance(every, int) else 0,
-        options.checkpoint_keep,
-        options.checkpoint_keep_every,
-        options.resume_from,
-        hashlib.sha256(command.encode()).hexdigest(),
-        options.roll_back,
-        options.skip_steps or (),
-        bool(options.checkpoint_copy_to),
-        options.has_sequel,
-        every_s=None if every is None else every_s,
-    )

@@ -15,6 +15,7 @@ import pytest
 
 from resilient_run import rendezvous_options
 from resilient_run.commands import run
+from resilient_run.ext.machines.node_testing.variables import of_network
 from resilient_run.network import nccl_files
 from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.jobs.launcher.harness import Launcher, Run, children_of
@@ -151,7 +152,6 @@ def test_the_files_of_nccl_count_more_than_our_defaults(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from resilient.devices import nccl
-    from resilient_run.workers import environment
 
     own, system = tmp_path / "own", tmp_path / "system"
     own.write_text("#NCCL_SOCKET_IFNAME=eth9\nNCCL_SOCKET_IFNAME=ib0\nNCCL_DEBUG=INFO\n")
@@ -163,7 +163,7 @@ def test_the_files_of_nccl_count_more_than_our_defaults(
     variables |= {"NCCL_CONF_FILE": str(own), "NCCL_LOCAL_REGISTER": "0"}
     monkeypatch.setattr(os, "environ", variables)
     options = run.parse([f"--log-dir={tmp_path}", "--nnodes=2", __file__])
-    assert environment.of_network(options, {})["NCCL_SOCKET_IFNAME"] == "ib0"
+    assert of_network(options, {})["NCCL_SOCKET_IFNAME"] == "ib0"
     nccl.set_up()
     assert [line.split()[1] for line in nccl.unsafe_settings()] == [
         "NCCL_NVLS_ENABLE=1,",

@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from resilient.protocol import events as ev
 from resilient.protocol import node_test as messages
 from resilient.protocol.model import NodeResult, Slot
+from resilient_run.ext.machines.node_testing.variables import of_tester
 from resilient_run.options import Options
-from resilient_run.workers import environment
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote import zygote as zg
 
@@ -85,11 +85,11 @@ class NodeTests:
         self.close()
         options, loop = self._options, asyncio.get_running_loop()
         slots = {
-            local_rank: environment.of_tester(options, slot, of_script)
+            local_rank: of_tester(options, slot, of_script)
             for local_rank in range(options.num_slots)
             if (slot := Slot(options.node, local_rank)) not in unfit
         }
-        without_device = environment.of_tester(options, None, of_script)
+        without_device = of_tester(options, None, of_script)
         part = messages.part_of(order, options.node, slots, without_device, time.monotonic())
         try:
             channel = self._zygote.fork_helper(
