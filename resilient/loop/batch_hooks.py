@@ -555,8 +555,8 @@ class BatchHooks:
 
     def _substituted_steps(self) -> range:
         step = self.step
-        for extension in self._links.extensions:
-            if steps := extension.substituted_steps(step):
+        for hook in self._links.extensions.substituted_steps:
+            if steps := hook(step):
                 return steps
         return range(0)
 

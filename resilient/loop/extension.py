@@ -11,7 +11,8 @@ that makes it: `Steps.strategy`, `Gradients.custom`, `Monitors.durable` or `Moni
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from inspect import ismethod
 from typing import Any, TypeVar
 
 from msgspec import Struct
@@ -31,6 +32,7 @@ Objects = dict[str, Any]
 """The protected objects, by name."""
 
 Kind = TypeVar("Kind", bound="CallExtension")
+Hook = TypeVar("Hook")
 
 
 class StepHooks:
@@ -295,11 +297,31 @@ class AfterCommit(CallExtension):
         self._function()
 
 
+class StepListeners:
+    """The `StepHooks` of one call, in their order.
+
+    Each hook that runs in every step also has a list, which leaves out those that do nothing.
+    """
+
+    def __init__(self, listeners: Iterable[StepHooks] = ()) -> None:
+        self._all = each = tuple(listeners)
+        self.before_vote = _overridden(hooks.before_vote for hooks in each)
+        self.before_optimizer = _overridden(hooks.before_optimizer for hooks in each)
+        self.before_commit = _overridden(hooks.before_commit for hooks in each)
+        self.after_commit = _overridden(hooks.after_commit for hooks in each)
+        self.between_steps = _overridden(hooks.between_steps for hooks in each)
+
+    def __iter__(self) -> Iterator[StepHooks]:
+        return iter(self._all)
+
+
 class CallExtensions:
     """The extensions of one call, in the order of their hooks."""
 
     def __init__(self) -> None:
         self._all: list[CallExtension] = []
+        self.reached: list[Callable[[str], None]] = []
+        self.substituted_steps: list[Callable[[int], range]] = []
 
     def __iter__(self) -> Iterator[CallExtension]:
         return iter(self._all)
@@ -310,6 +332,8 @@ class CallExtensions:
     def add(self, extension: Kind) -> Kind:
         """Turn an extension on. It gets the `StepHooks` only if the steps have not begun yet."""
         self._all = sorted([*self._all, extension], key=_position)  # a loop may read the old list
+        self.reached = _overridden(hooks.reached for hooks in self._all)
+        self.substituted_steps = _overridden(hooks.substituted_steps for hooks in self._all)
         return extension
 
     def get(self, kind: type[Kind]) -> Kind | None:
@@ -319,6 +343,14 @@ class CallExtensions:
     def __getitem__(self, kind: type[Kind]) -> Kind:
         """Return the extension of this class, which must be on."""
         return next(extension for extension in self._all if isinstance(extension, kind))
+
+
+_DEFAULTS = [*vars(StepHooks).values(), *vars(CallExtension).values()]
+
+
+def _overridden(hooks: Iterable[Hook]) -> list[Hook]:
+    """Return those of these bound methods that do something."""
+    return [hook for hook in hooks if not (ismethod(hook) and hook.__func__ in _DEFAULTS)]
 
 
 def _position(extension: CallExtension) -> int:

@@ -62,7 +62,14 @@ from resilient.loop.between_steps.body import LoopBody
 from resilient.loop.between_steps.call_sites import CallSite
 from resilient.loop.commits import Commits
 from resilient.loop.context import ProcessContext
-from resilient.loop.extension import CallExtensions, Finding, Objects, StepHooks, StepStrategy
+from resilient.loop.extension import (
+    CallExtensions,
+    Finding,
+    Objects,
+    StepHooks,
+    StepListeners,
+    StepStrategy,
+)
 from resilient.loop.metrics import LineQueue
 from resilient.loop.sections import AFTER_BATCHES, Section, Sections
 from resilient.loop.votes import ABORT_WAIT_S
@@ -147,8 +154,8 @@ class Steps:
         optimizers: the protected optimizers.
         num_updates: the number of steps of the protected optimizers in this call.
         num_batches: the number of protected batches that the loop has received in this call.
-        hooks: the extensions, and then the parts of the kernel that follow the steps. The list is
-            empty before `begin` and after `close`.
+        hooks: the extensions, and then the parts of the kernel that follow the steps. There are
+            none before `begin` and after `close`.
     """
 
     def __init__(
@@ -160,7 +167,7 @@ class Steps:
     ) -> None:
         self.phase = StepPhase.BUILDING
         self.strategy = StepStrategy()
-        self.hooks: list[StepHooks] = []
+        self.hooks = StepListeners()
         self.is_protected = self.has_loaders = self.has_own_checkpoints = False
         self.reports_early = True
         self.set_up_s: float | None = None
@@ -346,8 +353,8 @@ class Steps:
 
     def reached(self, point: str) -> None:
         """Tell the extensions that the call has come to this point."""
-        for extension in self._extensions:
-            extension.reached(point)
+        for hook in self._extensions.reached:
+            hook(point)
 
     # ------------------------------------------------------------ the beginning and the end
 
@@ -365,7 +372,7 @@ class Steps:
     def begin(self, step: int, hooks: list[StepHooks]) -> None:
         """Begin to train, because the state of this step is restored."""
         client = self._context.client
-        self._context.step, self.hooks = step, hooks
+        self._context.step, self.hooks = step, StepListeners(hooks)
         self._context.page.set_step(step)
         side_streams.mark()
         self.strategy.begin()
@@ -425,7 +432,7 @@ class Steps:
         self.clock.close()
         self._undo.close()
         self.is_protected, self.optimizers = False, ()
-        self.strategy, self.hooks = StepStrategy(), []
+        self.strategy, self.hooks = StepStrategy(), StepListeners()
         self.sections.recurring.tasks.clear()
         self.pending.clear()
 
@@ -486,11 +493,11 @@ class Steps:
     ) -> None:
         """Confirm the gradients of the step, unless this rank has done so."""
         self.leave_with(None)
-        for hooks in self.hooks:
-            hooks.before_vote()
+        for hook in self.hooks.before_vote:
+            hook()
         self.votes.before_optimizer(is_gated=is_gated, may_pause=may_pause)
-        for hooks in self.hooks:
-            hooks.before_optimizer(optimizer)
+        for before_optimizer in self.hooks.before_optimizer:
+            before_optimizer(optimizer)
 
     def notice_local_step(self) -> None:
         """Compare the ranks in the first two steps in `no_sync()`. One may end with an average."""
@@ -533,8 +540,8 @@ class Steps:
         self._num_local_steps += self.gradients.are_local
         self.gradients.settle()
         self.vote_for_step(None)
-        for hooks in self.hooks:
-            hooks.before_commit()
+        for hook in self.hooks.before_commit:
+            hook()
         self.strategy.close_step()
         self.pending.clear()
         self.clock.commit(self._context.step + 1)
@@ -554,8 +561,8 @@ class Steps:
         self.strategy.after_commit()
         self.connections.update()
         self.commits.end_commit()
-        for hooks in self.hooks:
-            hooks.after_commit()
+        for hook in self.hooks.after_commit:
+            hook()
         if self.commits.is_asked_to_pause and self._context.client.pauses_after_commit:
             self.commits.pause()  # no vote precedes the next update, where a rank usually pauses
 
@@ -584,9 +591,9 @@ class Steps:
         if self.phase is StepPhase.HELD:
             for hooks in self.hooks:
                 hooks.after_batches()
-        elif self.phase is not StepPhase.AMENDING and self.hooks:
-            for hooks in self.hooks:
-                hooks.between_steps()
+        elif self.phase is not StepPhase.AMENDING and self.hooks.between_steps:
+            for hook in self.hooks.between_steps:
+                hook()
             self.reached("between-steps")
 
     def go_on(self) -> None:

@@ -14,7 +14,6 @@ from torch.distributed.fsdp import fully_shard
 import resilient
 from resilient.errors import ConfigError, Interrupted
 from resilient.loop.between_steps.call_sites import site_of_error
-from resilient.loop.extension import AfterCommit
 from resilient.protocol.model import ResumePoint
 from resilient.state.small_state.rank_state import RecordsLost
 from tests.components.loop.test_steps import DATA, Process, train_on
@@ -92,7 +91,7 @@ def test_an_abort_within_the_commit_leaves_the_step_open_if_code_follows(end):
         training = protect(job)
         if end is not skip_early:
             train_on(DATA, *training)
-        job._call.steps.hooks.append(AfterCommit(process.abort))
+        job._call.steps.hooks.after_commit.append(process.abort)
         with pytest.raises(Interrupted) as caught:
             end(job, seen)
         is_open = job._call.steps.body.is_open(1, site_of_error(caught.value))

@@ -21,7 +21,6 @@ from torch.nn.parallel import DistributedDataParallel
 import resilient
 from resilient.ext.arena.arena import MIN_BLOCK_BYTES
 from resilient.ext.arena.state import arena_of
-from resilient.loop.extension import AfterCommit
 from resilient.state.boxes import size_of
 from resilient.state.moving import transfer
 from resilient.torch_private.tensors import assert_on_device, local_tensor
@@ -161,7 +160,7 @@ def main(job: resilient.Job) -> None:
         note("copied-bytes", f"{arena.entered_bytes - kept + sum(LARGE_RECEIVED)}")
     optimizer.register_step_pre_hook(lambda *_: fault(job, "copied"))
     optimizer.in_the_middle = lambda: fault(job, "middle")
-    job._call.steps.hooks.append(AfterCommit(lambda: note(f"committed-{job.rank}-{job.step}", "")))
+    job._call.steps.hooks.after_commit.append(lambda: note(f"committed-{job.rank}-{job.step}", ""))
     for _ in job.epochs(1):
         for x in loader:
             note(f"begun-{job.rank}", f"{job.step}")
