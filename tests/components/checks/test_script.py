@@ -7,7 +7,6 @@ import itertools
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -227,7 +226,7 @@ def test_a_batch_size_may_be_rounded_for_each_number_of_ranks(before, after, con
     def main(job):
         def loader(world_size, batch_size):
             call = job._call
-            call.generation_context = replace(call.generation_context, world_size=world_size)
+            call.generation_context.world_size = world_size
             call.context.first_world_size = world_size
             return job.loader(torch.zeros(999), batch_size)
 
