@@ -314,6 +314,7 @@ def modules_loaded_by(statement: str) -> set[str]:
         "resilient_run.decisions.job.coordinator",
         "resilient_run.commands.report",
         "resilient_run.rendezvous.etcd.torchrun",
+        "resilient_run.rendezvous.etcd.torchrun_backend",
         "resilient_run.commands.run",
     ],
 )

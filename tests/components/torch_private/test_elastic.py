@@ -13,7 +13,7 @@ from torch.numa import binding
 
 from resilient.torch_private import elastic
 from resilient.torch_private.torchrun_handler import AgentStoreHandler, NodeDesc, RendezvousState
-from resilient_run.rendezvous.etcd.torchrun import TorchrunNode, TorchrunState
+from resilient_run.rendezvous.etcd.torchrun_backend import TorchrunNode, TorchrunState
 
 
 class InMemory(RendezvousBackend):

@@ -86,6 +86,8 @@ def test_a_plain_job_loads_only_what_it_uses(tmp_path):
 
     # The factories of an extension say that it is off, and all processes know all messages.
     needed = {*off, *(f"{package}.messages" for package in off)}
+    # torch loads the entry points of all its back ends.
+    needed |= {"resilient_run.rendezvous.etcd", "resilient_run.rendezvous.etcd.torchrun"}
     assert within(plain.imported - needed, unused) == []
     assert plain.patching and within(plain.patching, unused) == []
 

@@ -26,7 +26,7 @@ from torch.distributed.elastic.rendezvous import (
 
 from resilient.torch_private.torchrun_handler import NodeDesc, RendezvousState
 from resilient_run.rendezvous.etcd.client import EtcdClient, OutcomeUnknown
-from resilient_run.rendezvous.etcd.torchrun import EtcdBackend, create_handler
+from resilient_run.rendezvous.etcd.torchrun_backend import EtcdBackend, create_handler
 from tests.components.rendezvous.etcd import etcd_server
 
 KEY = "/resilient/torchrun/x"

@@ -397,7 +397,7 @@ UNPICKLES_OWN_DATA = {
     # It loads what the ranks of this node have written to that directory.
     "launcher/resilient_run/commands/launch/local.py": 2,
     # It loads what torch has pickled in the same process.
-    "launcher/resilient_run/rendezvous/etcd/torchrun.py": 1,
+    "launcher/resilient_run/rendezvous/etcd/torchrun_backend.py": 1,
 }
 """The number of places in each file that may unpickle. A further one fails the test."""
 
