@@ -16,7 +16,7 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from resilient.data import kept
+from resilient.data import kept, kinds
 from resilient.data.contents import BatchChecksum
 from resilient.data.interfaces import Way
 from resilient.data.reader import END, LoaderReader
@@ -350,5 +350,5 @@ def test_only_the_plain_classes_of_torch_are_rebuilt_without_a_request():
     patched = sampled()
     patched.set_epoch = print
     others = sampled(Reshuffling), DataLoader(range(8)), Wrapper(sampled()), patched
-    assert kept.is_standard(sampled(), (0, 1)) and not kept.is_standard(sampled(), (0, 2))
-    assert not any(kept.is_standard(loader, (0, 1)) for loader in others)
+    assert kinds.is_standard(sampled(), (0, 1)) and not kinds.is_standard(sampled(), (0, 2))
+    assert not any(kinds.is_standard(loader, (0, 1)) for loader in others)

@@ -24,7 +24,7 @@ STORED_TYPES = {
     "data.beside.passes": ["_SavedPass"],
     "data.indexed": ["_Own"],
     "data.sampling": ["DrawStart"],
-    "data.stream": ["_Record"],
+    "data.streams.stream": ["_Record"],
     "data.reader": ["PassLog", "_Bookmark"],
     "ext.trainings.sequence": ["_ResultFile", "_LastCall"],
     "ext.trainings.early_return": ["_Returned"],
