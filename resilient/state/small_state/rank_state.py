@@ -169,7 +169,7 @@ class RankState:
         """Write the record of a step, and return it with the large fields.
 
         Args:
-            is_final: False: `RecordLog.amend` follows. A device then writes only the amended record.
+            is_final: False: `RecordLog.amend` follows. A device then writes only that record.
         """
         for watcher in self.fields.watchers:
             watcher.before_commit(step)
