@@ -26,7 +26,7 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...] | None:
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:
-    if not context.client.has_agent:
+    if context.settings.checkpoints is None:
         return None
     from resilient.ext.storage.worker import StorageWorker
 

@@ -16,13 +16,8 @@ if TYPE_CHECKING:
     from resilient.state.protect import Protected
 
 
-def _may_be_on(settings: WorkerSettings) -> bool:
-    """Another node may have the option if this one has not."""
-    return settings.verify_every > 0 or settings.max_nodes > 1
-
-
 def call_extension(call: TrainCall) -> CallExtension | None:
-    if call.is_dry_run or not _may_be_on(call.context.settings):
+    if call.is_dry_run or not call.context.settings.verify_every:
         return None
     from resilient.ext.verify.call import VerifyIfAgreed
 
@@ -30,7 +25,7 @@ def call_extension(call: TrainCall) -> CallExtension | None:
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:
-    if not _may_be_on(context.settings):
+    if not context.settings.verify_every:
         return None
     from resilient.ext.verify.worker import VerifyWorker
 
@@ -39,7 +34,7 @@ def worker_extension(context: ProcessContext) -> WorkerExtension | None:
 
 def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
     """Return the gate of `--verify-every`."""
-    if not _may_be_on(settings):
+    if not settings.verify_every:
         return ()
     from resilient.ext.verify.state import Verification
 

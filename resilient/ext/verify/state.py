@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
-
 from resilient.state.extension import StateExtension
 from resilient.state.protect import Protected
 
@@ -12,29 +10,22 @@ class Verification(StateExtension):
     """The interval of `--verify-every`.
 
     Attributes:
-        every: the number of steps between two comparisons, or 0. After `Protected.protect`, it is
-            the same on all ranks.
+        every: the number of steps between two comparisons. All nodes have the same value.
     """
 
     def __init__(self, every: int) -> None:
         self.every = every
 
-    def report(self) -> bytes:
-        return b"%d" % self.every if self.every else b""
-
-    def agree(self, reports: Set[bytes]) -> None:
-        self.every = max(map(int, reports), default=0)
-
     def waits_for_verdict(self, step: int) -> bool:
-        return self.every > 0
+        return True
 
     def compares_replicas(self) -> bool:
-        return self.every > 0
+        return True
 
     def may_copy(self, step: int) -> bool:
         # After a mismatch, the job returns to a step that is divisible by the interval. A copy of
         # another step could displace the copy of that step.
-        return not self.every or step % self.every == 0
+        return step % self.every == 0
 
 
 def verify_every(protected: Protected) -> int:

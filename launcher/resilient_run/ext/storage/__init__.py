@@ -45,8 +45,8 @@ def create_policy(config: Config) -> Policy | None:
 
 
 def preloaded_modules(options: Options) -> Iterator[str]:
-    yield "resilient.ext.storage.worker"
     if options.checkpoint_dir:
+        yield "resilient.ext.storage.worker"
         yield "resilient.ext.storage.call"
         yield "resilient.ext.storage.state"
         yield "resilient.ext.storage.final_weights"

@@ -18,7 +18,7 @@ from resilient.migration import FORMAT_VERSION
 PATH = Path(__file__).parent / "testdata" / f"format-{FORMAT_VERSION}" / "forms.txt"
 
 STORED_TYPES = {
-    "state.copies.checkpoint_files": ["FileIndex"],
+    "ext.storage.checkpoint_files": ["FileIndex"],
     "state.manifest": ["Manifest", "Metadata"],
     "state.small_state.record": ["RankRecord"],
     "data.beside.passes": ["_SavedPass"],
