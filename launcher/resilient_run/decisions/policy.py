@@ -352,6 +352,16 @@ class InstalledPolicies:
         for policy in self.all:
             for kind, observer in policy.observers.items():
                 self.observers.setdefault(kind, []).append(observer)
+        # These hooks run in every decision, so a policy that does not override them is not called.
+        self.after_event = self._overriding(Policy.after_event)
+        self.before_transition = self._overriding(Policy.before_transition)
+        self.after_transitions = self._overriding(Policy.after_transitions)
+        self.withholds_steps = self._overriding(Policy.withholds_steps)
+        self.watch_standby = self._overriding(Policy.watch_standby)
+        self.delays_scale_up = self._overriding(Policy.delays_scale_up)
+
+    def _overriding(self, hook: Callable[..., object]) -> list[Policy]:
+        return [policy for policy in self.all if getattr(type(policy), hook.__name__) is not hook]
 
 
 @functools.lru_cache(maxsize=16)

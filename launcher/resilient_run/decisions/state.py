@@ -129,7 +129,7 @@ class Roster(Struct, frozen=True):
         return self.ready | self.finished
 
     def of(self, status: Status) -> Ranks:
-        found: Ranks = getattr(self, status.value)
+        found: Ranks = getattr(self, status._value_)  # `value` is a slow property
         return found
 
     def status_of(self, rank: int) -> Status | None:
@@ -158,7 +158,12 @@ class Roster(Struct, frozen=True):
         others = ~ranks
         return replace(
             self,
-            **{status.value: self.of(status) & others for status in Status},
+            starting=self.starting & others,
+            ready=self.ready & others,
+            entered=self.entered & others,
+            joined=self.joined & others,
+            restored=self.restored & others,
+            finished=self.finished & others,
             state_copies=tuple(without_ranks(self.state_copies, ranks)),
         )
 

@@ -6,7 +6,7 @@ checks run in real jobs too. They use only sets of ranks, which keeps them fast 
 
 from __future__ import annotations
 
-from resilient.protocol.model import Phase, Status, WaitKind
+from resilient.protocol.model import Phase, WaitKind
 from resilient.protocol.ranks import full
 from resilient_run.decisions.policy import (
     policies,
@@ -66,17 +66,19 @@ def check(before: JobState, state: JobState, now_s: float, *, is_settled: bool =
 
 def _check_roster(roster: Roster, world_size: int) -> None:
     # The sum of sets equals their union only if no two of them share a rank.
-    assert sum(map(roster.of, Status)) == roster.alive, "a rank has two statuses"
-    assert not roster.alive & ~full(world_size), "a rank is not in the plan"
-    assert not roster.killed & ~roster.alive, "a rank without a process is waited for"
-    assert not roster.lost & roster.alive, "a rank lives on a lost node"
+    alive, waiting = roster.alive, roster.ready + roster.finished
+    inside = roster.entered + roster.joined + roster.restored
+    assert roster.starting + waiting + inside == alive, "a rank has two statuses"
+    assert not alive & ~full(world_size), "a rank is not in the plan"
+    assert not roster.killed & ~alive, "a rank without a process is waited for"
+    assert not roster.lost & alive, "a rank lives on a lost node"
 
 
 def _check_wait(before: JobState, state: JobState, now_s: float) -> None:
     kind = None if state.wait is None else state.wait.kind
-    of_policies = (policy.waits.get(state.phase, ()) for policy in policies(state))
-    is_known = kind in WAITS[state.phase] or any(kind in kinds for kinds in of_policies)
-    assert is_known, f"{kind} is no wait of {state.phase}"
+    if kind not in WAITS[state.phase]:
+        of_policies = (policy.waits.get(state.phase, ()) for policy in policies(state))
+        assert any(kind in kinds for kinds in of_policies), f"{kind} is no wait of {state.phase}"
     if state.deadline_s is not None:
         is_new = state.deadline_s != before.deadline_s
         assert is_new or state.deadline_s > now_s, f"the time limit of {kind} had no effect"

@@ -49,6 +49,7 @@ from resilient_run.decisions.members.scale_up import scale_up_due_s
 from resilient_run.decisions.members.standby import slots_of, usable_nodes
 from resilient_run.decisions.policy import (
     first_answer,
+    installed_policies,
     policies,
     tell,
 )
@@ -57,17 +58,17 @@ from resilient_run.decisions.state import GenerationState, JobState, Roster
 
 def advance(draft: DecisionDraft) -> None:
     """Take every transition whose condition holds now."""
-    installed = policies(draft.state)
-    for policy in installed:
+    installed = installed_policies(draft.state.config)
+    for policy in installed.after_event:
         policy.after_event(draft)
     while True:
-        for policy in installed:
+        for policy in installed.before_transition:
             policy.before_transition(draft)
         phase = draft.state.phase
         _ADVANCE[phase](draft)
         if draft.state.phase is phase or draft.state.finished:
             break
-    for policy in installed:
+    for policy in installed.after_transitions:
         policy.after_transitions(draft)
 
 
@@ -391,16 +392,16 @@ def _advance_running(draft: DecisionDraft) -> None:
     if ending.has_finished(draft.state):
         ending.end(draft, Outcome.DONE, "every rank has finished")
         return
-    installed = policies(draft.state)
-    withholds = any(policy.withholds_steps(draft.state) for policy in installed)
+    installed = installed_policies(draft.state.config)
+    withholds = any(policy.withholds_steps(draft.state) for policy in installed.withholds_steps)
     if withholds and not draft.state.generation.pause_reason:
         draft.set(wait=None)  # `resilient drain` and a scale-up wait, or its steps would be lost
         return
     if reason := stop_requests.begin_hand_over(draft) or draft.state.generation.pause_reason:
         pause(draft, reason)
         return
-    wait = first_answer(policy.watch_standby(draft) for policy in installed)
-    is_delayed = any(policy.delays_scale_up(draft.state) for policy in installed)
+    wait = first_answer(policy.watch_standby(draft) for policy in installed.watch_standby)
+    is_delayed = any(policy.delays_scale_up(draft.state) for policy in installed.delays_scale_up)
     due_s = None if is_delayed else scale_up_due_s(draft.state)
     if due_s is None or (wait is not None and (wait.until_s or 0) < due_s):
         draft.set(wait=wait)

@@ -66,9 +66,8 @@ def _note_decision(draft: DecisionDraft, decided: news.Decided) -> None:
     state = draft.state
     if state[Forgiven].nodes:
         draft.update(Forgiven, nodes=frozenset())
-    assert state.records.exclusions.keys().isdisjoint(state[OpenTrials].barred_nodes), (
-        "a suspect is excluded"
-    )
+    if exclusions := state.records.exclusions:
+        assert exclusions.keys().isdisjoint(state[OpenTrials].suspects), "a suspect is excluded"
 
 
 def _renews_last_copy(draft: DecisionDraft) -> bool:
