@@ -103,7 +103,12 @@ class Extra(Struct, Generic[Holder], frozen=True, tag=True, omit_defaults=True):
     @classmethod
     def of(cls, holder: Holder) -> Self:
         """Return the value that the holder has."""
-        for extra in holder.extras:
+        return cls.among(holder.extras)
+
+    @classmethod
+    def among(cls, values: Iterable[Extra[Any]]) -> Self:
+        """Return the value of this class, for a struct that only passes on those of a holder."""
+        for extra in values:
             if type(extra) is cls:
                 return extra
         return _default(cls)  # type: ignore[no-any-return]

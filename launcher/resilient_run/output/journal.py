@@ -19,13 +19,12 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 
-import msgspec
-
 from resilient.protocol.events import Event
 from resilient.protocol.model import Outcome
 from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.rendezvous.codec import serialize
+from resilient_run.report import flat_json
 from resilient_run.report.journal import (
     FILE_NAME,
     GaveUp,
@@ -125,7 +124,7 @@ class JournalWriter:
 
 
 def _line(line: Header | Record) -> bytes:
-    return serialize(line, msgspec.json.encode) + b"\n"
+    return serialize(line, flat_json.encode) + b"\n"
 
 
 def digest_of(text: str) -> str:

@@ -33,6 +33,7 @@ from resilient.protocol.model import Config, Fault, Outcome, Phase, Wait
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.state import Decision
+from resilient_run.report import flat_json
 
 FILE_NAME = "journal.jsonl"
 VERSION = 4
@@ -309,7 +310,7 @@ def parse_header(line: bytes, path: str) -> Header:
     try:
         version = msgspec.json.decode(line, type=_HeaderVersion).version
         migration.check_version(version, VERSION, VERSION, f"the journal {path!r}")
-        return msgspec.json.decode(line, type=Header)
+        return msgspec.json.decode(flat_json.nested(line, Header), type=Header)
     except UnsupportedFormat:
         raise
     except (msgspec.DecodeError, *UNREADABLE) as error:
@@ -321,8 +322,8 @@ def parse_header(line: bytes, path: str) -> Header:
 def parse_record(line: bytes) -> Record | None:
     """Return a line of the journal as a record, or None if the line is damaged."""
     with suppress(msgspec.DecodeError, *UNREADABLE):
-        return _record.decode(line)
+        return _record.decode(flat_json.nested(line, Record))
     try:
-        return _record.decode(migration.journal_line(line))
+        return _record.decode(flat_json.nested(migration.journal_line(line), Record))
     except (msgspec.DecodeError, *UNREADABLE):
         return None

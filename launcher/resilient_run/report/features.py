@@ -1,0 +1,67 @@
+"""The messages of the extensions that the report and the console describe.
+
+The report must also work if an extension was deleted. No message of this extension can occur then.
+So each of its classes has a stand-in that matches no value, and whose fields are all None.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from resilient import extensions
+
+
+class _Absent:
+    """The stand-in for a class of a deleted extension."""
+
+    @classmethod
+    def of(cls, holder: object) -> _Absent:
+        return cls()
+
+    def __getattr__(self, field: str) -> None:
+        return None
+
+
+class _AbsentModule:
+    def __getattr__(self, name: str) -> type[_Absent]:
+        return _Absent
+
+
+def _messages_of(name: str) -> Any:
+    found = extensions.modules(extensions.LIBRARY, "messages")
+    wanted = f"{extensions.LIBRARY}.{name}.messages"
+    return next((module for module in found if module.__name__ == wanted), _AbsentModule())
+
+
+if TYPE_CHECKING:
+    from resilient.ext.machines import messages as machines
+    from resilient.ext.nan import messages as nan
+    from resilient.ext.outages import messages as outages
+    from resilient.ext.script_checks import messages as script_checks
+    from resilient.ext.services import messages as services
+    from resilient.ext.storage import messages as storage
+    from resilient.ext.trainings import messages as trainings
+    from resilient.ext.updates import messages as updates
+    from resilient.ext.verify import messages as verify
+else:
+    machines = _messages_of("machines")
+    nan = _messages_of("nan")
+    outages = _messages_of("outages")
+    script_checks = _messages_of("script_checks")
+    services = _messages_of("services")
+    storage = _messages_of("storage")
+    trainings = _messages_of("trainings")
+    updates = _messages_of("updates")
+    verify = _messages_of("verify")
+
+__all__ = [
+    "machines",
+    "nan",
+    "outages",
+    "script_checks",
+    "services",
+    "storage",
+    "trainings",
+    "updates",
+    "verify",
+]
