@@ -43,7 +43,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from resilient.protocol.activity import Activity, ServiceUse, ServiceWait, Sight
+from resilient.protocol.activity import Activity, Sight
 from resilient.system_calls import memfd_create
 
 HEADER_BYTES = max(8192, mmap.ALLOCATIONGRANULARITY)
@@ -51,11 +51,11 @@ AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes ph
 NUM_RECORDS = 8
 PAGE_BYTES = HEADER_BYTES + NUM_RECORDS * AREA_BYTES
 TICKET_BYTES, NO_TICKET = 8, b"\xff" * 8
-_SECTION_OFFSET, _PLACE_OFFSET, _TEXT_BYTES = 1024, 1152, 128
+_SECTION_OFFSET, _PLACE_OFFSET, TEXT_BYTES = 1024, 1152, 128
 
 # Indexes of the progress words.
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
-_INJECTIONS, _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(8, 13)
+_SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(9, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
 _OPEN_STEP, _NUM_SHARDS, _NEEDED_BYTES, _IS_PROVISIONAL, _NUM_OWN_SHARDS, _SHARDS = range(19, 25)
 
@@ -76,11 +76,10 @@ _TIMES, _TIMES_WORDS, _NUM_TIMES = 296, 5, 32
 NUM_READABLE = 24
 """Steps whose times can be read. The others may be overwritten at the same moment."""
 
-# The row of a service has its waits, its errors, its nanoseconds, and then its name.
-_NUM_SERVICES, _WAIT_ROW, _WAIT_MS, _WAIT_LIMIT_MS, _SERVICES = range(512, 517)
-_SERVICE_WORDS, MAX_SERVICES = 3 + _TEXT_BYTES // 8, 24
-OTHER_SERVICES = "(others)"
-"""The name of the row that all services after the first `MAX_SERVICES` share."""
+EXTENSION_WORDS = range(512, 1024)
+"""The words that the kernel leaves to the extensions. Each of them names its own ones."""
+LASTING_WORD = EXTENSION_WORDS[-1]
+"""The only one of them that `Page.reset` keeps."""
 
 
 class StepTimes(NamedTuple):
@@ -116,9 +115,7 @@ class Reading:
         ticks: the number of optimizer steps of an unmodified script.
         persisted_step: the newest step with a complete checkpoint that this worker knows of, or
             None.
-        fault_ns: the time of the last injected fault (`--inject`), or 0.
-        injections_fired: the injected faults that have happened in this worker. Bit i stands for
-            the i-th option `--inject`.
+        fault_ns: the time of the last call of `mark_fault`, or 0.
         commit_ns: the time of the last commit, or 0.
         total_steps: the step with which the training loop will end; 0 if it is not known.
         loss: the newest value of `job.log(loss=...)`, if there is a finite one.
@@ -137,7 +134,6 @@ class Reading:
     ticks: int
     persisted_step: int | None
     fault_ns: int
-    injections_fired: int
     commit_ns: int
     total_steps: int
     loss: float | None
@@ -168,7 +164,7 @@ class Page:
         self.fd = fd
         self.area_bytes = (os.fstat(fd).st_size - HEADER_BYTES) // NUM_RECORDS
         self._map = mmap.mmap(fd, HEADER_BYTES)
-        self._words = memoryview(self._map).cast("q")
+        self.words = memoryview(self._map).cast("q")
         self._areas: dict[int, mmap.mmap] = {}  # only as far as written, because of `ulimit -v`
 
     @classmethod
@@ -185,15 +181,15 @@ class Page:
 
     def reset(self) -> None:
         """Forget a training while the worker waits. What belongs to its process stays."""
-        kept = self._words[_INJECTIONS], self._words[_SEQUENCE]
+        kept = self.words[LASTING_WORD], self.words[_SEQUENCE]
         self._map[:] = bytes(HEADER_BYTES)
-        self._words[_INJECTIONS], self._words[_SEQUENCE] = kept
-        self._words[_GENERATION] = self._words[_PERSISTED] = -1
-        self._words[_PROGRESS_NS] = time.monotonic_ns()
+        self.words[LASTING_WORD], self.words[_SEQUENCE] = kept
+        self.words[_GENERATION] = self.words[_PERSISTED] = -1
+        self.words[_PROGRESS_NS] = time.monotonic_ns()
         self.set_loss(None)
 
     def close(self) -> None:
-        self._words.release()
+        self.words.release()
         self._map.close()
         self._areas.clear()
         os.close(self.fd)
@@ -201,125 +197,100 @@ class Page:
     # ------------------------------------------------------------ writer (the worker)
 
     def enter(self, generation: int) -> None:
-        self._words[_GENERATION] = generation
+        self.words[_GENERATION] = generation
 
     def act(self, activity: Activity) -> None:
         """Set the activity. This counts as progress."""
-        self._words[_ACTIVITY] = activity
-        self._words[_PROGRESS_NS] = time.monotonic_ns()
+        self.words[_ACTIVITY] = activity
+        self.words[_PROGRESS_NS] = time.monotonic_ns()
 
     def progress(self) -> None:
-        self._words[_PROGRESS_NS] = time.monotonic_ns()
+        self.words[_PROGRESS_NS] = time.monotonic_ns()
 
     def commit(self, step: int) -> None:
         """Record a commit. step: the number of committed steps, including this one."""
         now = time.monotonic_ns()
-        self._words[_STEP], self._words[_IS_PROVISIONAL] = step, False
-        self._words[_COMMIT_NS] = now
-        self._words[_PROGRESS_NS] = now
+        self.words[_STEP], self.words[_IS_PROVISIONAL] = step, False
+        self.words[_COMMIT_NS] = now
+        self.words[_PROGRESS_NS] = now
 
     def commit_provisionally(self) -> None:
         """Show that the script is one step further than the page says, until `commit`."""
-        self._words[_IS_PROVISIONAL] = True
-        self._words[_PROGRESS_NS] = time.monotonic_ns()
+        self.words[_IS_PROVISIONAL] = True
+        self.words[_PROGRESS_NS] = time.monotonic_ns()
 
     @property
     def has_provisional_step(self) -> bool:
-        return bool(self._words[_IS_PROVISIONAL])
+        return bool(self.words[_IS_PROVISIONAL])
 
     def add_times(self, times: StepTimes) -> None:
         """Show the times of the step that is about to be committed."""
         first = _TIMES + _TIMES_WORDS * (times.step % _NUM_TIMES)
         for index, value in enumerate(times, first):
-            self._words[index] = value
+            self.words[index] = value
 
     def set_step(self, step: int) -> None:
         """Set the number of committed steps after a restore, which is not a commit."""
-        self._words[_STEP], self._words[_IS_PROVISIONAL] = step, False
+        self.words[_STEP], self.words[_IS_PROVISIONAL] = step, False
 
     def set_total_steps(self, num_steps: int) -> None:
-        self._words[_TOTAL_STEPS] = num_steps if num_steps < 2**63 else 0
+        self.words[_TOTAL_STEPS] = num_steps if num_steps < 2**63 else 0
 
     @property
     def needed_bytes(self) -> int:
         """The memory that a successor of this rank will take, on the CPU or on its GPU, or 0."""
-        return self._words[_NEEDED_BYTES]
+        return self.words[_NEEDED_BYTES]
 
     def set_needed_bytes(self, num_bytes: int) -> None:
-        self._words[_NEEDED_BYTES] = num_bytes
+        self.words[_NEEDED_BYTES] = num_bytes
 
     def set_open_step(self, step: int) -> None:
         """Show that the body of the loop goes on after the commit of this step. 0: it has ended."""
-        self._words[_OPEN_STEP] = step
+        self.words[_OPEN_STEP] = step
 
     def set_shards(self, shards: Sequence[int], num_shards: int) -> None:
         for index, shard in enumerate(shards, _SHARDS):
-            self._words[index] = shard
-        self._words[_NUM_OWN_SHARDS], self._words[_NUM_SHARDS] = len(shards), num_shards
+            self.words[index] = shard
+        self.words[_NUM_OWN_SHARDS], self.words[_NUM_SHARDS] = len(shards), num_shards
 
     def set_loss(self, loss: float | None) -> None:
         bits = struct.pack("d", math.nan if loss is None else loss)
-        (self._words[_LOSS],) = struct.unpack("q", bits)
+        (self.words[_LOSS],) = struct.unpack("q", bits)
 
     def tick(self) -> None:
         """Count an optimizer step of an unmodified script."""
-        self._words[_TICKS] += 1
-        self._words[_PROGRESS_NS] = time.monotonic_ns()
+        self.words[_TICKS] += 1
+        self.words[_PROGRESS_NS] = time.monotonic_ns()
 
     def enter_section(self, name: str, timeout_ns: int) -> None:
-        self._write_text(_SECTION_OFFSET, name)
-        self._words[_SECTION_NS] = timeout_ns
+        self.write_text(_SECTION_OFFSET, name)
+        self.words[_SECTION_NS] = timeout_ns
         self.act(Activity.SECTION)
 
     def leave_section(self, activity: Activity) -> None:
-        self._write_text(_SECTION_OFFSET, "")
-        self._words[_SECTION_NS] = 0
+        self.write_text(_SECTION_OFFSET, "")
+        self.words[_SECTION_NS] = 0
         self.act(activity)
 
     def show(self, sight: Sight) -> None:
-        self._write_text(_PLACE_OFFSET, sight.place)
-        self._words[_TIMEOUT_MS] = int(1e3 * sight.timeout_s)
-        self._words[_WAITED_MS] = int(1e3 * sight.waited_s)
-        self._words[_IS_DEBUGGED] = sight.is_debugged
-        self._words[_IS_IN_VOTE] = sight.is_in_vote
-        self._words[_WAITS_FOR_DATA] = sight.waits_for_data
-        self._words[_LOOKED_NS] = int(1e9 * sight.looked_s)
+        self.write_text(_PLACE_OFFSET, sight.place)
+        self.words[_TIMEOUT_MS] = int(1e3 * sight.timeout_s)
+        self.words[_WAITED_MS] = int(1e3 * sight.waited_s)
+        self.words[_IS_DEBUGGED] = sight.is_debugged
+        self.words[_IS_IN_VOTE] = sight.is_in_vote
+        self.words[_WAITS_FOR_DATA] = sight.waits_for_data
+        self.words[_LOOKED_NS] = int(1e9 * sight.looked_s)
 
-    def row_of_service(self, name: str) -> int:
-        """Return the row that counts for this service. The first call adds it."""
-        rows = self._service_rows()
-        if name not in rows and len(rows) >= MAX_SERVICES:
-            name = OTHER_SERVICES
-        if name not in rows:
-            rows[name] = _SERVICES + len(rows) * _SERVICE_WORDS
-            self._write_text(8 * (rows[name] + 3), name)
-            self._words[_NUM_SERVICES] = len(rows)  # last, so that nobody reads half a name
-        return rows[name]
-
-    def count_for_service(
-        self, row: int, *, num_waits: int = 0, num_errors: int = 0, waited_ns: int = 0
-    ) -> None:
-        for index, value in enumerate((num_waits, num_errors, waited_ns), row):
-            self._words[index] += value
-
-    def show_wait(self, row: int, waited_s: float, limit_s: float) -> None:
-        """Show the wait for a service that is in progress. With a time of 0, there is none."""
-        self._words[_WAIT_ROW] = row
-        self._words[_WAIT_LIMIT_MS] = int(1e3 * limit_s) if limit_s < 2**50 else 0
-        self._words[_WAIT_MS] = int(1e3 * waited_s)
-
-    def _write_text(self, offset: int, text: str) -> None:
-        data = text.encode(errors="replace")[: _TEXT_BYTES - 1]
-        self._map[offset : offset + _TEXT_BYTES] = data.ljust(_TEXT_BYTES, b"\0")
+    def write_text(self, offset: int, text: str) -> None:
+        data = text.encode(errors="replace")[: TEXT_BYTES - 1]
+        self._map[offset : offset + TEXT_BYTES] = data.ljust(TEXT_BYTES, b"\0")
 
     def set_persisted(self, step: int) -> None:
-        self._words[_PERSISTED] = step
+        self.words[_PERSISTED] = step
 
-    def mark_fault(self, injection: int) -> None:
-        """Record that an injected fault is about to happen. injection: its position among the
-        options `--inject`."""
-        self._words[_INJECTIONS] |= 1 << injection
-        self._words[_FAULT_NS] = time.monotonic_ns()
+    def mark_fault(self) -> None:
+        """Record that a fault is about to happen, so that the report knows when it has begun."""
+        self.words[_FAULT_NS] = time.monotonic_ns()
 
     def keep(self, step: int, data: bytes, device_bytes: int = 0) -> int | None:
         """Keep the small state of the rank at a step.
@@ -332,13 +303,13 @@ class Page:
         """
         if len(data) + device_bytes > self.area_bytes:
             return None
-        self._words[_SEQUENCE] += 1
-        self._write(area := self.next_area(step), self._words[_SEQUENCE], step, data, device_bytes)
+        self.words[_SEQUENCE] += 1
+        self._write(area := self.next_area(step), self.words[_SEQUENCE], step, data, device_bytes)
         return area
 
     def next_area(self, step: int) -> int:
         """Return the area that `keep` would overwrite."""
-        words, to_spare = self._words, set(range(step - _NUM_SPARED, step))
+        words, to_spare = self.words, set(range(step - _NUM_SPARED, step))
         for record in sorted(_STARTS, key=words.__getitem__)[::-1]:
             if words[record] and words[record + 1] in to_spare:
                 to_spare.remove(words[record + 1])
@@ -348,7 +319,7 @@ class Page:
 
     def ticket_base(self, area: int) -> int:
         """Return a number that no other record of this page has, and that looks random."""
-        return self._words[area] * 0x9E3779B97F4A7C15 % 2**63
+        return self.words[area] * 0x9E3779B97F4A7C15 % 2**63
 
     def map_areas(self, num_bytes: int) -> dict[int, mmap.mmap]:
         """Return a new mapping of the first bytes of each area."""
@@ -361,7 +332,7 @@ class Page:
     def _write(
         self, record: int, sequence: int, step: int, data: bytes, device_bytes: int = 0
     ) -> None:
-        words, end = self._words, device_bytes + len(data)
+        words, end = self.words, device_bytes + len(data)
         if (area := self._areas.get(record)) is None or len(area) < end:
             num_bytes = min(2 * end + TICKET_BYTES, self.area_bytes)
             area = mmap.mmap(self.fd, num_bytes, offset=self._start_of(record))
@@ -375,8 +346,8 @@ class Page:
     # ------------------------------------------------------------ reader (agent, next worker)
 
     def read(self) -> Reading:
-        words = self._words
-        section = self._text(_SECTION_OFFSET) if words[_ACTIVITY] == Activity.SECTION else ""
+        words = self.words
+        section = self.read_text(_SECTION_OFFSET) if words[_ACTIVITY] == Activity.SECTION else ""
         activity = words[_ACTIVITY]
         persisted = words[_PERSISTED]
         (loss,) = struct.unpack("d", struct.pack("q", words[_LOSS]))
@@ -391,7 +362,6 @@ class Page:
             ticks=words[_TICKS],
             persisted_step=None if persisted < 0 else persisted,
             fault_ns=words[_FAULT_NS],
-            injections_fired=words[_INJECTIONS],
             commit_ns=words[_COMMIT_NS],
             total_steps=words[_TOTAL_STEPS],
             loss=loss if math.isfinite(loss) else None,
@@ -401,39 +371,22 @@ class Page:
         )
 
     def sight(self) -> Sight:
-        words = self._words
+        words = self.words
         if not words[_LOOKED_NS]:
             return Sight()
         times_s = words[_LOOKED_NS] / 1e9, words[_WAITED_MS] / 1e3, words[_TIMEOUT_MS] / 1e3
         kinds = bool(words[_IS_IN_VOTE]), bool(words[_WAITS_FOR_DATA])
-        return Sight(*times_s, bool(words[_IS_DEBUGGED]), self._text(_PLACE_OFFSET), *kinds)
+        return Sight(*times_s, bool(words[_IS_DEBUGGED]), self.read_text(_PLACE_OFFSET), *kinds)
 
-    def services(self) -> dict[str, ServiceUse]:
-        words = self._words
-        return {
-            name: ServiceUse(words[row], words[row + 1], words[row + 2] / 1e9)
-            for name, row in self._service_rows().items()
-        }
-
-    def service_wait(self) -> ServiceWait | None:
-        row, waited_ms, limit_ms = self._words[_WAIT_ROW : _WAIT_LIMIT_MS + 1]
-        if not row or not waited_ms:
-            return None
-        return ServiceWait(self._text(8 * (row + 3)), waited_ms / 1e3, limit_ms / 1e3 or math.inf)
-
-    def _service_rows(self) -> dict[str, int]:
-        end = _SERVICES + min(self._words[_NUM_SERVICES], MAX_SERVICES + 1) * _SERVICE_WORDS
-        return {self._text(8 * (row + 3)): row for row in range(_SERVICES, end, _SERVICE_WORDS)}
-
-    def _text(self, offset: int) -> str:
-        return self._map[offset : offset + _TEXT_BYTES].partition(b"\0")[0].decode(errors="replace")
+    def read_text(self, offset: int) -> str:
+        return self._map[offset : offset + TEXT_BYTES].partition(b"\0")[0].decode(errors="replace")
 
     def step_times(self, after: int) -> list[StepTimes]:
         """Return the times of the committed steps after that one, of the newest `NUM_READABLE`."""
-        newest, found = self._words[_STEP], []
+        newest, found = self.words[_STEP], []
         for step in range(max(after, newest - NUM_READABLE) + 1, newest + 1):
             first = _TIMES + _TIMES_WORDS * (step % _NUM_TIMES)
-            times = StepTimes(*self._words[first : first + _TIMES_WORDS])
+            times = StepTimes(*self.words[first : first + _TIMES_WORDS])
             if times.step == step:
                 found.append(times)
         return found
@@ -445,15 +398,15 @@ class Page:
 
     def all_kept(self, step: int) -> Iterator[bytes]:
         """Yield the intact small states of the rank at this step, newest first."""
-        for record in sorted(_STARTS, key=self._words.__getitem__, reverse=True):
+        for record in sorted(_STARTS, key=self.words.__getitem__, reverse=True):
             if (data := self._read_record(record, step)) is not None:
                 yield data
 
     def _read_record(self, record: int, step: int) -> bytes | None:
-        words = self._words[record : record + _RECORD_WORDS].tolist()
-        sequence, its_step, length, checksum, device_bytes = words
+        words = self.words[record : record + _RECORD_WORDS].tolist()
+        sequence, kept_step, length, checksum, device_bytes = words
         is_within = 0 <= device_bytes <= device_bytes + length <= self.area_bytes
-        if sequence <= 0 or its_step != step or not is_within or device_bytes % TICKET_BYTES:
+        if sequence <= 0 or kept_step != step or not is_within or device_bytes % TICKET_BYTES:
             return None
         start = self._start_of(record)
         if of_device := os.pread(self.fd, device_bytes, start):

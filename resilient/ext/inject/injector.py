@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, NoReturn
 
 from resilient.errors import Interrupted
+from resilient.ext.inject.fired import mark_fired
 from resilient.protocol import injections
 from resilient.protocol.page import Page
 
@@ -123,7 +124,7 @@ class Injector:
             if is_due and (not is_over or injection.kind in injections.OF_DEVICES):
                 self._num_caused[index] = self._num_caused.get(index, 0) + 1
                 if self._page is not None and not is_over:
-                    self._page.mark_fault(index)
+                    mark_fired(self._page, index)
                 yield injection
 
     def _cause_due(

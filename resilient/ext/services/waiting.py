@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from resilient.devices import timeouts
 from resilient.errors import ConfigError, Interrupted
+from resilient.ext.services.page_rows import ServiceRows
 from resilient.ext.services.worker import ServicesWorker, blame_service
 from resilient.notices import warn
 from resilient.patches import around, patch
@@ -58,8 +59,8 @@ class ServiceWaits:
         if future.done() and not self._steps.is_made:  # a step that is made can still be committed
             self._steps.check()
         page = self._context.page
-        row = page.row_of_service(name)
-        page.count_for_service(row, num_waits=1)
+        row = ServiceRows(page).row_of(name)
+        ServiceRows(page).count(row, num_waits=1)
         try:
             if not future.done():
                 limit_s = timeout_s or self._context.settings.wait_timeout_s or math.inf
@@ -67,7 +68,7 @@ class ServiceWaits:
             return future.result()
         except Exception as error:
             blame_service(error, name)
-            page.count_for_service(row, num_errors=1)
+            ServiceRows(page).count(row, num_errors=1)
             raise
 
     def _check_call(self, future: object, name: object, timeout_s: object) -> None:
@@ -101,10 +102,10 @@ class ServiceWaits:
                     raise TimeoutError(f"the service {name} has not answered in {limit_s:g} s")
                 futures.wait([future], SLICE_S)
                 now_ns = time.monotonic_ns()
-                page.count_for_service(row, waited_ns=now_ns - last_ns)
+                ServiceRows(page).count(row, waited_ns=now_ns - last_ns)
                 # A job that the scheduler has suspended must not find its limit used up.
                 waited_s += min((now_ns - last_ns) / 1e9, QUANTUM_S)
-                page.show_wait(row, waited_s, limit_s)
+                ServiceRows(page).show_wait(row, waited_s, limit_s)
                 last_ns = now_ns
         except (Interrupted, TimeoutError) as error:
             self._abandon(future, name)
@@ -112,7 +113,7 @@ class ServiceWaits:
                 self._explain_abort(name, row, waited_s)
             raise
         finally:
-            page.show_wait(row, 0.0, math.inf)
+            ServiceRows(page).show_wait(row, 0.0, math.inf)
             if is_measured:
                 clock.end_wait()
             client.is_interruptible = was_interruptible
@@ -137,7 +138,7 @@ class ServiceWaits:
                 f"the script has a timeout of {timeout_s:g} s"
             )
             blame_service(self.cause_of_abort, name)
-            self._context.page.count_for_service(row, num_errors=1)
+            ServiceRows(self._context.page).count(row, num_errors=1)
         if self._steps.is_made and self._steps.optimizers:
             warn(
                 f"interrupted wait for {name}",

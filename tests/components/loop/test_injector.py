@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from resilient.errors import ConfigError
+from resilient.ext.inject.fired import fired_on
 from resilient.ext.inject.injector import InjectedError, Injector
 from resilient.protocol.injections import (
     KINDS,
@@ -78,12 +79,12 @@ def test_an_injection_strikes_where_it_says_and_so_often() -> None:
     injector.arm(("", "raise:rank=1,step=3,times=2"), rank=1, generation=0)
     injector.reached("batch", 2)
     injector.reached("after-step", 3)
-    assert page.read().injections_fired == 0
+    assert fired_on(page) == 0
     for _ in range(2):
         with pytest.raises(InjectedError):
             injector.reached("batch", 3)
     injector.reached("batch", 3)
-    assert page.read().injections_fired == 0b10 and page.read().fault_ns > 0
+    assert fired_on(page) == 0b10 and page.read().fault_ns > 0
     injector.arm(("", "raise:rank=1,step=3,times=2"), rank=1, generation=1)
     injector.reached("batch", 3)  # the count is the process's
     page.close()
@@ -100,9 +101,9 @@ def test_a_slow_process_stays_slow() -> None:
         return time.monotonic() - began_s
 
     injector.reached("batch", 2)
-    assert page.read().injections_fired == 0
+    assert fired_on(page) == 0
     assert took_s("batch", 4) >= 0.02 and took_s("batch", 5) >= 0.02
-    assert page.read().injections_fired == 1
+    assert fired_on(page) == 1
     injector.arm(("",), rank=0, generation=1)  # as after the loss of another rank
     assert took_s("batch", 5) >= 0.02
     page.close()

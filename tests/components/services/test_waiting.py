@@ -9,12 +9,12 @@ import torch
 
 from resilient.errors import ConfigError, Interrupted
 from resilient.ext.inject.plain_job import PlainJob
+from resilient.ext.services.page_rows import MAX_SERVICES, OTHER_SERVICES, ServiceRows
 from resilient.ext.services.worker import ServicesWorker
 from resilient.process import failure
 from resilient.process.extension import Failure
 from resilient.process.reports import is_in_collective
 from resilient.protocol.model import ErrorInfo, Harm
-from resilient.protocol.page import MAX_SERVICES, OTHER_SERVICES
 from tests.components.loop.test_steps import DATA, Process, begin_training, train_on
 from tests.support.waiting import wait_until
 
@@ -48,8 +48,8 @@ def test_errors_come_as_they_are_and_belong_to_the_service() -> None:
     wrapped.__cause__ = error
     errors = error, wrapped, late.value, KeyError()
     assert [described(one).service for one in errors] == ["a", "a", "b", ""]
-    assert process.context.page.services()["a"] == (3, 2, 0.0, 0)
-    assert process.context.page.service_wait() is None
+    assert ServiceRows(process.context.page).uses()["a"] == (3, 2, 0.0, 0)
+    assert ServiceRows(process.context.page).current_wait() is None
 
 
 def test_a_bug_in_a_request_or_in_its_handler_is_no_outage() -> None:
@@ -67,12 +67,12 @@ def test_an_abort_ends_the_wait_and_keeps_the_step_and_the_future() -> None:
     process, future = Process(), Future()
     with process.enter() as job, ThreadPoolExecutor() as pool:
         begin_training(job, torch.nn.Linear(4, 1))
-        begun = pool.submit(wait_until, process.context.page.service_wait, "the wait")
+        begun = pool.submit(wait_until, ServiceRows(process.context.page).current_wait, "the wait")
         begun.add_done_callback(lambda _: process.abort())
         with pytest.raises(Interrupted):
             job.wait(future, name="a")
         assert process.steps_offered() == [1] and not future.done()
-    assert process.context.page.services()["a"].num_errors == 0
+    assert ServiceRows(process.context.page).uses()["a"].num_errors == 0
 
 
 def test_a_rank_without_checkpoints_completes_a_step_that_it_has_made() -> None:
@@ -80,7 +80,10 @@ def test_a_rank_without_checkpoints_completes_a_step_that_it_has_made() -> None:
     with process.enter() as job, ThreadPoolExecutor() as pool:
         train_on(DATA, model, begin_training(job, model))
         process.abort()
-        job.wait(pool.submit(wait_until, process.context.page.service_wait, "the wait"), name="a")
+        job.wait(
+            pool.submit(wait_until, ServiceRows(process.context.page).current_wait, "the wait"),
+            name="a",
+        )
         with pytest.raises(Interrupted):
             job.commit()
         assert process.steps_offered() == [2]
@@ -97,7 +100,7 @@ def test_the_time_is_no_work_of_the_rank() -> None:
         assert clock.begin_wait(), "the rank works again"
         clock.commit(2)
     page.commit(2)
-    assert page.step_times(1)[0].wait_ns >= 1e9 * page.services()["a"].waited_s > 0
+    assert page.step_times(1)[0].wait_ns >= 1e9 * ServiceRows(page).uses()["a"].waited_s > 0
 
 
 def test_too_many_names_share_one_row() -> None:
@@ -105,7 +108,7 @@ def test_too_many_names_share_one_row() -> None:
     with process.enter() as job:
         for number in range(MAX_SERVICES + 5):
             job.wait(answered(), name=f"{number:100}")
-    assert process.context.page.services()[OTHER_SERVICES].num_waits == 5
+    assert ServiceRows(process.context.page).uses()[OTHER_SERVICES].num_waits == 5
 
 
 def test_wrong_calls_are_refused() -> None:

@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
+from resilient.ext.inject.fired import fired_on, mark_fired
 from resilient.protocol import page as pages
 from resilient.protocol.activity import Activity
 from resilient.protocol.page import Page, StepTimes
@@ -67,7 +68,7 @@ def kill_a_writer(page: Page, size: int, every: int, rng: random.Random) -> int:
 
 def records_of(page: Page) -> list[list[int]]:
     """sequence, step, length, checksum of each."""
-    return [list(page._words[at : at + pages._RECORD_WORDS]) for at in pages._STARTS]
+    return [list(page.words[at : at + pages._RECORD_WORDS]) for at in pages._STARTS]
 
 
 @pytest.mark.parametrize("every", [1, slow(2), slow(3), slow(5), slow(1000)])
@@ -170,8 +171,8 @@ def test_damage_in_an_area_is_noticed(page: Page, offset: int) -> None:
 def test_damage_in_a_record_is_noticed(page: Page, word: int, bit: int) -> None:
     page.keep(5, small_state(5, 0, 8000))
     index = pages._RECORDS + word
-    flipped = (page._words[index] & (2**64 - 1)) ^ (1 << bit)
-    page._words[index] = flipped - 2**64 if flipped >= 2**63 else flipped
+    flipped = (page.words[index] & (2**64 - 1)) ^ (1 << bit)
+    page.words[index] = flipped - 2**64 if flipped >= 2**63 else flipped
     found = page.kept(5)
     # A sequence number that is damaged only changes which copy is the newer one.
     assert found is None or (word == 0 and found == small_state(5, 0, 8000))
@@ -221,7 +222,7 @@ def test_a_state_may_be_empty_and_may_be_too_large(page: Page) -> None:
 
 def test_an_injected_fault_has_an_age_until_the_next_commit(page: Page) -> None:
     assert page.read().fault_age_s(time.monotonic_ns()) is None
-    page.mark_fault(0)
+    page.mark_fault()
     reading = page.read()
     assert reading.fault_age_s(reading.fault_ns + 2 * 10**9) == 2.0
     page.commit(1)
@@ -239,7 +240,7 @@ def test_what_is_written_is_read_through_another_mapping(page: Page) -> None:
         page.act(Activity.TRAINING)
         page.commit(17)
         page.set_persisted(10)
-        page.mark_fault(2)
+        mark_fired(page, 2)
         page.tick()
         page.tick()
         page.enter_section("evaluate", 5_000)
@@ -247,7 +248,7 @@ def test_what_is_written_is_read_through_another_mapping(page: Page) -> None:
         assert (seen.generation, seen.step, seen.ticks) == (4, 17, 2)
         assert (seen.activity, seen.section) == (Activity.SECTION, "evaluate")
         assert (seen.section_timeout_ns, seen.persisted_step) == (5_000, 10)
-        assert seen.injections_fired == 0b100
+        assert fired_on(reader) == 0b100
         assert before_ns <= seen.commit_ns <= seen.fault_ns <= seen.progress_ns
         page.leave_section(Activity.TRAINING)
         left = reader.read()
@@ -259,11 +260,11 @@ def test_what_is_written_is_read_through_another_mapping(page: Page) -> None:
 def test_a_long_name_of_a_section_is_cut_and_never_breaks_the_reader(page: Page) -> None:
     page.enter_section("é" * 500, 0)
     name = page.read().section
-    assert name.startswith("é" * 60) and len(name.encode()) <= pages._TEXT_BYTES + 2
+    assert name.startswith("é" * 60) and len(name.encode()) <= pages.TEXT_BYTES + 2
 
 
 def test_an_unknown_activity_is_no_error(page: Page) -> None:
-    page._words[pages._ACTIVITY] = 99
+    page.words[pages._ACTIVITY] = 99
     assert page.read().activity is Activity.STARTING
 
 

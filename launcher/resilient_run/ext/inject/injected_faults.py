@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from resilient.ext.inject.fired import fired_on
 from resilient.protocol import injections
 from resilient.protocol.model import Member, NodeResult
 from resilient.protocol.page import Page
@@ -55,13 +56,13 @@ class InjectedFaults:
         """Note when faults have begun."""
         for page in pages:
             reading = page.read()
-            for index in _bits(reading.injections_fired):
+            for index in _bits(fired_on(page)):
                 self._began_s.setdefault(index, reading.fault_ns / 1e9)
 
     def on_exit(self, page: Page) -> None:
         """Note the faults of a worker that has ended."""
         self.observe([page])
-        self._num_by_ended.update(_bits(page.read().injections_fired))
+        self._num_by_ended.update(_bits(fired_on(page)))
 
     def of_members(
         self, generation: int, members: Sequence[Member], living: Sequence[Page], now_s: float
@@ -74,7 +75,7 @@ class InjectedFaults:
         self.observe(living)
         num_done = Counter(self._num_by_ended)
         for page in living:
-            num_done.update(_bits(page.read().injections_fired))
+            num_done.update(_bits(fired_on(page)))
         for index, fault in enumerate(self._faults):
             is_now = (generation, self.training) == (fault.generation or 0, fault.training or 1)
             if fault.kind in injections.OF_MACHINES and is_now:

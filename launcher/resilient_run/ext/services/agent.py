@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from resilient.ext.services.page_rows import ServiceRows
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
     Outcome,
@@ -79,7 +80,9 @@ class ExternalServices(AgentService):
     def _count(self, processes: Iterable[WorkerProcess]) -> None:
         for process in processes:
             if process.slot is not None:
-                self._usage.add(process.worker, process.slot.local_rank, process.page.services())
+                self._usage.add(
+                    process.worker, process.slot.local_rank, ServiceRows(process.page).uses()
+                )
 
     def poll(self) -> None:
         """Read how the ranks wait for services, and name the long waits and the restarts."""
@@ -95,7 +98,7 @@ class ExternalServices(AgentService):
         living = agent.heartbeats.living_ranks()
         self._count(living.values())
         self._ask_for_excuse(living.values())
-        waits = {rank: process.page.service_wait() for rank, process in living.items()}
+        waits = {rank: ServiceRows(process.page).current_wait() for rank, process in living.items()}
         for line in self._usage.note_waits({rank: wait for rank, wait in waits.items() if wait}):
             agent.say(f"step {agent.heartbeats.newest_step}: {line}")
         if used := self._usage.take_if_due(plan, plan.members[0].rank, time.monotonic()):
@@ -103,7 +106,7 @@ class ExternalServices(AgentService):
 
     def _ask_for_excuse(self, ranks: Iterable[WorkerProcess]) -> None:
         waited_s = {
-            process.worker: sum(use.waited_s for use in process.page.services().values())
+            process.worker: sum(use.waited_s for use in ServiceRows(process.page).uses().values())
             for process in ranks
         }
         if self._excuses is not None and (request := self._excuses.observe(waited_s)):

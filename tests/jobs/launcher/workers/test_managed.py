@@ -129,7 +129,8 @@ def test_an_injection_that_has_struck_is_not_given_out_again(launch: Launcher) -
         "    stepped = False\n",
         "    stepped = False\n"
         "    if start.generation == 0 and start.rank == 0:\n"
-        "        page.mark_fault(0)\n"
+        "        from resilient.ext.inject.fired import mark_fired\n"
+        "        mark_fired(page, 0)\n"
         "        while not os.path.exists('die'): time.sleep(0.01)\n"
         "        os.kill(os.getpid(), 9)\n",
     )
