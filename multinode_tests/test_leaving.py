@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from multinode_tests.jobs import RUN, STEPS, WITH_STATE, on_standby, sizes, start
-from resilient.protocol.events import CountFault
+from resilient.ext.machines.messages import CountFault
 from resilient_run.ext.machines.health import machine_file
 
 

@@ -45,6 +45,7 @@ import grpc._common
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
 from bench.harness import parser_for
+from resilient.ext.storage.messages import Persisted, ScanCheckpoints
 from resilient.extensions import ByType
 from resilient.protocol import events as ev
 from resilient.protocol import wire
@@ -160,8 +161,8 @@ class AnsweringWorkers:
             start = self.starts[worker]
             left = interrupted(wire.SELF, order.generation, start.rank, start.world_size)
             self.answer(worker, delay_s + PHASE_S, left)
-        elif isinstance(order, ev.ScanCheckpoints):
-            self.answer(worker, PHASE_S, ev.Persisted(wire.SELF, None))
+        elif isinstance(order, ScanCheckpoints):
+            self.answer(worker, PHASE_S, Persisted(wire.SELF, None))
 
     def answer(self, worker: socket.socket, delay_s: float, message: wire.Message) -> None:
         self.loop.call_later(delay_s, worker.send, wire.encode(message))

@@ -22,6 +22,8 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 from bench.scale.many_nodes import NUM_SLOTS, RUN_ID, LargeJob, interrupted, processor_s, run_agents
+from resilient.ext.machines.messages import RankWork, WorkMeasured
+from resilient.ext.storage.messages import Persisted, ScanCheckpoints
 from resilient.protocol import events as ev
 from resilient.protocol.model import Phase, Plan
 from resilient_run import rendezvous as rdzv
@@ -108,8 +110,8 @@ class OtherNodes:
     def answers(self, effect: ev.Effect) -> Reports:
         if isinstance(effect, ev.StartWorker):
             yield effect.worker.node, ev.WorkerReady(effect.worker)
-        elif isinstance(effect, ev.ScanCheckpoints):
-            yield effect.worker.node, ev.Persisted(effect.worker, None)
+        elif isinstance(effect, ScanCheckpoints):
+            yield effect.worker.node, Persisted(effect.worker, None)
         elif isinstance(effect, ev.AbortGeneration) and (plan := self.plan) is not None:
             for worker in effect.workers:
                 if (rank := plan.rank_of(worker)) is not None:
@@ -131,10 +133,8 @@ class OtherNodes:
         began_s = time.monotonic()
         for number in range(int(duration_s / pause_s)):
             node = self.names[number % len(self.names)]
-            ranks = tuple(
-                ev.RankWork(rank, 4, 4.1, 0.01, 4, 3, 4, 7) for rank in plan.ranks_on(node)
-            )
-            value = codec.encode([(0, ev.WorkMeasured(node, plan.generation, ranks))])
+            ranks = tuple(RankWork(rank, 4, 4.1, 0.01, 4, 3, 4, 7) for rank in plan.ranks_on(node))
+            value = codec.encode([(0, WorkMeasured(node, plan.generation, ranks))])
             await self.put({self.keys.advice(self.leases[node]): value})
             await asyncio.sleep(began_s + (number + 1) * pause_s - time.monotonic())
 

@@ -26,7 +26,7 @@ from torch.distributed.run import determine_local_world_size, parse_min_max_nnod
 
 from resilient import __version__, extensions
 from resilient.errors import ConfigError
-from resilient.protocol.anomalies import StepSpans, describe_steps, joined_steps
+from resilient.protocol.steps import StepSpans, describe_steps, joined_steps
 from resilient.torch_private.elastic import logs_specs_class
 from resilient_run import rendezvous_options, values
 from resilient_run.agent_options import AgentOptions

@@ -16,12 +16,11 @@ from resilient import extensions
 from resilient.adapter import Program
 from resilient.adapter import registry as adapters
 from resilient.api.job import Job, call_of
-from resilient.api.train import train
+from resilient.api.train import runs_under_check, train
 from resilient.errors import ConfigError
 from resilient.loop.epochs import AlreadyReturned
 from resilient.notices import warn
 from resilient.process import failure
-from resilient.protocol.check_records import read_trial
 
 
 def run(execute: Callable[[], object]) -> None:
@@ -55,7 +54,7 @@ class _Trainers:
         self._has_begun = False
 
     def adapt(self, trainer: Any, settings: Mapping[str, Any]) -> None:
-        if self._has_begun and read_trial() is not None:
+        if self._has_begun and runs_under_check():
             raise AlreadyReturned  # `resilient check` compares only the first training
         if extensions.is_installed("trainings"):
             from resilient.ext.trainings.calls import Call

@@ -28,7 +28,6 @@ from resilient.process import failure, run
 from resilient.process.script import children, preamble
 from resilient.process.training import Training
 from resilient.protocol import startup
-from resilient.protocol.check_records import read_trial
 from resilient.protocol.mesh.axes import MeshFunction, list_meshes
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.stderr import say_directly
@@ -163,7 +162,7 @@ class _ScriptCall:
 
             CODE.reach_train_function()
         imports.script_packages.update({fn.__module__.partition(".")[0]} - {"resilient"})
-        is_checked = read_trial() is not None
+        is_checked = runs_under_check()
         if is_checked and self._options.diloco is None:
             from resilient.ext.inject import plain_job
 
@@ -327,8 +326,25 @@ def _check_diloco(
         raise ConfigError(f"write diloco=resilient.DiLoCo(inner_steps=100), and not {diloco!r}")
     if exact or parallel is not None or not init_process_group:
         raise ConfigError("diloco= does not support the other arguments of @resilient.train")
-    if startup.read_settings().verify_every or read_trial() is not None:
+    if _verifies() or runs_under_check():
         raise ConfigError(
             "--verify-every and `resilient check` compare the ranks, which differ with diloco=: "
             "remove this argument to use them"
         )
+
+
+def runs_under_check() -> bool:
+    """Return whether `resilient check` has started this process."""
+    if not extensions.is_installed("inject"):
+        return False
+    from resilient.ext.inject import is_checked
+
+    return is_checked()
+
+
+def _verifies() -> bool:
+    if not extensions.is_installed("verify"):
+        return False
+    from resilient.ext.verify.messages import VerifySettings
+
+    return bool(VerifySettings.of(startup.read_settings()).verify_every)

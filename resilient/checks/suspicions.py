@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 
-from resilient.protocol.anomalies import Suspicion
+from resilient.protocol.model import Suspicion
 
 found: dict[str, Suspicion] = {}
 """The suspicions of this process, by name."""

@@ -43,7 +43,7 @@ from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import mix
 from resilient.notices import warn
 from resilient.outages import outage_of
-from resilient.protocol.anomalies import StepSpans, has_step, joined_steps
+from resilient.protocol.steps import StepSpans, has_step, joined_steps
 from resilient.state.objects.values import dump, load
 from resilient.state.small_state.rng import Generators, RandomState
 from resilient.torch_private.data_loader import (

@@ -35,8 +35,7 @@ from resilient.loop.extension import CallExtensions
 from resilient.loop.steps import StepPhase, Steps
 from resilient.protocol import events as ev
 from resilient.protocol import wire
-from resilient.protocol.anomalies import Rereading
-from resilient.protocol.model import BadBatch
+from resilient.protocol.model import BadBatch, Rereading
 from resilient.state.gather import maxima, reduce_words
 from resilient.torch_private import ddp
 

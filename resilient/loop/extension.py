@@ -15,16 +15,16 @@ from collections.abc import Callable, Iterable, Iterator
 from inspect import ismethod
 from typing import Any, TypeVar
 
-from msgspec import Struct
 from torch import Tensor
 from torch.optim import Optimizer
 
 from resilient import extensions
 from resilient.errors import ConfigError
 from resilient.protocol.events import WorkerRestored
+from resilient.protocol.model import RankFinding
 from resilient.state.manifest import Mesh
 
-Finding = Struct | ConfigError
+Finding = RankFinding | ConfigError
 """A reason to leave the generation that a rank has found itself. The leader gets it as a part of
 the rank's report, and a `ConfigError` ends the job."""
 

@@ -258,7 +258,7 @@ def _restore_and_compare(call: TrainCall, objects: Objects, mesh: Mesh | None) -
     try:
         step = call.restore(objects, mesh)
     except ConfigError as error:
-        if not point.is_start or point.probation_end:  # the job itself returns from such steps
+        if not point.is_start or point.first_public_step:  # the job itself returns from such steps
             raise
         raise ConfigError(
             f"{error}. The checkpoint of step {point.step} is unchanged. To keep its weights "
@@ -266,7 +266,7 @@ def _restore_and_compare(call: TrainCall, objects: Objects, mesh: Mesh | None) -
             "also protect a changed loader or value under a new name"
         ).with_traceback(error.__traceback__) from None
     is_new_setting = point.is_start and first.world_size == call.context.first_world_size
-    line = first.note_changes(is_new_setting=is_new_setting or point.follows_update)
+    line = first.note_changes(is_new_setting=is_new_setting or point.is_of_other_code)
     if call.generation_context.rank == 0 and line:
         say(line)
     return step

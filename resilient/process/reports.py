@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from resilient.devices import nccl
 from resilient.devices.device import harm_of
-from resilient.errors import ConfigError
 from resilient.loop.batch_hooks import bad_batch_of
 from resilient.loop.between_steps.call_sites import site_of_error
 from resilient.loop.call import TrainCall
@@ -23,8 +22,7 @@ from resilient.process.extension import Failure, Origin, WorkerExtension
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
-from resilient.protocol.anomalies import FirstResult, Recomputation, Rereading
-from resilient.protocol.model import BadBatch, ErrorInfo, Harm, Mismatch, StateCopy
+from resilient.protocol.model import BadBatch, ErrorInfo, Harm, RankFinding, StateCopy
 from resilient.state.small_state.rank_state import RecordsLost
 
 
@@ -73,7 +71,9 @@ class Reporter:
         is_own = False
         report: ev.WorkerFailed | ev.WorkerInterrupted
         if call is not None and (info := self._finding_of(call, failed)):
-            report = self._failed(info, () if info.mismatch else copies)
+            report = self._failed(
+                info, () if info.finding and info.finding.spoils_state else copies
+            )
         elif self._client.is_aborted(self._generation):
             report = ev.WorkerInterrupted(
                 wire.SELF, self._generation, context.step, copies, self._persisted_step()
@@ -113,7 +113,7 @@ class Reporter:
         """Return what this rank has found, if this is why the call has ended."""
         error = failed.error
         if isinstance(error, RecordsLost):
-            return ErrorInfo("", "", lost_records=error.request)
+            return error.request.as_error()
         steps, finding = call.steps, call.steps.finding
         causes = (extension.cause_of_abort() for extension in call.extensions)
         cause = next(filter(None, causes), steps.votes.cause_of_abort)
@@ -124,19 +124,8 @@ class Reporter:
         is_of_step = finding is None and is_own and steps.is_protected
         if is_of_step and not is_in_collective(error, call, failed.origin):
             explanations = (extension.explain_error(error) for extension in call.extensions)
-            finding = next(filter(None, explanations), None)
-        match finding:
-            case None | ConfigError():
-                return None
-            case Mismatch():
-                return ErrorInfo("", "", mismatch=finding)
-            case FirstResult():
-                return ErrorInfo("", "", first_result=finding)
-            case Rereading():
-                return ErrorInfo("", "", rereading=finding)
-            case Recomputation():
-                return ErrorInfo("", "", recomputation=finding)
-        return ErrorInfo("", "", anomaly=finding)
+            finding = next((found for found in explanations if found is not None), None)
+        return finding.as_error() if isinstance(finding, RankFinding) else None
 
     def _find_state_copies(self, call: TrainCall | None) -> tuple[StateCopy, ...]:
         """Return the copies of the state that this process has after a fault.

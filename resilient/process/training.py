@@ -67,11 +67,10 @@ def new_state(page: Page, training: Training, client: AgentClient | None = None)
     settings, checkpoints = startup.read_settings(), None
     if client is not None and settings.memory_path:
         every = AUTOMATIC if settings.memory_every is None else settings.memory_every
-        persists = bool(settings.checkpoints and settings.checkpoints.is_regular)
         try:
             memory = NodeMemory(os.open(settings.memory_path, os.O_RDWR | os.O_CLOEXEC))
             checkpoints = MemoryCheckpoints(
-                memory, every, say, client.is_aborting, persists=persists
+                memory, every, say, client.is_aborting, persists=settings.persists
             )
         except OSError as error:  # a security policy may hide the files of the agent
             if training.parallel is not None and training.parallel.copy_every != 0:

@@ -31,7 +31,6 @@ from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.model import Harm
-from resilient.protocol.node_test import NETWORK_PREFIXES
 from resilient.protocol.page import Page
 from resilient.stderr import say, say_directly
 from resilient.torch_private import gloo
@@ -109,7 +108,7 @@ class Worker:
         client.page.act(Activity.WAITING)
         for extension in self.extensions:
             extension.open()
-        if variables := imports.variables_of_script(NETWORK_PREFIXES):
+        if variables := imports.variables_of_script(wire.NETWORK_PREFIXES):
             client.send(wire.NetworkVariables(variables))
         if variables := imports.variables_of_script(wire.CACHE_VARIABLES):
             client.send(wire.CacheVariables(variables))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -46,26 +45,3 @@ class Sight(NamedTuple):
     place: str = ""
     is_in_vote: bool = False
     waits_for_data: bool = False
-
-
-class ServiceUse(NamedTuple):
-    """The calls of `job.wait` with one name so far, and the restarts of its instances."""
-
-    num_waits: int = 0
-    num_errors: int = 0
-    waited_s: float = 0.0
-    num_restarts: int = 0
-
-    @classmethod
-    def of_all(cls, uses: Collection[ServiceUse]) -> ServiceUse:
-        """Combine several ranks. They wait side by side, so the longest time counts."""
-        num_waits, num_errors, times_s, num_restarts = zip(*uses, strict=True)
-        return cls(sum(num_waits), sum(num_errors), max(times_s), sum(num_restarts))
-
-
-class ServiceWait(NamedTuple):
-    """A call of `job.wait` that is in progress."""
-
-    name: str
-    waited_s: float
-    limit_s: float

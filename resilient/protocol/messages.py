@@ -83,6 +83,7 @@ class HasExtras(Protocol):
 
 
 Holder = TypeVar("Holder", bound=HasExtras)
+_Same = TypeVar("_Same", bound=HasExtras)
 
 
 class Extra(Struct, Generic[Holder], frozen=True, tag=True, omit_defaults=True):
@@ -114,11 +115,11 @@ class Extra(Struct, Generic[Holder], frozen=True, tag=True, omit_defaults=True):
         return _default(cls)  # type: ignore[no-any-return]
 
     @classmethod
-    def update(cls, holder: Holder, /, **changes: object) -> Holder:
+    def update(cls, holder: _Same, /, **changes: object) -> _Same:
         """Return the holder with other values for some fields of this class."""
-        return replace(cls.of(holder), **changes).into(holder)
+        return replace(cls.among(holder.extras), **changes).into(holder)
 
-    def into(self, holder: Holder) -> Holder:
+    def into(self, holder: _Same) -> _Same:
         """Return the holder with this value in place of the one that it has."""
         return replace(holder, extras=extras(*holder.extras, self))  # type: ignore[type-var]
 

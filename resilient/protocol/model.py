@@ -14,31 +14,22 @@ from enum import Enum
 from functools import cached_property
 from itertools import accumulate
 from math import prod
-from typing import Literal, NamedTuple, TypeAlias
+from typing import ClassVar, Literal, NamedTuple, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
 from resilient.protocol import installed
-from resilient.protocol.anomalies import (
-    Anomaly,
-    EmptyPass,
-    FirstResult,
-    LostRecords,
-    Precautions,
-    Recomputation,
-    Request,
-    Rereading,
-    StepSpans,
-)
-from resilient.protocol.mesh.parallel import FULLY_SHARDED, Parallel
+from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.messages import Extra
 from resilient.protocol.ranks import (
     MAX_RANKS,
     Ranks,
     Span,
     Spans,
     check_spans,
+    describe,
     from_ranks,
     from_spans,
     full,
@@ -124,7 +115,7 @@ class FaultKind(Enum):
     HUNG = "hung"  # no progress during the hang timeout
     SLOW = "slow"  # slower than the other ranks, so its process or its node is replaced
     CORRUPTED = "corrupted"  # the ranks have found that their states differ
-    ANOMALY = "anomaly"  # numbers are wrong; see anomalies.py
+    ANOMALY = "anomaly"  # a rank has left because of what it has found
     NODE_LOST = "node lost"
 
 
@@ -137,43 +128,64 @@ class Harm(Enum):
     HARDWARE = "hardware"  # the same, and the device reports that it is broken
 
 
-class Mismatch(Struct, frozen=True):
-    """A difference between the states of the ranks, which `--verify-every` has found.
+class RankFinding(Struct, frozen=True):
+    """Base class of the reasons for which a rank leaves its generation without an exception."""
 
-    Attributes:
-        step: number of committed steps at the comparison.
-        tensor: name of a tensor that differs.
-        wrong_ranks: the ranks that have a wrong state. Empty if they are not known.
-        checksums: the checksum of each rank, if repeating the step can show which rank was wrong.
-        verified_step: the newest step whose copies may still be used.
-        verified_checksum: the checksum on which the ranks agreed at that step, if it is known.
-    """
+    kind: ClassVar[FaultKind] = FaultKind.ANOMALY
+    spoils_state: ClassVar[bool] = False
+    """Whether the rank must not offer its copies of the state any more."""
 
     step: int
-    tensor: str
-    wrong_ranks: tuple[int, ...] = ()
-    checksums: tuple[int, ...] = ()
-    verified_step: int = 0
-    verified_checksum: int | None = None
+
+    def as_error(self) -> ErrorInfo:
+        """Return the form in which the rank reports it."""
+        raise NotImplementedError
+
+
+class Rereading(RankFinding, frozen=True, tag=True):
+    """The request to read the kept loaders from further back. This is no fault.
+
+    Attributes:
+        way: the first `reader.Way` that the next generation may try.
+    """
+
+    way: int
+    why: str
 
     def __str__(self) -> str:
-        if not self.wrong_ranks:
-            return f"the ranks had different values in {self.tensor}"
-        noun = "rank" if len(self.wrong_ranks) == 1 else "ranks"
-        return f"{noun} {', '.join(map(str, self.wrong_ranks))} had wrong values in {self.tensor}"
+        return self.why
+
+    def as_error(self) -> ErrorInfo:
+        return ErrorInfo("", "", rereading=self)
 
 
-class BadCheckpoint(Struct, frozen=True):
-    """A checkpoint on disk from which a rank could not continue.
+class LostRecords(RankFinding, frozen=True, tag=True):
+    """The request to return to an earlier step, because the small state of some ranks is lost with
+    their nodes. This is no further fault.
 
     Attributes:
-        problem: one sentence for people.
-        is_damaged: its files are wrong. Otherwise the storage has failed, and they may be intact.
+        step: that of the resume point.
     """
 
-    step: int
-    problem: str
-    is_damaged: bool
+    ranks: Spans
+
+    def __post_init__(self) -> None:
+        check_spans(self.ranks)
+
+    def __str__(self) -> str:
+        who = describe(from_spans(self.ranks))
+        return f"no node has the state of {who} at step {self.step}, so the job goes further back"
+
+    def as_error(self) -> ErrorInfo:
+        return ErrorInfo("", "", lost_records=self)
+
+
+class Suspicion(NamedTuple):
+    """A value that a recovery may not restore; see resilient/checks/suspicions.py."""
+
+    name: str
+    why: str
+    advice: str
 
 
 class BadBatch(Struct, frozen=True):
@@ -190,15 +202,6 @@ class BadBatch(Struct, frozen=True):
     ends_data: bool = False
 
 
-BUGS = {
-    *("builtins.NameError", "builtins.UnboundLocalError", "builtins.SyntaxError"),
-    *("builtins.TypeError", "builtins.AttributeError", "builtins.ZeroDivisionError"),
-    *("builtins.KeyError", "builtins.IndexError", "builtins.NotImplementedError"),
-    *("builtins.ImportError", "builtins.ModuleNotFoundError"),
-}
-"""The errors of a request to a service that come from its code, and so do not pass with time."""
-
-
 class ErrorInfo(Struct, frozen=True):
     """The description of an exception. The coordinator compares errors to recognize repetitions.
 
@@ -212,19 +215,10 @@ class ErrorInfo(Struct, frozen=True):
             before the first commit.
         at_import: an import failed soon after the start of an unmodified script. It would fail
             again after a restart.
-        mismatch: the rank has left the train function because the states of the ranks differ.
         exit_code: the train function has called `sys.exit` with this number; otherwise 0.
-        checkpoint: the error came from this checkpoint, and not from the script.
-        anomaly: the rank has left the train function because it has found wrong numbers.
-        first_result: it has left in order to compute its step again.
         rereading: it has left because a kept loader has not repeated its batches.
-        recomputation: it has left in order to find out whether a recovery has lost a value.
         lost_records: it has left because the resume point lacks the small state of some ranks.
-        empty_pass: the error is a NameError that has followed such a pass.
         batch: the error came with this batch.
-        outage: the error of a storage or of a connection that has caused this error, as one line
-            for people; "" if there is none.
-        service: the name of the service from which the error came; "" if it came from none.
     """
 
     type_name: str
@@ -233,35 +227,51 @@ class ErrorInfo(Struct, frozen=True):
     harm: Harm = Harm.NONE
     reentered: bool = False
     at_import: bool = False
-    mismatch: Mismatch | None = None
     exit_code: int = 0
-    checkpoint: BadCheckpoint | None = None
-    anomaly: Anomaly | None = None
-    first_result: FirstResult | None = None
     rereading: Rereading | None = None
     lost_records: LostRecords | None = None
-    empty_pass: EmptyPass | None = None
     batch: BadBatch | None = None
-    outage: str = ""
-    service: str = ""
-    recomputation: Recomputation | None = None
     extras: installed.Extras = ()
 
     @property
     def is_outage(self) -> bool:
         """Whether something outside the job has failed, so that time may cure the error."""
-        return bool(self.outage or (self.service and self.type_name not in BUGS))
+        return any(extra.is_outage(self) for extra in self._details)
 
     @property
-    def finding(self) -> Mismatch | Anomaly | Request | None:
-        """The numbers because of which the rank has left, without an exception of the script."""
-        request = self.first_result or self.rereading or self.recomputation or self.lost_records
-        return self.mismatch or self.anomaly or request
+    def is_of_restore(self) -> bool:
+        """Whether a stored state has caused the error, and neither the script nor a machine."""
+        return any(extra.is_of_restore for extra in self._details)
+
+    @property
+    def finding(self) -> RankFinding | None:
+        """The reason for which the rank has left, without an exception of the script."""
+        findings = (extra.finding for extra in self._details)
+        return next(filter(None, findings), self.rereading or self.lost_records)
+
+    @property
+    def _details(self) -> list[ErrorExtra]:
+        return [extra for extra in self.extras if isinstance(extra, ErrorExtra)]
 
     @property
     def ends_process(self) -> bool:
         """Return whether the process that raised the error has to be replaced."""
         return self.harm in (Harm.CONTEXT, Harm.HARDWARE)
+
+
+class ErrorExtra(Extra[ErrorInfo], frozen=True):
+    """What an extension knows about an error. `ErrorInfo` describes the questions."""
+
+    @property
+    def finding(self) -> RankFinding | None:
+        return None
+
+    @property
+    def is_of_restore(self) -> bool:
+        return False
+
+    def is_outage(self, error: ErrorInfo) -> bool:
+        return False
 
 
 class Fault(Struct, frozen=True):
@@ -299,10 +309,6 @@ class Fault(Struct, frozen=True):
     is_late: bool = False
 
     @property
-    def anomaly(self) -> Anomaly | None:
-        return None if self.error is None else self.error.anomaly
-
-    @property
     def is_outage(self) -> bool:
         """Whether an error of an outage has ended the train function or the preamble."""
         is_own = self.kind in (FaultKind.RAISED, FaultKind.DIED)
@@ -311,122 +317,6 @@ class Fault(Struct, frozen=True):
 
 Symptom: TypeAlias = tuple[int, str, str]
 """The step, the kind and the place of an error, a crash or a hang; see `Durable.errors_seen`."""
-
-
-class Ground(Enum):
-    """The kind of a finding. It chooses the remedies (`trials.LADDERS`)."""
-
-    SYMPTOM = "symptom"  # the same error, crash, hang or anomaly has come twice
-    OUTAGE = "outage"  # a storage or a connection keeps failing
-    MANY_FAULTS = "many faults"  # the node has had far more faults than the others
-    SLOW_RANK = "slow rank"
-    SLOW_LINK = "slow link"  # it works, so the usual node test would let the node return
-    DAMAGE = "damage"  # some slots of the node are excluded, or it has failed a health check
-    NODE_TEST = "node test"
-    STANDBY_TEST = "standby test"  # it used no device for the links, because the job trained
-    LISTED = "listed"  # the machine file lists the machine of the node
-
-
-class Finding(Struct, frozen=True):
-    """The reason for a trial, or for the exclusion of a node.
-
-    Attributes:
-        evidence: one or two sentences for people.
-        step: a trial is passed when the job has committed a later step.
-        symptom: what would come again if the work were to blame.
-        rank: the rank of a symptom or of the last one of many faults, or the slow rank.
-        slots: the damaged slots. It is empty if the finding is about the whole node.
-    """
-
-    evidence: str
-    step: int
-    ground: Ground
-    symptom: Symptom | None = None
-    rank: int | None = None
-    slots: frozenset[Slot] = frozenset()
-
-    @property
-    def is_of_training(self) -> bool:
-        """Whether only the training has shown the fault, so that the node would pass a test."""
-        of_tests = Ground.DAMAGE, Ground.NODE_TEST, Ground.STANDBY_TEST, Ground.LISTED
-        return self.ground not in of_tests
-
-
-class Machine(Struct, frozen=True):
-    """The machine of a node, with its record from earlier jobs; see hardware/machine_records.py.
-
-    Attributes:
-        name: its name for the scheduler. "": it is not known, so nothing is recorded.
-        evidence: why it is listed as excluded, for people; "" if it is not.
-        num_faults: how many root causes were on it.
-        usual_faults: how many the other machines have had on average while it trained with them.
-        needs_repair: it is listed for a reason that the node test cannot refute, such as a mount.
-    """
-
-    name: str = ""
-    evidence: str = ""
-    num_faults: int = 0
-    usual_faults: float = 0.0
-    needs_repair: bool = False
-
-
-class Move(NamedTuple):
-    """A rank that leaves its slot. If the target has a rank, that one moves the other way."""
-
-    rank: int
-    source: Slot
-    target: Slot
-
-
-class Remedy(Enum):
-    """The change that a trial makes; see hardware/trials.py."""
-
-    NEW_PROCESS = "new process"
-    RENEWAL = "renewal"
-    OTHER_NODE = "other node"
-    FREE_DEVICE = "free device"
-    EXCHANGE = "exchange"
-
-
-class NodeStanding(Enum):
-    """The verdict of the job on a node; see hardware/trials.py and hardware/standing.py."""
-
-    SUSPECT = "suspect"  # other nodes take its ranks
-    EXCLUDED = "excluded"
-    READMITTED = "readmitted"  # it may have ranks again
-
-
-class LinkResult(Struct, frozen=True):
-    """The result of the collective of two nodes.
-
-    Attributes:
-        problem: why it has failed, for people; "" if it has passed.
-        time_s: how long the transfer took, without the time to connect.
-        on_devices: it ran on accelerators, which transfer far more bytes than processors.
-    """
-
-    partner: str
-    problem: str = ""
-    time_s: float = 0.0
-    on_devices: bool = False
-
-
-class NodeResult(Struct, frozen=True):
-    """The results of a node in a node test.
-
-    Attributes:
-        links: in the order of the rounds. A link is left out if it could not be tested, for example
-            for lack of memory.
-        problem: which device computes wrongly or has failed, or which link the health checks have
-            found down, for people; "" if there is none.
-        note: why a link or a device could not be tested, for people. No decision depends on it.
-        has_untested_devices: a device could not be tested. It may be full, or dead.
-    """
-
-    links: tuple[LinkResult, ...] = ()
-    problem: str = ""
-    note: str = ""
-    has_untested_devices: bool = False
 
 
 class RankStack(Struct, frozen=True):
@@ -473,64 +363,62 @@ class Version(NamedTuple):
         return cls(step, 1 << 31)
 
 
-class UpdateStage(Enum):
-    """The progress of an update; see ext/updates/policy.py."""
-
-    SPREADING = "spreading"  # the nodes get the new code
-    READY = "ready"  # the update waits for the pause, or for the next recovery
-    SWITCHING = "switching"  # the ranks keep their state, or are on probation
-    DONE = "done"
-    FAILED = "failed"
-
-
-class Update(Struct, frozen=True):
-    """The change of a running job to another code version.
+class Precautions(Struct, frozen=True, omit_defaults=True):
+    """The orders that follow from what the ranks have found so far.
 
     Attributes:
-        token: a random number, by which the command recognizes its update.
-        code, holder: the new version, and the node that has had it first.
-        num_steps: the length of the probation.
-        timeout_s: the time that each stage may take, besides that for the steps of the probation.
-        revision: counts the changes of all updates of the job.
-        step: that of the state with which the new code begins; 0 if it is not chosen.
-        num_attempts: the number of its generations that a fault has interrupted.
-        problem, cause: why the update has failed.
-        obstacle: until when an update that is ready must wait, for people.
+        is_at_limit: a request of a rank to go back to an older step would end the job.
+        way: the largest `Rereading.way` since the last committed step.
+        keeps_size: all further plans have the size and the mesh of this one; see `SizeFixed`.
     """
 
-    token: int
-    code: str
-    holder: str
-    at_next_fault: bool
-    num_steps: int
-    timeout_s: float
-    revision: int = 0
-    stage: UpdateStage = UpdateStage.SPREADING
-    step: int = 0
-    num_attempts: int = 0
-    problem: str = ""
-    cause: Fault | None = None
-    obstacle: str = ""
+    is_at_limit: bool = False
+    way: int = 0
+    keeps_size: bool = False
+    extras: installed.Extras = ()
 
     @property
-    def is_over(self) -> bool:
-        return self.stage in (UpdateStage.DONE, UpdateStage.FAILED)
+    def _details(self) -> list[PrecautionsExtra]:
+        return [extra for extra in self.extras if isinstance(extra, PrecautionsExtra)]
+
+    @property
+    def replayed_step(self) -> int | None:
+        """The step up to which the generation only repeats steps whose results the job keeps."""
+        steps = (extra.replayed_step for extra in self._details)
+        return next((step for step in steps if step is not None), None)
+
+    @property
+    def saved_step(self) -> int:
+        """The same step if a checkpoint has it, or else 0."""
+        return max((extra.saved_step for extra in self._details), default=0)
+
+    @property
+    def goes_back(self) -> bool:
+        """Whether the generation gives up newer steps on request, with their checkpoints."""
+        return any(extra.goes_back for extra in self._details)
+
+    def is_watched(self, step: int) -> bool:
+        """Return whether an extension may reject the step after this many committed ones."""
+        return any(extra.is_watched(step) for extra in self._details)
 
 
-class Probation(Struct, frozen=True):
-    """The first steps of new code.
+class PrecautionsExtra(Extra[Precautions], frozen=True):
+    """The precautions of an extension. `Precautions` describes the questions."""
 
-    Attributes:
-        end_step: the number of committed steps with which the code has passed.
-        parallel: see `Plan`.
-    """
+    @property
+    def replayed_step(self) -> int | None:
+        return None
 
-    end_step: int
-    parallel: Parallel | None = None
+    @property
+    def saved_step(self) -> int:
+        return 0
 
-    def allows(self, parallel: Parallel | None) -> bool:
-        """Return whether the new code asks for the meshes of the job, which cannot change."""
-        return parallel == self.parallel or (not parallel and self.parallel == FULLY_SHARDED)
+    @property
+    def goes_back(self) -> bool:
+        return False
+
+    def is_watched(self, step: int) -> bool:
+        return False
 
 
 class ResumePoint(Struct, frozen=True):
@@ -546,20 +434,14 @@ class ResumePoint(Struct, frozen=True):
         num_shards: the number of shards that `lost` counts in.
         sharding_id: the sharding metadata of the copies; see StateCopy. If it is set, a rank that
             has any of the shards is a source rank.
-        mismatch: the job returns to this step because the states of the ranks differed.
         num_sections: see `Version`. It is 0 unless kind is MEMORY.
         is_start: an earlier start of the job has made this step. The script may have other settings
             now.
-        damaged_steps: newer checkpoints on disk that cannot be used.
         report_step: the ranks report when they have committed this many steps, as they do for their
             first step. The job has then passed the step of a fault. 0: nobody waits for that.
         first_generation: the copies that older generations have made of this version are of a
             branch that the job has given up.
         precautions: for the steps after this one.
-        only_keeps: the ranks do not train, but make this state a memory checkpoint for an update.
-        probation: is set if the generation tries the code of an update.
-        follows_update: code from before an update has made this step. It counts as an earlier
-            start, so `is_start` is set, too.
         setbacks: those up to this return, from which the ranks choose the interval of their copies.
         unreported: old ranks that may not have finished this step. Their records must show it.
     """
@@ -570,16 +452,11 @@ class ResumePoint(Struct, frozen=True):
     lost: Spans = ()
     num_shards: int = 1
     sharding_id: int = 0
-    mismatch: Mismatch | None = None
     num_sections: int = 0
     is_start: bool = False
-    damaged_steps: tuple[int, ...] = ()
     report_step: int = 0
     first_generation: int = -1
     precautions: Precautions = Precautions()
-    only_keeps: bool = False
-    probation: Probation | None = None
-    follows_update: bool = False
     setbacks: Setbacks = Setbacks()
     unreported: Spans = ()
     extras: installed.Extras = ()
@@ -604,21 +481,42 @@ class ResumePoint(Struct, frozen=True):
         return Version(self.step, self.num_sections)
 
     @property
-    def probation_end(self) -> int:
-        """The first step that may leave a process, or 0; see `RankContext.may_publish`."""
-        if (running := self.precautions.running_recomputation) is not None:
-            return running.step + 1
-        return self.probation.end_step if self.probation else 0
+    def first_public_step(self) -> int:
+        """The first step of which anything may leave a rank, or 0. Earlier ones are provisional."""
+        if (replayed_step := self.precautions.replayed_step) is not None:
+            return replayed_step + 1
+        return max((extra.first_public_step for extra in self._details), default=0)
+
+    @property
+    def is_of_other_code(self) -> bool:
+        """Whether this start of the job has made the step with another version of the script."""
+        return any(extra.is_of_other_code for extra in self._details)
+
+    @property
+    def _details(self) -> list[PointExtra]:
+        return [extra for extra in self.extras if isinstance(extra, PointExtra)]
 
     @property
     def may_lack_objects(self) -> bool:
         """Whether a script with other protected objects may have made the copies of this state."""
-        return self.follows_update or (self.is_start and self.kind is ResumeKind.DISK)
+        return self.is_of_other_code or (self.is_start and self.kind is ResumeKind.DISK)
 
     def is_in(self, state_copy: StateCopy) -> bool:
         """Return whether a copy in memory has this state, or a shard of it."""
         is_same = (state_copy.version, state_copy.sharding_id) == (self.version, self.sharding_id)
         return is_same and state_copy.generation >= self.first_generation
+
+
+class PointExtra(Extra[ResumePoint], frozen=True):
+    """The orders of an extension for a generation. `ResumePoint` describes the questions."""
+
+    @property
+    def first_public_step(self) -> int:
+        return 0
+
+    @property
+    def is_of_other_code(self) -> bool:
+        return False
 
 
 class Member(Struct, frozen=True):
@@ -679,7 +577,6 @@ class Plan(Struct, frozen=True, dict=True):
         seed: a number that stays the same in this start of the job, and differs between jobs.
         racks: a number for each of `nodes`, which is equal for the nodes of one rack. It is empty
             unless the nodes have named several racks.
-        code: the digest of the code version that all ranks run; "" if the job has none.
     """
 
     generation: int
@@ -695,7 +592,6 @@ class Plan(Struct, frozen=True, dict=True):
     renewed: tuple[Worker, ...] = ()
     seed: int = 0
     racks: tuple[int, ...] = ()
-    code: str = ""
     extras: installed.Extras = ()
 
     def __post_init__(self) -> None:
@@ -951,22 +847,6 @@ def stop_reason(signum: int) -> str:
     return f"asked to stop by signal {signum}" if signum else "the script has called job.stop()"
 
 
-class Training(Struct, frozen=True):
-    """A training of a script, which runs as a job of its own; see ext/trainings/.
-
-    Attributes:
-        number: counts the calls of train functions, from 1.
-        nodes: the nodes that keep their processes from the previous training, in rank order.
-        num_returns: how often in a row the script has started again without a new step.
-        unfinished: the number of a training after the first that has begun and not finished, or 0.
-    """
-
-    number: int = 1
-    nodes: tuple[str, ...] = ()
-    num_returns: int = 0
-    unfinished: int = 0
-
-
 class Config(Struct, frozen=True):
     """The options of the user. Times are in seconds.
 
@@ -1005,14 +885,8 @@ class Config(Struct, frozen=True):
             last generation can be reached, the next generation waits this long, because the old one
             may still train.
         lease_s: the time that the lease of a node lasts without a renewal.
-        node_test_timeout_s: the time in which a node must end its part of a node test. 0: the job
-            tests no nodes.
         outage_timeout_s: the job ends if an outage has stopped it for this long.
-        skips_nan: the job skips a step that poisons the state each time. Otherwise it ends.
-        max_skips: how often this start of the job may decide to skip steps.
-        skipped_steps: the steps that the user has chosen to skip.
         time_between_faults_s: see `Setbacks.given_s`.
-        training: the training that this job runs.
     """
 
     min_world_size: int | None = 1
@@ -1037,13 +911,8 @@ class Config(Struct, frozen=True):
     grow_delay_s: float = 30.0
     orphan_timeout_s: float = 300.0
     lease_s: float = 10.0
-    node_test_timeout_s: float = 0.0
     outage_timeout_s: float = 900.0
-    skips_nan: bool = False
-    max_skips: int = 10
-    skipped_steps: StepSpans = ()
     time_between_faults_s: float = 0.0
-    training: Training = Training()
     extras: installed.Extras = ()
 
     @property
@@ -1080,7 +949,7 @@ class Config(Struct, frozen=True):
 
 
 class WaitKind(Enum):
-    """The name of a wait. `events.ENDS_WAIT` has the event that ends each of them in time."""
+    """The name of a wait."""
 
     NODES = "nodes"  # there are fewer nodes or ranks than the minimum
     LAST_CALL = "last call"  # the start waits for nodes beyond the minimum

@@ -35,11 +35,6 @@ FROZEN = "-frozen-"
 checkpoints may have the same file."""
 
 
-def checkpoint_name(step: int) -> str:
-    """Return the name of a checkpoint's directory. Workers create it, and the agent prints it."""
-    return f"step-{step:08d}"
-
-
 class WireError(ResilientError):
     """The bytes are not a valid message."""
 
@@ -72,9 +67,12 @@ class Imported(FromWorker, frozen=True):
     environment: dict[str, str] = msgspec.field(default_factory=dict)
 
 
+NETWORK_PREFIXES = ("NCCL_", "TORCH_NCCL_", "GLOO_", "FI_", "UCX_")
+"""The beginnings of the environment variables that decide how collectives use the network."""
+
+
 class NetworkVariables(FromWorker, frozen=True):
-    """The environment variables for the network that the script has set before its train function.
-    The node test needs them."""
+    """The environment variables for the network that the script has set before its train function."""
 
     values: dict[str, str]
 
@@ -121,13 +119,12 @@ class Start(FromAgent, frozen=True):
             that have it.
         first_world_size: the world size of the first generation, from which the size of the
             global batch follows. 0: this is the first generation.
-        injections: the faults to inject that are still to happen (`--inject`).
         mesh: the sizes of the axes (pp, dp, tp), or None if the train function needs no mesh.
         donors: the numbers of the `Donate` messages whose state this rank receives, in order.
         in_new_process: a worker that has called the train function before continues in a new
             process.
         has_next_node: another node of the generation keeps a peer page for this rank.
-        seed, code: see `Plan`.
+        seed: see `Plan`.
         node, rack: the position of this node in `Plan.ring`, and the number of its rack.
     """
 
@@ -140,7 +137,6 @@ class Start(FromAgent, frozen=True):
     resume_point: ResumePoint
     environment: dict[str, str]
     first_world_size: int = 0
-    injections: tuple[str, ...] = ()
     mesh: tuple[int, int, int] | None = None
     donors: tuple[int, ...] = ()
     in_new_process: bool = False
@@ -148,7 +144,6 @@ class Start(FromAgent, frozen=True):
     seed: int = 0
     node: int = 0
     rack: int = 0
-    code: str = ""
     extras: installed.Extras = ()
 
 
@@ -200,20 +195,6 @@ class Pause(FromAgent, frozen=True):
     is_unfit: bool = False
 
 
-class LeaveRandom(FromAgent, frozen=True):
-    """Write the small state of a rank, which may not have done so itself.
-
-    It becomes a part of the checkpoint for which `Persist` follows. The progress page of
-    the rank is attached, as with `Start`. Without a page, write all records of this step that the
-    store of the node has.
-
-    is_peer_page: its peer page is attached instead, which may lack the newest record.
-    """
-
-    step: int
-    is_peer_page: bool = False
-
-
 class FindCollective(FromAgent, frozen=True):
     """The job hangs. Report which collective of this generation has begun but not ended."""
 
@@ -231,37 +212,15 @@ class MayPersist(FromAgent, frozen=True):
     allowed: bool
 
 
-class Rehearsal(msgspec.Struct, frozen=True):
-    """The rank that a waiting worker pretends to be. Most attributes are those of `Start`.
-
-    may_use_device: no rank uses the device of `local_rank`. Otherwise the job trains on CPUs.
-    """
-
-    generation: int
-    rank: int
-    local_rank: int
-    world_size: int
-    first_world_size: int
-    environment: dict[str, str]
-    mesh: tuple[int, int, int] | None = None
-    may_use_device: bool = False
-
-
 class Import(FromAgent, frozen=True):
-    """Import these modules while you wait, because the train function needs them. Then rehearse."""
+    """Import these modules while you wait, because the train function needs them."""
 
     modules: tuple[str, ...]
-    rehearsal: Rehearsal | None = None
+    extras: installed.Extras = ()
 
 
 class ReturnFromMain(FromAgent, frozen=True):
     """Every rank has finished, so return from the train function to the script."""
-
-
-class NextTraining(FromAgent, frozen=True):
-    """The job of the next training has begun. These variables have its `WorkerSettings`."""
-
-    environment: dict[str, str]
 
 
 class EndScript(FromAgent, frozen=True):

@@ -21,8 +21,10 @@ from pathlib import Path
 from typing import Any
 
 from resilient import imports
+from resilient.ext.inject.messages import InjectStart
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
+from resilient.protocol.messages import extras
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page
@@ -174,9 +176,9 @@ class Agent:
                 resume_point,
                 environment,
                 first_world_size=mesh[1] if mesh else 0,
-                injections=tuple(injections),
                 mesh=mesh,
                 donors=tuple(number for number, (_, taker) in enumerate(donors) if taker == rank),
+                extras=extras(InjectStart(injections=tuple(injections))),
             )
             fds = [predecessor.fd] if predecessor is not None else []
             socket.send_fds(worker.socket, [wire.encode(start)], fds)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from resilient.protocol import startup
+from resilient.ext.storage.messages import CheckpointOptions
 from resilient.protocol.model import Outcome
 from resilient.protocol.page import Page
 from tests.generated.grammar import Script, text_of
@@ -84,7 +84,7 @@ class ScriptRun:
         script, options = self._script, None
         if starts_again := script.fault == "new start":
             every = script.checkpoint_every * has_fault
-            options = startup.CheckpointOptions(str(self._directory / "checkpoints"), every)
+            options = CheckpointOptions(str(self._directory / "checkpoints"), every)
         order = self._order | {
             "has_fault": has_fault,
             "is_late": script.is_copy_late,

@@ -24,9 +24,14 @@ from typing import Any
 import torch.distributed as dist
 from msgspec.structs import replace
 
+from resilient.ext.arena.messages import ArenaSettings
 from resilient.ext.arena.node_arenas import NodeArenas
+from resilient.ext.nan.messages import NanSettings
+from resilient.ext.storage.messages import CheckpointOptions, LeaveRandom, Persist, ScanCheckpoints
+from resilient.ext.trainings.messages import TrainingSettings
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
+from resilient.protocol.messages import extras
 from resilient.protocol.model import Config, Plan, ResumeKind, WaitKind, Worker
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page
@@ -136,7 +141,7 @@ class Node(ExitStack):
         order: dict[str, Any],
         directory: Path,
         memory_every: int,
-        checkpoints: startup.CheckpointOptions | None,
+        checkpoints: CheckpointOptions | None,
     ) -> None:
         super().__init__()
         self._processes, self._order = processes, order
@@ -151,10 +156,12 @@ class Node(ExitStack):
             checkpoints,
             memory_path=f"/proc/{os.getpid()}/fd/{self.memory.fd}",
             memory_every=memory_every,
-            arenas_path=f"/proc/{os.getpid()}/fd/{self._arenas.fd}",
-            checks_finite=True,
             job_directory=str(self._directory),
-            results_directory=str(self._directory),
+            extras=extras(
+                ArenaSettings(arenas_path=f"/proc/{os.getpid()}/fd/{self._arenas.fd}"),
+                NanSettings(checks_finite=True),
+                TrainingSettings(results_directory=str(self._directory)),
+            ),
         )
         config = Config(num_spares=0, persists=checkpoints is not None, makes_copies=True)
         self._state, self._now_s = coordinator.initial(config), 0.0
@@ -261,12 +268,12 @@ class Node(ExitStack):
                 for life in filter(None, map(self.lives.get, workers)):
                     life.tell(wire.Abort(generation, reason))
                     life.process.send(WAIT)  # it may come to the line of the fault only now
-            case ev.Persist(worker, step):
+            case Persist(worker, step):
                 for page in self._pages.of_step(step):
-                    self._tell([worker], wire.LeaveRandom(step), page)
-                self._tell([worker], wire.LeaveRandom(step))
+                    self._tell([worker], LeaveRandom(step), page)
+                self._tell([worker], LeaveRandom(step))
                 self._tell([worker], effect)
-            case ev.ScanCheckpoints(worker):
+            case ScanCheckpoints(worker):
                 self._tell([worker], effect)
             case ev.Close(workers):
                 self._tell(workers, wire.ReturnFromMain())

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from resilient.ext.storage.messages import Persisted
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from tests.components.harness import Agent
@@ -89,7 +90,7 @@ while True:
     link.leave()
     torch.accelerator.empty_cache()
     free, total = torch.cuda.mem_get_info(device)
-    link.send(ev.Persisted(wire.SELF, total - free, str(threading.active_count())))
+    link.send(Persisted(wire.SELF, total - free, str(threading.active_count())))
 """
 
 
@@ -125,7 +126,7 @@ def test_abort_destroy_and_make_again(
             left_s.append(ranks[0].time_of(ev.WorkerInterrupted, generation) - told_s)
             agent.wait(
                 lambda generation=generation: all(
-                    len(worker.of(ev.Persisted)) == generation + 1 for worker in ranks
+                    len(worker.of(Persisted)) == generation + 1 for worker in ranks
                 ),
                 "the communicator's end",
             )
@@ -133,8 +134,8 @@ def test_abort_destroy_and_make_again(
         assert [worker.status for worker in ranks] == [0, 0]
         assert [worker.pid for worker in ranks] == pids
     for worker in ranks:
-        used = [said.step for said in worker.of(ev.Persisted)]
-        threads = [int(said.note) for said in worker.of(ev.Persisted)]
+        used = [said.step for said in worker.of(Persisted)]
+        threads = [int(said.note) for said in worker.of(Persisted)]
         assert used[-1] <= used[1] + SPARE_BYTES, f"memory of the device: {used}"
         assert threads[-1] <= threads[1], threads
     if emulated_gpus and IS_NEW:

@@ -93,50 +93,95 @@ from typing import Any
 
 from msgspec.structs import fields, replace
 
-from resilient.protocol import events as ev
-from resilient.protocol.anomalies import (
+from resilient.ext.machines.messages import (
+    ClearMachine,
+    CountFault,
+    HealthCheckFailed,
+    HealthRestored,
+    JoinedMachine,
+    JudgeNode,
+    LinkResult,
+    LinksDoubted,
+    ListMachine,
+    Machine,
+    MoveRanks,
+    NameLinks,
+    NodeResult,
+    NodeTested,
+    Remedy,
+    RunNodeTest,
+    WorkerSlow,
+)
+from resilient.ext.nan.messages import (
     EmptyPass,
+    NanInfo,
+    NanPrecautions,
+    Poison,
+    SkipSteps,
+    WrongStep,
+)
+from resilient.ext.outages.messages import OutageInfo
+from resilient.ext.rehearsal.messages import RehearsalExit
+from resilient.ext.script_checks.messages import (
+    Recomputation,
+    RecomputationInfo,
+    RecomputationPrecautions,
+    RecomputationStage,
+)
+from resilient.ext.services.messages import ExcuseRanks
+from resilient.ext.storage.messages import (
+    BadCheckpoint,
+    Persist,
+    Persisted,
+    ScanCheckpoints,
+    StorageInfo,
+    StoragePoint,
+)
+from resilient.ext.trainings.messages import NextJob, Training, TrainingAsked
+from resilient.ext.updates.messages import (
+    AnnounceUpdate,
+    CodeObtained,
+    RunsCode,
+    Update,
+    UpdatePoint,
+    UpdateRequested,
+)
+from resilient.ext.verify.messages import (
     FirstResult,
-    LostRecords,
+    Mismatch,
     NextRun,
     Partners,
-    Poison,
-    Precautions,
-    Recomputation,
-    RecomputationStage,
-    Rereading,
-    WrongStep,
-    describe_steps,
+    VerifyInfo,
+    VerifyPrecautions,
 )
+from resilient.protocol import events as ev
+from resilient.protocol.messages import extras
 from resilient.protocol.model import (
-    BadCheckpoint,
     Config,
     ErrorInfo,
     Fault,
     Harm,
-    LinkResult,
-    Machine,
-    Mismatch,
-    NodeResult,
+    LostRecords,
     Outcome,
     Phase,
+    Precautions,
     RankStack,
-    Remedy,
+    Rereading,
     ResumePoint,
     Slot,
     StateCopy,
     Status,
-    Training,
-    Update,
     Worker,
     WorkerReport,
 )
 from resilient.protocol.ranks import from_ranks, from_spans, iterate, spans
+from resilient.protocol.steps import describe_steps
 from resilient_run.decisions.job import coordinator
 from resilient_run.decisions.state import JobState
 from resilient_run.ext.machines.inquiry import NodeTests
 from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.ext.updates.messages import CodeHistory
+from tests.support.configs import CONFIG_EXTRAS, with_options
 
 NODE = "n0"
 
@@ -164,20 +209,28 @@ def show_resume_point(resume_point: ResumePoint) -> str:
     )
     shards = ",".join(map(str, iterate(from_spans(resume_point.lost))))
     lost = f" lost {shards}/{resume_point.num_shards}" if shards else ""
-    damaged = show_damaged(resume_point.damaged_steps)
+    damaged = show_damaged(StoragePoint.of(resume_point).damaged_steps)
     return f"{resume_point.kind.value} {resume_point.step}{source_ranks}{lost}{damaged}"
 
 
 def show_precautions(precautions: Precautions) -> str:
-    text = f"; watches until {precautions.watch_until}" * bool(precautions.watch_until)
-    text += f"; copies {precautions.wrong_step}" * (precautions.wrong_step >= 0)
-    text += f"; skips {describe_steps(precautions.skipped)}" * bool(precautions.skipped)
+    text = f"; watches until {NanPrecautions.of(precautions).watch_until}" * bool(
+        NanPrecautions.of(precautions).watch_until
+    )
+    text += f"; copies {NanPrecautions.of(precautions).wrong_step}" * (
+        NanPrecautions.of(precautions).wrong_step >= 0
+    )
+    text += f"; skips {describe_steps(NanPrecautions.of(precautions).skipped)}" * bool(
+        NanPrecautions.of(precautions).skipped
+    )
     text += f"; way {precautions.way}" * bool(precautions.way)
-    text += "; verifies at once" * precautions.verifies_at_once
-    text += "; without partners" * (precautions.partners is Partners.RANK_BOUND)
-    if (its := precautions.recomputation) is not None:
+    text += "; verifies at once" * VerifyPrecautions.of(precautions).verifies_at_once
+    text += "; without partners" * (
+        VerifyPrecautions.of(precautions).partners is Partners.RANK_BOUND
+    )
+    if (its := RecomputationPrecautions.of(precautions).recomputation) is not None:
         text += f"; recomputation of {its.step} {its.stage.value}" + ", saved" * its.is_saved
-    first = precautions.first_result
+    first = VerifyPrecautions.of(precautions).first_result
     text += f"; verifies {first.step}" if first else ""
     text += f" on the {first.then.value}" if first and first.then is not NextRun.LAST else ""
     return text + (", disputed" if first and first.is_disputed else "")
@@ -212,12 +265,14 @@ def show_effect(effect: ev.Effect) -> str:
             where += show_precautions(plan.resume_point.precautions)
             for first, last in plan.resume_point.unreported:
                 where += f"; looks for {first}" + f"-{last}" * (last > first)
-            where += "; only keeps" * plan.resume_point.only_keeps
-            where += f"; tries {plan.code}" * bool(plan.resume_point.probation)
+            where += "; only keeps" * UpdatePoint.of(plan.resume_point).only_keeps
+            where += f"; tries {RunsCode.of(plan).code}" * bool(
+                UpdatePoint.of(plan.resume_point).probation
+            )
             return f"publish {plan.generation}: {ranks}; {where}"
         case ev.AbortGeneration(generation, workers, _):
             return f"abort {generation}: {show_workers(workers)}"
-        case ev.ExcuseRanks(generation):
+        case ExcuseRanks(generation):
             return f"excuse {generation}"
         case ev.PauseGeneration(generation, workers):
             return f"pause {generation}: {show_workers(workers)}"
@@ -229,9 +284,9 @@ def show_effect(effect: ev.Effect) -> str:
             return f"kill {show_worker(worker)}" + f" after {after_s:g}" * bool(after_s)
         case ev.ExcludeSlot(slot, _):
             return f"exclude {show_slot(slot)}"
-        case ev.ScanCheckpoints(worker, damaged_steps):
+        case ScanCheckpoints(worker, damaged_steps):
             return f"scan-checkpoints {show_worker(worker)}{show_damaged(damaged_steps)}"
-        case ev.Persist(worker, step, copies):
+        case Persist(worker, step, copies):
             from_memory = any(its.source == "memory" for its in copies)
             how = " from memory" * from_memory + " small state only" * (not copies)
             return f"persist {show_worker(worker)} {step}{how}"
@@ -240,31 +295,32 @@ def show_effect(effect: ev.Effect) -> str:
             return f"close {show_workers(workers)}{how}"
         case ev.Stop(workers, outcome, _):
             return f"stop {show_workers(workers)} ({outcome.value})"
-        case ev.RunNodeTest(busy=busy):
+        case RunNodeTest(busy=busy):
             return f"test {' '.join(sorted(effect.nodes))}" + f" busy={','.join(busy)}" * bool(busy)
-        case ev.MoveRanks():
+        case MoveRanks():
             return "move"
-        case ev.NameLinks(text):
+        case NameLinks(text):
             return f"links: {text.partition(',')[0].partition('.')[0]}"
-        case ev.SkipSteps(steps):
+        case SkipSteps(steps):
             return f"skip {describe_steps(steps)}"
-        case ev.JudgeNode(node, standing):
+        case JudgeNode(node, standing):
             return f"{standing.value} {node}"
-        case ev.ListMachine(name):
+        case ListMachine(name):
             return f"list {name}" + " until its repair" * effect.needs_repair
-        case ev.ClearMachine(name, with_faults):
+        case ClearMachine(name, with_faults):
             return f"clear {name}" + " and its faults" * with_faults
-        case ev.CountFault(name, others, number):
+        case CountFault(name, others, number):
             return f"{'count' if number > 0 else 'take back'} {name}, not {' '.join(others)}"
         case ev.AnswerRelease(name, _, _, refusal):
             return f"answer {name}: {refusal or 'it leaves'}"
-        case ev.AnnounceUpdate(update):
+        case AnnounceUpdate(update):
             return f"update {update.code}: {update.stage.value}" + ", held up" * bool(
                 update.obstacle
             )
         case ev.Release(node):
             return f"release {node}"
-        case ev.Finish(outcome, cause, _, following):
+        case ev.Finish(outcome, cause):
+            following = NextJob.of(effect).next_training
             then = f"; next: {following}" if following else ""
             return f"finish {outcome.value}; cause: {show_fault(cause)}{then}"
     raise AssertionError(effect)
@@ -363,13 +419,21 @@ def _copies(line: Line, step: int) -> tuple[StateCopy, ...]:
 
 def _error(line: Line) -> ErrorInfo:
     if "poison" in line.words:
-        return ErrorInfo("", "", anomaly=Poison(line.number("step"), "weight"))
+        return ErrorInfo(
+            "", "", extras=extras(NanInfo(anomaly=Poison(line.number("step"), "weight")))
+        )
     if (rank := line.number("wrong")) is not None:
-        return ErrorInfo("", "", anomaly=WrongStep(line.number("step"), ((rank, rank),), "weight"))
+        return ErrorInfo(
+            "",
+            "",
+            extras=extras(
+                NanInfo(anomaly=WrongStep(line.number("step"), ((rank, rank),), "weight"))
+            ),
+        )
     if "outvoted" in line.options:
         ranks = spans(from_ranks(map(int, line.options["outvoted"].split(","))))
         wrong = WrongStep(line.number("step"), ranks, "weight", True, is_outvoted=True)
-        return ErrorInfo("", "", anomaly=wrong)
+        return ErrorInfo("", "", extras=extras(NanInfo(anomaly=wrong)))
     if "first" in line.words:
         first = FirstResult(
             line.number("step"),
@@ -379,29 +443,42 @@ def _error(line: Line) -> ErrorInfo:
             partners=Partners(line.options["partners"]) if "partners" in line.options else None,
             is_disputed="disputed" in line.words,
         )
-        return ErrorInfo("", "", first_result=first)
+        return ErrorInfo("", "", extras=extras(VerifyInfo(first_result=first)))
     if "mismatch" in line.words:
-        return ErrorInfo("", "", mismatch=Mismatch(line.number("step"), "weight"))
+        return ErrorInfo(
+            "", "", extras=extras(VerifyInfo(mismatch=Mismatch(line.number("step"), "weight")))
+        )
     if way := line.number("way"):
         return ErrorInfo("", "", rereading=Rereading(line.number("step"), way, "other batches"))
     if (lost := line.number("lost")) is not None:
         return ErrorInfo("", "", lost_records=LostRecords(line.number("step", 0), ((lost, lost),)))
     if "empty" in line.words:
         empty = EmptyPass(line.number("oldest"))
-        return ErrorInfo("builtins.NameError", "train.py:7", empty_pass=empty)
+        return ErrorInfo(
+            "builtins.NameError", "train.py:7", extras=extras(NanInfo(empty_pass=empty))
+        )
     name = line.options.get("error", "builtins.ValueError")
     harm = Harm[line.options.get("harm", "none").upper()]
     where = line.options.get("at", "train.py:7")
     step = line.number("damaged") or line.number("unreadable")
     bad = BadCheckpoint(step, "bad", "damaged" in line.options) if step else None
     reentered = "reentered" in line.words
-    return ErrorInfo(name, where, "", harm, reentered, checkpoint=bad, outage=_outage(line))
+    return ErrorInfo(
+        name,
+        where,
+        "",
+        harm,
+        reentered,
+        extras=extras(StorageInfo(checkpoint=bad), OutageInfo(outage=_outage(line))),
+    )
 
 
 def _recomputation(line: Line, state: JobState) -> ErrorInfo:
     stage = RecomputationStage(line.options["recomputation"])
     assert state.plan is not None
-    if running := state.plan.resume_point.precautions.running_recomputation:
+    if running := RecomputationPrecautions.of(
+        state.plan.resume_point.precautions
+    ).running_recomputation:
         found = replace(running, stage=stage, num_runs=running.num_runs + 1)
     else:
         flags = {
@@ -409,9 +486,9 @@ def _recomputation(line: Line, state: JobState) -> ErrorInfo:
             "may_begin_again": "young" in line.words,
         }
         found = Recomputation(
-            stage, line.number("step"), (), first_step=line.number("first", 0), **flags
+            line.number("step"), stage, (), first_step=line.number("first", 0), **flags
         )
-    return ErrorInfo("", "", recomputation=found)
+    return ErrorInfo("", "", extras=extras(RecomputationInfo(recomputation=found)))
 
 
 def _outage(line: Line) -> str:
@@ -441,7 +518,7 @@ def _leaving(cls: type[Any]) -> Callable[[Line, JobState], ev.Event]:
 def _exited(line: Line, state: JobState) -> ev.Event:
     steps = line.number("step", 0), line.number("persisted")
     place = line.options.get("at", "")
-    error = ErrorInfo("builtins.OSError", place, outage=_outage(line))
+    error = ErrorInfo("builtins.OSError", place, extras=extras(OutageInfo(outage=_outage(line))))
     error = error if "raised" in line.words else None
     return ev.WorkerExited(
         line.worker(),
@@ -450,9 +527,9 @@ def _exited(line: Line, state: JobState) -> ev.Event:
         place=place,
         error=error,
         in_section="section" in line.words,
-        in_rehearsal="rehearsal" in line.words,
         in_abort="abort" in line.words,
         finished_step=steps[0] - ("section" in line.words) if "step" in line.options else None,
+        extras=extras(RehearsalExit(in_rehearsal="rehearsal" in line.words)),
     )
 
 
@@ -460,9 +537,9 @@ def _persisted(line: Line, state: JobState) -> ev.Event:
     """Return the answer to the newest attempt to write, or else to a look at the disk."""
     attempt = state[LastWrite].attempt
     if step := line.number("poison"):
-        return ev.Persisted(line.worker(), None, "bad", attempt, Poison(step, "weight"))
+        return Persisted(line.worker(), None, "bad", attempt, Poison(step, "weight"))
     note = "disk full" if "refused" in line.words else ""
-    return ev.Persisted(line.worker(), line.number("step"), note, attempt)
+    return Persisted(line.worker(), line.number("step"), note, attempt)
 
 
 def _hung(line: Line, state: JobState) -> ev.Event:
@@ -479,7 +556,7 @@ def _update(line: Line, state: JobState) -> ev.Event:
         "revision", update.revision if (update := state[CodeHistory].newest) else 0
     )
     options = "later" in line.words, 20, 100.0
-    return ev.UpdateRequested(Update(revision, line.words[0], NODE, *options, revision))
+    return UpdateRequested(Update(revision, line.words[0], NODE, *options, revision))
 
 
 def _stacks(line: Line, state: JobState) -> ev.Event:
@@ -504,14 +581,20 @@ def _node(line: Line, state: JobState) -> ev.Event:
         tuple(parse_report(word) for word in words if ":" in word),
         persisted_step=line.number("persisted"),
         managed="managed" in words,
-        machine=Machine(
-            line.options.get("on", ""),
-            "it was broken" * ("listed" in words),
-            line.number("faults", 0),
-            float(line.options.get("usual", 0)),
-            "needs-repair" in words,
-        ),
         serves="serves" in words,
+        extras=extras(
+            JoinedMachine(
+                machine=(
+                    Machine(
+                        line.options.get("on", ""),
+                        "it was broken" * ("listed" in words),
+                        line.number("faults", 0),
+                        float(line.options.get("usual", 0)),
+                        "needs-repair" in words,
+                    )
+                )
+            )
+        ),
     )
 
 
@@ -529,7 +612,7 @@ def _tested(line: Line, state: JobState) -> ev.Event:
         for word in partners
     )
     result = NodeResult(tuple(links), line.options.get("device", ""))
-    return ev.NodeTested(node, state[NodeTests].test.number, result)
+    return NodeTested(node, state[NodeTests].test.number, result)
 
 
 def _node_left(line: Line, state: JobState) -> ev.Event:
@@ -569,20 +652,20 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
         _generation(line, state), (), stopped=(line.worker(),)
     ),
     "stacks": _stacks,
-    "slow": lambda line, state: ev.WorkerSlow(
+    "slow": lambda line, state: WorkerSlow(
         line.worker(),
         _generation(line, state),
         remedy=Remedy[line.options["remedy"].upper()] if "remedy" in line.options else None,
         has_followed="followed" in line.words,
     ),
-    "links": lambda line, state: ev.LinksDoubted(
+    "links": lambda line, state: LinksDoubted(
         _generation(line, state), "slow", has_stayed="stayed" in line.words
     ),
-    "asked": lambda line, _: ev.TrainingAsked(line.worker(), line.number("training", 2), "why"),
+    "asked": lambda line, _: TrainingAsked(line.worker(), line.number("training", 2), "why"),
     "pace": lambda line, _: ev.PaceMeasured(float(line.words[0])),
     "room": lambda line, _: ev.RoomForSpares(line.words[0], "none" not in line.words),
-    "health": lambda line, _: ev.HealthCheckFailed(parse_slot(line.words[0]), "bad"),
-    "clean": lambda line, _: ev.HealthRestored(parse_slot(line.words[0])),
+    "health": lambda line, _: HealthCheckFailed(parse_slot(line.words[0]), "bad"),
+    "clean": lambda line, _: HealthRestored(parse_slot(line.words[0])),
     "tested": _tested,
     "persisted": _persisted,
     "drain": lambda line, _: ev.DrainRequested(
@@ -594,7 +677,7 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
     ),
     "command": lambda line, _: ev.ReleaseRequested(line.words[0], NODE, line.number("id", 0)),
     "update": _update,
-    "obtained": lambda line, state: ev.CodeObtained(
+    "obtained": lambda line, state: CodeObtained(
         line.words[0],
         update.token if (update := state[CodeHistory].newest) else 0,
         "no file" * ("not" in line.words),
@@ -605,7 +688,7 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
 
 def parse_config(words: list[str]) -> Config:
     values: dict[str, Any] = {}
-    types = {f.name: f.type for f in fields(Config)}
+    types = {f.name: f.type for holder in (Config, *CONFIG_EXTRAS) for f in fields(holder)}
     for word in words:
         name, _, value = word.partition("=")
         kind = types[name]
@@ -618,7 +701,7 @@ def parse_config(words: list[str]) -> Config:
             values[name] = (
                 None if value == "none" else (float if name.endswith("_s") else int)(value)
             )
-    return Config(**values)
+    return with_options(Config(), **values)
 
 
 # ---------------------------------------------------------------- running
@@ -688,7 +771,11 @@ class Scenario:
         self.now_s = -config.last_call_s
         for index in range(num_nodes):
             machine = Machine(f"m{index}" * has_machines)
-            self.feed(ev.NodeJoined(f"n{index}", num_slots, index + 1, machine=machine))
+            self.feed(
+                ev.NodeJoined(
+                    f"n{index}", num_slots, index + 1, extras=extras(JoinedMachine(machine=machine))
+                )
+            )
         self.feed(ev.StoreOpened(0, "127.0.0.1", 1))
         self.now_s = 0.0
         self.feed(ev.TimePassed())

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from resilient.ext.machines.messages import NodeTested
+from resilient.ext.storage.messages import Persisted
 from resilient.protocol import events as ev
 from resilient.protocol.model import WaitKind
 from resilient_run.decisions.job import coordinator
@@ -13,6 +15,34 @@ from resilient_run.decisions.state import Decision, JobState
 from tests.scenarios import scenario
 
 FILES = sorted(Path(__file__).parent.glob("*/*.txt"))
+
+ENDS_WAIT: dict[WaitKind, type[ev.Event]] = {
+    WaitKind.NODES: ev.NodeJoined,
+    WaitKind.LAST_CALL: ev.NodeJoined,
+    WaitKind.NEWER_STEP: ev.NodeJoined,
+    WaitKind.ORPHANS: ev.NodeJoined,
+    WaitKind.NODE_TEST: NodeTested,
+    WaitKind.NETWORK: ev.TimePassed,
+    WaitKind.OUTAGE: ev.TimePassed,
+    WaitKind.NEXT_START: ev.TimePassed,
+    WaitKind.WORKERS: ev.WorkerReady,
+    WaitKind.READERS: ev.WorkerReady,
+    WaitKind.RETURNED: ev.WorkerInterrupted,
+    WaitKind.SCAN: Persisted,
+    WaitKind.STORE: ev.StoreOpened,
+    WaitKind.RESTORE: ev.WorkerRestored,
+    WaitKind.SCALE_UP: ev.TimePassed,
+    WaitKind.NEXT_TEST: NodeTested,
+    WaitKind.PAUSE: ev.WorkerInterrupted,
+    WaitKind.PROBATION: ev.WorkerStepped,
+    WaitKind.SAME_FAULT: ev.WorkerFailed,
+    WaitKind.LEAVE: ev.WorkerInterrupted,
+    WaitKind.LAST_SOURCE: ev.WorkerInterrupted,
+    WaitKind.LAST_WRITE: Persisted,
+    WaitKind.EXIT: ev.WorkerExited,
+    WaitKind.KILL: ev.WorkerExited,
+}
+"""The event that normally ends each wait. A fault or the time limit may end the wait instead."""
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
@@ -33,7 +63,7 @@ def test_each_wait_is_ended_by_its_event(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(coordinator, "step", watched)
     for path in FILES:
         scenario.run(path.read_text())
-    assert [kind for kind in WaitKind if (kind, ev.ENDS_WAIT[kind]) not in ended] == []
+    assert [kind for kind in WaitKind if (kind, ENDS_WAIT[kind]) not in ended] == []
 
 
 def test_there_are_scenarios() -> None:

@@ -24,15 +24,16 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
+from resilient.ext.nan.messages import NanConfig, NanInfo, NanPrecautions
+from resilient.ext.storage.messages import BadCheckpoint, Persisted
 from resilient.protocol import events as ev
 from resilient.protocol import resume_point as resume_points
-from resilient.protocol.anomalies import Precautions
 from resilient.protocol.model import (
-    BadCheckpoint,
     Copies,
     Group,
     Outcome,
     Phase,
+    Precautions,
     ResumePoint,
     Slot,
     StateCopy,
@@ -85,7 +86,7 @@ from resilient_run.ext.storage import last_write, scans
 from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.ext.storage.messages import DamagedCheckpoints
 from resilient_run.ext.updates import policy as updates
-from resilient_run.ext.updates.messages import CodeHistory
+from resilient_run.ext.updates.messages import AnnouncedUpdates, CodeHistory
 from tests.simulation.faults.kinds import MESHES, draw_all, plain_settings, with_stops
 from tests.simulation.run import Violation, run
 
@@ -855,7 +856,7 @@ def claims_an_unsaved_step(right: Callable[..., None], draft: DecisionDraft, *_:
 
 @mistake((last_write, "note_written"), seed=1, **_DISK)
 def writes_the_last_step_once(
-    right: Callable[..., None], draft: DecisionDraft, event: ev.Persisted
+    right: Callable[..., None], draft: DecisionDraft, event: Persisted
 ) -> None:
     """The job gives up when the first attempt to write its last step has failed."""
     right(draft, event)
@@ -865,7 +866,7 @@ def writes_the_last_step_once(
 
 @mistake((last_write, "note_written"), seed=1, **_DISK)
 def pauses_until_the_end(
-    right: Callable[..., None], draft: DecisionDraft, event: ev.Persisted
+    right: Callable[..., None], draft: DecisionDraft, event: Persisted
 ) -> None:
     """After a failed write, the job waits until its time is over, but makes no other attempt."""
     right(draft, event)
@@ -1155,7 +1156,7 @@ def rolls_back_without_a_limit(right: Callable[..., Any], draft: Any, verdict: A
     return right(draft, verdict)
 
 
-@mistake((Precautions, "skipped_from"), seed=283, family="roll-backs")
+@mistake((NanPrecautions, "skipped_from"), seed=283, family="roll-backs")
 def takes_any_state_for_rolled_back(right: Any, precautions: Precautions, step: int) -> Any:
     """A restored state claims to have skipped all steps that the plan skips."""
     return right(precautions, 0)
@@ -1170,9 +1171,7 @@ def keeps_the_poisoned_state(right: Callable[..., None], draft: DecisionDraft) -
 
 
 @mistake((last_write, "note_written"), seed=67, family="nan")
-def writes_poison_again(
-    right: Callable[..., None], draft: DecisionDraft, event: ev.Persisted
-) -> None:
+def writes_poison_again(right: Callable[..., None], draft: DecisionDraft, event: Persisted) -> None:
     """The job takes a poisoned last step for an error of the storage."""
     right(draft, replace(event, poison=None))
 
@@ -1182,7 +1181,7 @@ def is_done_with_poison(
     right: Callable[..., Ranks], draft: DecisionDraft, event: Any, ranks: Ranks, status: Status
 ) -> Ranks:
     """A rank that finds poison at the end of the training counts as finished."""
-    has_found = isinstance(event, ev.WorkerFailed) and event.error.anomaly is not None
+    has_found = isinstance(event, ev.WorkerFailed) and NanInfo.of(event.error).anomaly is not None
     if not has_found or draft.state.config.makes_copies:  # a copy would have found it earlier
         return right(draft, event, ranks, status)
     right(draft, event, ranks, Status.FINISHED)
@@ -1209,7 +1208,7 @@ def skips_without_a_comparison(
     right: Callable[..., Any], draft: DecisionDraft, verdict: FaultVerdict, finding: Any
 ) -> Any:
     """A job that may skip a step does not try it on other hardware."""
-    return verdict if draft.state.config.skips_nan else right(draft, verdict, finding)
+    return verdict if NanConfig.of(draft.state.config).skips_nan else right(draft, verdict, finding)
 
 
 @mistake((exchange, "has_stayed"), seed=78, family="nan")
@@ -1244,7 +1243,7 @@ def a_new_leader_forgets_the_update(
     right: Callable[..., Any], config: Any, inputs: Any, now_s: float
 ) -> Any:
     """A new leader does not read what was announced since the last plan."""
-    return right(config, replace(inputs, announced=()), now_s)
+    return right(config, AnnouncedUpdates().into(inputs), now_s)
 
 
 @mistake((updates, "_have_all_obtained"), seed=0, family="updates")

@@ -12,6 +12,8 @@ import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from resilient.ext.machines.messages import MachineConfig
+from resilient.ext.nan.messages import NanConfig
 from resilient.protocol.model import Outcome
 from tests.simulation.checks.checkers import CheckFailed
 from tests.simulation.faults.families import FAMILIES
@@ -132,11 +134,14 @@ def bound_s(chosen: Settings) -> float:
         + config.start_timeout_s
         + config.last_call_s
         + config.grow_delay_s
-        + 2 * config.node_test_timeout_s  # a test of all nodes, and one of those that join
+        + 2
+        * MachineConfig.of(
+            config
+        ).node_test_timeout_s  # a test of all nodes, and one of those that join
     )
     write_s = config.last_write_timeout_s if config.persists else 0.0
     # Without a checkpoint, the job begins again twice for each step that it then skips.
-    num_passes = 3 + 2 * config.max_skips * (chosen.has_nan and not config.persists)
+    num_passes = 3 + 2 * NanConfig.of(config).max_skips * (chosen.has_nan and not config.persists)
     return 2 * recovery_s + 2 * config.grace_s + 200 * num_passes * chosen.step_s + write_s
 
 

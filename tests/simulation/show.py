@@ -9,8 +9,18 @@ from typing import Any
 
 from msgspec import Struct, structs
 
-from resilient.protocol.anomalies import Precautions
-from resilient.protocol.model import ErrorInfo, Plan, Slot, StateCopy, Worker, WorkerReport
+from resilient.ext.nan.messages import NanInfo
+from resilient.ext.storage.messages import StoragePoint
+from resilient.ext.verify.messages import VerifyInfo
+from resilient.protocol.model import (
+    ErrorInfo,
+    Plan,
+    Precautions,
+    Slot,
+    StateCopy,
+    Worker,
+    WorkerReport,
+)
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.state import Durable
 from tests.simulation.faults.kinds import Settings
@@ -37,7 +47,7 @@ def show(value: object) -> str:
         case Plan():
             return _show_plan(value)
         case ErrorInfo():
-            finding = value.anomaly or value.first_result
+            finding = NanInfo.of(value).anomaly or VerifyInfo.of(value).first_result
             return show(finding) if finding else f"{value.type_name} {value.frame}"
         case WorkerReport():
             return _show_report(value)
@@ -54,7 +64,11 @@ def _show_plan(plan: Plan) -> str:
     text = f"{plan.generation}[{ranks}] {point.kind.value} {point.step}"
     text += f"+{point.num_sections}" if point.num_sections else ""
     text += f" from {','.join(map(str, point.source_ranks))}" if point.source_ranks else ""
-    text += f" damaged {show(point.damaged_steps)}" if point.damaged_steps else ""
+    text += (
+        f" damaged {show(StoragePoint.of(point).damaged_steps)}"
+        if StoragePoint.of(point).damaged_steps
+        else ""
+    )
     text += f" {show(point.precautions)}" if point.precautions != Precautions() else ""
     text += f" mesh {show(plan.mesh)}" if plan.mesh else ""
     return text + (f" donors {show(plan.donors)}" if plan.donors else "")
@@ -77,13 +91,18 @@ def _show_parts(value: object) -> str:
             return ", ".join(f"{key}: {show(item)}" for key, item in sorted(value.items()))
     kind: Any = type(value)
     if issubclass(kind, Struct) or is_dataclass(kind):
-        shown = [
-            f"{name}={show(item)}"
-            for name, default in _defaults(kind)
-            if (item := getattr(value, name)) != default
-        ]
-        return f"{kind.__name__}({', '.join(shown)})"
+        return f"{kind.__name__}({', '.join(_shown_fields(value))})"
     return str(value)
+
+
+def _shown_fields(value: Any) -> list[str]:
+    """Return the fields that differ from their defaults. Those of extensions come last."""
+    own = [
+        f"{name}={show(item)}"
+        for name, default in _defaults(type(value))
+        if name != "extras" and (item := getattr(value, name)) != default
+    ]
+    return own + [text for extra in getattr(value, "extras", ()) for text in _shown_fields(extra)]
 
 
 @cache

@@ -21,6 +21,8 @@ from typing import Any
 
 import msgspec
 
+from resilient.protocol.model import Config
+from resilient_run.report import flat_json
 from tests.simulation.faults.families import FAMILIES
 from tests.simulation.faults.kinds import InjectedFault, Settings, settings
 from tests.simulation.run import Result, run
@@ -49,7 +51,10 @@ class Story(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def load(path: Path) -> Story:
-    return msgspec.json.decode(path.read_bytes(), type=Story)
+    plain = json.loads(path.read_bytes())
+    config = json.dumps(plain["settings"]["config"]).encode()
+    plain["settings"]["config"] = json.loads(flat_json.nested(config, Config))
+    return msgspec.json.decode(json.dumps(plain), type=Story)
 
 
 def dumps(story: Story) -> str:
@@ -58,7 +63,7 @@ def dumps(story: Story) -> str:
     It has all options of the job, so that a new default of the product does not change the story.
     """
     chosen = msgspec.to_builtins(story.settings)
-    chosen["config"] = msgspec.to_builtins(msgspec.structs.asdict(story.settings.config))
+    chosen["config"] = json.loads(flat_json.encode(story.settings.config))
     nested = {name: chosen.pop(name) for name in ("config", "parallel")}
     options = [f'"{name}": {json.dumps(value)}' for name, value in nested.items()]
     options.append(json.dumps(chosen)[1:-1])

@@ -30,6 +30,7 @@ from resilient_run.decisions.cluster.parts import PlanPart
 from resilient_run.ext.machines import slow_ranks
 from resilient_run.ext.storage.node_policy import (
     DiskPolicy,
+    WritersProbed,
 )
 from tests.simulation.faults.kinds import InjectedFault, Settings
 from tests.simulation.run import Result, run
@@ -224,7 +225,7 @@ def test_another_worker_writes_for_a_frozen_one(monkeypatch: pytest.MonkeyPatch)
     case = Case((2,), [InjectedFault("writer", 20.0)], replace(CONFIG, persists=True))
     trace = case.trace()
     assert "is stopped while it writes" in trace and "step 50 is on disk" in trace
-    monkeypatch.setitem(DiskPolicy.events, nm.WritersProbed, ignore)
+    monkeypatch.setitem(DiskPolicy.events, WritersProbed, ignore)
     assert broken(case.run()) == "frozen writer"
 
 

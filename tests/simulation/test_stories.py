@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from resilient.ext.storage.messages import Persist
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import Precautions
-from resilient.protocol.model import Outcome, Phase, WaitKind
+from resilient.protocol.model import Outcome, Phase, Precautions, WaitKind
 from resilient_run.decisions.cluster import (
     leader,
     node_orders,
@@ -453,7 +453,7 @@ def a_new_leader_asks_a_frozen_writer_again(patch: pytest.MonkeyPatch) -> None:
     """Each order to write begins the count of the probes anew."""
 
     def carry_out(right: Any, state: NodeState, effect: ev.Effect, now_s: float) -> Any:
-        if isinstance(effect, ev.Persist):
+        if isinstance(effect, Persist):
             others = dict(WatchedWriters.of(state).writers)
             others.pop(effect.worker, None)
             state = WatchedWriters.update(state, writers=others)

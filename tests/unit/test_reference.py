@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import resilient
-from resilient.protocol.injections import KINDS, POINTS
+from resilient.ext.inject.injections import KINDS, POINTS
 from resilient_run.exit_codes import EXIT_CODES
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from resilient.errors import ConfigError
-from resilient.protocol.injections import Injection
-from resilient.protocol.injections import parse as parse_fault
+from resilient.ext.inject.injections import Injection
+from resilient.ext.inject.injections import parse as parse_fault
 from resilient_run import values
 from resilient_run.commands import run, tools
 from resilient_run.options import OPTIONS, read_values

@@ -18,6 +18,7 @@ from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import SUCCESSFUL
 from resilient_run.options import Options
 from resilient_run.output.console import Console
+from resilient_run.report import features
 from resilient_run.report.text import fault_text, place_text
 
 SHOW_S = 0.25
@@ -81,7 +82,7 @@ class TerminalService(AgentService):
     def report(self, result: AgentResult) -> None:
         """Write the report if this node leads, or else one line if the job has not succeeded."""
         agent, end, say = self._agent, result.end, self._console.say
-        following = end.next_training
+        following = features.trainings.NextJob.among(end.extras).next_training
         if following is not None and not following.nodes and result.has_seen_end:
             journal = f". The journal is {agent.journal.path}" if result.leads else ""
             say(f"{end.reason}. So the script starts again{journal}")

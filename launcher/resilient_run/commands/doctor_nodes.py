@@ -25,8 +25,9 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from resilient.errors import ConfigError, RendezvousError
+from resilient.ext.machines.messages import MachineConfig, NodeResult, NodeTested, RunNodeTest
 from resilient.protocol import events as ev
-from resilient.protocol.model import NodeResult, Slot
+from resilient.protocol.model import Slot
 from resilient.resolver import without_name_servers
 from resilient.stderr import one_line, say
 from resilient_run.commands import doctor, run
@@ -104,7 +105,7 @@ def _parse(arguments: Sequence[str]) -> Options:
             "--node-test needs several nodes, which meet at one of them: run it under srun, or add "
             "--nnodes N --rdzv-endpoint HOST:PORT on each node"
         )
-    if not options.config.node_test_timeout_s:
+    if not MachineConfig.of(options.config).node_test_timeout_s:
         raise ConfigError("--node-test needs a --node-test-timeout above 0")
     return options
 
@@ -133,8 +134,11 @@ def _run(options: Options, channel: ZygoteChannel, *, as_json: bool) -> bool:
     ring = msgspec.json.decode(store.get("ring"), type=list[str])
     if options.node not in ring:
         raise TimeoutError("the other nodes have begun without this one")
-    order = ev.RunNodeTest(
-        0, node_test.rounds(ring), (store.host, store.port), config.node_test_timeout_s
+    order = RunNodeTest(
+        0,
+        node_test.rounds(ring),
+        (store.host, store.port),
+        MachineConfig.of(config).node_test_timeout_s,
     )
     result = asyncio.run(_test(options, channel, order, unfit)) if order.rounds else NodeResult()
     answer = msgspec.json.encode(NodeAnswer(options.node, result, tuple(map(text_of, unfit))))
@@ -179,7 +183,9 @@ def _open_store(options: Options) -> tuple[TCPStore, bool]:
             timeout=timeout,
             master_listen_fd=listening_fd,
         )
-    store.set_timeout(timeout + timedelta(seconds=2 * (config.node_test_timeout_s + LINGER_S)))
+    store.set_timeout(
+        timeout + timedelta(seconds=2 * (MachineConfig.of(config).node_test_timeout_s + LINGER_S))
+    )
     return store, serves
 
 
@@ -216,7 +222,7 @@ async def _meet(options: Options, found: Future[tuple[str, int | None]]) -> None
 
 
 async def _test(
-    options: Options, channel: ZygoteChannel, order: ev.RunNodeTest, unfit: Sequence[Check]
+    options: Options, channel: ZygoteChannel, order: RunNodeTest, unfit: Sequence[Check]
 ) -> NodeResult:
     from resilient_run.ext.machines.node_testing.runner import NodeTests
     from resilient_run.workers.logs import Logs
@@ -228,7 +234,7 @@ async def _test(
         order, {Slot(options.node, check.slot) for check in unfit if check.slot is not None}, {}
     )
     event = await answer
-    assert isinstance(event, ev.NodeTested)
+    assert isinstance(event, NodeTested)
     return event.result
 
 

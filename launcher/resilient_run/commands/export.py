@@ -32,7 +32,7 @@ from resilient.ext.storage.checkpoint_reader import (
     read_tensors,
 )
 from resilient.ext.storage.places import Location, Place, is_url, place_of
-from resilient.protocol.startup import place_of_training
+from resilient.ext.trainings.messages import place_of_training
 from resilient.state.encoding import Node, encode, unpack
 from resilient.state.manifest import Manifest, OptimizerMetadata, StateDivision
 from resilient.state.moving.reshard import first_names, join

@@ -33,6 +33,7 @@ from resilient.errors import ConfigError
 from resilient.host_memory import save_addresses
 from resilient.imports import find_main_spec, imports_resilient
 from resilient.patches import around, patch
+from resilient.protocol.messages import extras
 from resilient.protocol.model import START_S, Config, Outcome
 from resilient.protocol.startup import Handover
 from resilient.stderr import one_line, write
@@ -307,7 +308,7 @@ def _read_services_and_faults(args: argparse.Namespace) -> None:
 
         args.instances = specs.read(args, _count_gpus)
     for text in args.inject:
-        from resilient.protocol.injections import parse
+        from resilient.ext.inject.injections import parse
 
         if not (fault := parse(text)).service:
             args.injections += (text,)
@@ -359,14 +360,11 @@ def _make_config(
         persists=bool(args.checkpoint_dir),
         makes_copies=args.memory_checkpoint_every != 0 or writes_regularly,
         last_write_timeout_s=args.last_write_timeout,
-        node_test_timeout_s=args.node_test_timeout,
         outage_timeout_s=args.outage_timeout,
-        skips_nan=args.on_nan == "skip",
-        max_skips=args.max_skips,
         time_between_faults_s=args.time_between_faults or 0.0,
-        skipped_steps=() if args.roll_back else args.skip_steps or (),  # see `CheckpointOptions`
         min_nodes=min_nodes,
         max_nodes=max_nodes,
+        extras=extras(*extensions.create(extensions.LAUNCHER, "config_extra", args)),
         **times,
     )
     config.check()

@@ -25,12 +25,15 @@ from msgspec.structs import replace
 
 from resilient import extensions
 from resilient.protocol import events as ev
+from resilient.protocol.messages import Extra
 from resilient.protocol.model import (
     Config,
     Fault,
     Outcome,
     Phase,
     Plan,
+    PointExtra,
+    PrecautionsExtra,
     ResumePoint,
     Slot,
     Symptom,
@@ -190,6 +193,10 @@ class Policy:
         """Begin a wait of the policy, if the job has no more urgent one."""
 
     # ---------------------------------------------------------------- nodes and workers
+
+    def inherit(self, announcements: Sequence[ev.Effect]) -> Extra[Any] | None:
+        """Return what the `FailoverInputs` of a new leader keep of the earlier announcements."""
+        return None
 
     def expected_nodes(self, state: JobState) -> Sequence[str]:
         """Return the nodes for which the start waits, in the order of their ranks."""
@@ -396,6 +403,11 @@ def with_resume_point(plan: Plan, **changes: Any) -> Plan:
     return plan if point == plan.resume_point else replace(plan, resume_point=point)
 
 
-def with_precautions(plan: Plan, **changes: Any) -> Plan:
-    """Return the plan with other precautions."""
-    return with_resume_point(plan, precautions=replace(plan.resume_point.precautions, **changes))
+def with_precautions(plan: Plan, added: PrecautionsExtra) -> Plan:
+    """Return the plan with these precautions of an extension."""
+    return with_resume_point(plan, precautions=added.into(plan.resume_point.precautions))
+
+
+def with_point_extra(plan: Plan, added: PointExtra) -> Plan:
+    """Return the plan with these fields of an extension in its resume point."""
+    return with_resume_point(plan, extras=added.into(plan.resume_point).extras)

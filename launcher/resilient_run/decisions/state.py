@@ -408,6 +408,11 @@ class DurablePart(Extra[Durable], frozen=True):
         """Whether the job may begin again if no checkpoint is left, although it has trained."""
         return False
 
+    @property
+    def announcements(self) -> Sequence[Effect]:
+        """The announcements that each plan repeats, for the nodes that have missed them."""
+        return ()
+
     def reorder(self, slots: Sequence[Slot], tp: int) -> list[int] | None:
         """Return the old index for each new one, if slots change places in the next plan.
 
@@ -416,6 +421,11 @@ class DurablePart(Extra[Durable], frozen=True):
             tp: the size of a tensor-parallel group, which must stay on one node.
         """
         return None
+
+
+def announcements_in(durable: Durable) -> tuple[Effect, ...]:
+    parts = (part for part in durable.extras if isinstance(part, DurablePart))
+    return tuple(effect for part in parts for effect in part.announcements)
 
 
 class TermPart(Extra[TermState], frozen=True):

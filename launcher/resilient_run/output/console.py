@@ -18,7 +18,6 @@ from typing import Any, TextIO
 
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import LACKS_VARIABLE
 from resilient.protocol.model import (
     ErrorInfo,
     Fault,
@@ -46,6 +45,7 @@ from resilient_run.ext.updates.policy import OTHER_CODE
 from resilient_run.ext.verify.policy import UNVERIFIED
 from resilient_run.output.journal import JournalWriter
 from resilient_run.output.nonblocking_stderr import NonblockingStream
+from resilient_run.report import features
 from resilient_run.report.history import History
 from resilient_run.report.journal import Record, read_journal
 from resilient_run.report.summary import Recovery, Summarizer, Summary, summarize
@@ -60,7 +60,13 @@ from resilient_run.report.text import (
 from resilient_run.threads import in_thread
 
 PROGRAM = "resilient-run"
-_TOLD_EFFECTS = (ev.ExcludeSlot, ev.JudgeNode, ev.MoveRanks, ev.NameLinks, ev.SkipSteps)
+_TOLD_EFFECTS = (
+    ev.ExcludeSlot,
+    features.machines.JudgeNode,
+    features.machines.MoveRanks,
+    features.machines.NameLinks,
+    features.nan.SkipSteps,
+)
 HISTORY_S = 5.0
 """The longest time for which an ending job reads the journals of other leaders and starts."""
 _SILENT_KILL_REASONS = (
@@ -155,7 +161,7 @@ class Console:
         for effect in decision.effects:
             if isinstance(effect, ev.PublishPlan):
                 self._tell_published(effect.plan, before, after.committed_step)
-            elif not (isinstance(effect, ev.Persist) and after[LastWrite].problem):
+            elif not (isinstance(effect, features.storage.Persist) and after[LastWrite].problem):
                 self._tell_effect(before.plan, effect, decision.reason.removeprefix(told))
 
     def _tell_start(self, state: JobState, restored: ev.WorkerRestored) -> None:
@@ -234,8 +240,11 @@ class Console:
         is_raised = fault.kind in _RAISED_BY_THE_SCRIPT
         if fault.is_outage and self._awaited_outage:
             self._told.add(fault.kind)
-        elif fault.error is not None and fault.error.checkpoint is not None:
-            self.say(fault.error.checkpoint.problem)
+        elif (
+            fault.error is not None
+            and (checkpoint := features.storage.StorageInfo.of(fault.error).checkpoint) is not None
+        ):
+            self.say(checkpoint.problem)
             self._told.add(fault.kind)
         elif is_raised and fault.error is not None and fault.error.type_name not in CONFIG_ERRORS:
             self._tell_error(_who(plan, fault.worker), fault.error, step)
@@ -285,9 +294,9 @@ class Console:
         if known is None or (known.type_name, known.frame) != (error.type_name, error.frame):
             message = error_message(error)
             what = "the same error again" if (message, error.frame) == self._last_error else message
-            is_explained = error.empty_pass is not None and what == message
+            is_explained = features.nan.NanInfo.of(error).empty_pass is not None and what == message
             self._last_error = message, error.frame
-            why = f", because {LACKS_VARIABLE}" * is_explained
+            why = f", because {features.nan.LACKS_VARIABLE}" * is_explained
             self.say(f"step {step}: {who} raised {what} ({error.frame}){why}")
         self._error = self._error or (who, error)
 
@@ -333,10 +342,16 @@ class Console:
         ranks = "1 rank continues" if plan.world_size == 1 else f"{plan.world_size} ranks continue"
         if plan.in_new_processes:
             ranks += " in new processes"
-        first = point.precautions.first_result
+        first = features.verify.VerifyPrecautions.of(point.precautions).first_result
         purpose = ", to verify it" if first is not None and first.step == point.step else ""
-        purpose += ", to keep it for the update" * point.only_keeps
-        if (running := point.precautions.running_recomputation) is not None:
+        purpose += ", to keep it for the update" * bool(
+            features.updates.UpdatePoint.of(point).only_keeps
+        )
+        if (
+            running := features.script_checks.RecomputationPrecautions.of(
+                point.precautions
+            ).running_recomputation
+        ) is not None:
             purpose = f", to verify the recovery to step {running.step}"
         self.say(f"{ranks} from step {point.step} (from {source}{note}){purpose}")
         if running is not None:
@@ -352,11 +367,13 @@ class Console:
             self.say(f"{what.format(_who(last, effect.worker))}: {effect.reason}")
         elif isinstance(effect, _TOLD_EFFECTS):
             self.say(effect.text)
-        elif isinstance(effect, ev.AnnounceUpdate):
+        elif isinstance(effect, features.updates.AnnounceUpdate):
             self.say(update_text(effect.update))
-        elif isinstance(effect, ev.RunNodeTest) and not (effect.busy or self._told_network):
+        elif isinstance(effect, features.machines.RunNodeTest) and not (
+            effect.busy or self._told_network
+        ):
             self.say(f"testing the links and devices of {len(effect.nodes)} nodes")
-        elif (isinstance(effect, ev.Persist) and 0 in effect.shards) or (
+        elif (isinstance(effect, features.storage.Persist) and 0 in effect.shards) or (
             isinstance(effect, ev.Stop) and effect.outcome is Outcome.MISCONFIGURED
         ):
             self.say(reason)  # for other outcomes, the report has the reason

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from resilient.protocol.model import Fault, Update
-from resilient_run.report import text
+from resilient.protocol.model import Fault
+from resilient_run.report import features, text
 from resilient_run.report.incidents import Incident, MachineHistory, incidents_of, machines_of
 from resilient_run.report.summary import Recovery, Standstill, Summary
 
@@ -108,7 +108,7 @@ def _pace_to_json(summary: Summary) -> dict[str, Any] | None:
     }
 
 
-def _update_to_json(update: Update) -> dict[str, Any]:
+def _update_to_json(update: features.updates.Update) -> dict[str, Any]:
     return {
         "code": update.code,
         "stage": update.stage.value,

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from resilient.protocol.model import Plan, SourceName, StateCopy
 from resilient.protocol.setbacks import CopyInterval, disk_interval_s
-from resilient.protocol.startup import CheckpointOptions
+from resilient_run.report import features
 from resilient_run.report.text import counted, short_time
 
 
@@ -39,7 +39,7 @@ class NodeCopies(Struct, frozen=True):
     bucket_step: int = 0
     interval: CopyInterval | None = None
     shortage: str = ""
-    disk_options: CheckpointOptions | None = None
+    disk_options: features.storage.CheckpointOptions | None = None
     disk_cost_s: float = 0.0
 
 

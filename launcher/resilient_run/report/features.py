@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from resilient import extensions
+from resilient.protocol.model import Fault
 
 
 class _Absent:
@@ -17,6 +18,8 @@ class _Absent:
     @classmethod
     def of(cls, holder: object) -> _Absent:
         return cls()
+
+    among = of
 
     def __getattr__(self, field: str) -> None:
         return None
@@ -27,9 +30,9 @@ class _AbsentModule:
         return _Absent
 
 
-def _messages_of(name: str) -> Any:
-    found = extensions.modules(extensions.LIBRARY, "messages")
-    wanted = f"{extensions.LIBRARY}.{name}.messages"
+def _messages_of(name: str, package: str = extensions.LIBRARY) -> Any:
+    found = extensions.modules(package, "messages")
+    wanted = f"{package}.{name}.messages"
     return next((module for module in found if module.__name__ == wanted), _AbsentModule())
 
 
@@ -43,7 +46,9 @@ if TYPE_CHECKING:
     from resilient.ext.trainings import messages as trainings
     from resilient.ext.updates import messages as updates
     from resilient.ext.verify import messages as verify
+    from resilient_run.ext.updates import messages as update_history
 else:
+    update_history = _messages_of("updates", extensions.LAUNCHER)
     machines = _messages_of("machines")
     nan = _messages_of("nan")
     outages = _messages_of("outages")
@@ -62,6 +67,11 @@ __all__ = [
     "services",
     "storage",
     "trainings",
+    "update_history",
     "updates",
     "verify",
 ]
+
+
+def anomaly_of(fault: Fault) -> nan.Anomaly | None:
+    return None if fault.error is None else nan.NanInfo.of(fault.error).anomaly

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, get_args
 
 import msgspec
 
+from resilient import extensions
 from resilient.protocol import installed
 from resilient.protocol.messages import Extra
 
@@ -118,7 +119,8 @@ def _added_to(holder: type) -> tuple[_Added, ...]:
 
 @functools.cache
 def _extra_classes() -> list[type[Extra[Any]]]:
-    return sorted(installed.subclasses(Extra), key=lambda kind: kind.__name__)
+    of_launcher = installed.subclasses(Extra, extensions.modules(extensions.LAUNCHER, "messages"))
+    return sorted([*installed.subclasses(Extra), *of_launcher], key=lambda kind: kind.__name__)
 
 
 def _defaults_of(kind: type[Extra[Any]]) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from resilient.protocol.model import Fault, FaultKind
-from resilient_run.ext.machines.slowdowns import Delay
+from resilient_run.report import features
 from resilient_run.report.summary import Recovery, Site, SlowPeriod, Standstill, Summary
 
 
@@ -104,7 +104,7 @@ def _kind(stop: Standstill) -> FaultKind | None:
 
 def _has_shrunk_to(slowdown: SlowPeriod, incident: Incident) -> bool:
     """Return whether the steps are slower because this incident has cost the job ranks."""
-    if slowdown.cause != Delay.SIZE.value or incident.slowdown is not None:
+    if slowdown.cause != features.machines.Delay.SIZE.value or incident.slowdown is not None:
         return False
     return (incident.standstills[-1].world_size or 0) < incident.standstills[0].old_world_size
 

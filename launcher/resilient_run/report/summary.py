@@ -45,35 +45,26 @@ from dataclasses import KW_ONLY, astuple, dataclass, field, replace
 from typing import NamedTuple, TypeVar
 
 from resilient.protocol import events as ev
-from resilient.protocol.activity import ServiceUse
-from resilient.protocol.anomalies import (
-    StepSpans,
-    WrongStep,
-    describe_steps,
-    has_steps,
-    joined_steps,
-)
 from resilient.protocol.messages import Message
 from resilient.protocol.model import (
     NEEDS_RANK,
     Fault,
     FaultKind,
-    NodeStanding,
     Outcome,
     Phase,
     Plan,
     RankStack,
     ResumeKind,
     Slot,
-    Update,
     Worker,
     stop_reason,
 )
 from resilient.protocol.ranks import from_ranks, from_spans
+from resilient.protocol.steps import StepSpans, describe_steps, has_steps, joined_steps
 from resilient_run.decisions.faults import hangs
 from resilient_run.decisions.faults.verdict import root_cause
 from resilient_run.decisions.members.placement import is_chosen, show
-from resilient_run.ext.updates.messages import CodeHistory
+from resilient_run.report import features
 from resilient_run.report.journal import GaveUp, InBucket, Journal, Record, StepSeen, TookOver
 from resilient_run.report.pace import PaceCurve, PaceMarks
 
@@ -299,9 +290,9 @@ class Summary:
     bucket_step: int | None = None
     health: tuple[str, ...] = ()
     warnings: dict[str, str] = field(default_factory=dict)
-    services: dict[str, ServiceUse] = field(default_factory=dict)
-    skips: tuple[ev.SkipSteps, ...] = ()
-    updates: tuple[Update, ...] = ()
+    services: dict[str, features.services.ServiceUse] = field(default_factory=dict)
+    skips: tuple[features.nan.SkipSteps, ...] = ()
+    updates: tuple[features.updates.Update, ...] = ()
     startup_s: float | None = None
     training_s: float | None = None
     lost_s: float = 0.0
@@ -435,9 +426,9 @@ class Summarizer:
         self.bucket_step: int | None = None
         self.health: dict[str, None] = {}  # in order, each once
         self.warnings: dict[str, str] = {}  # by kind
-        self.services: dict[str, dict[str, ServiceUse]] = {}  # by name and source
-        self.skips: list[ev.SkipSteps] = []
-        self.updates: dict[int, Update] = {}  # by token
+        self.services: dict[str, dict[str, features.services.ServiceUse]] = {}  # by name and source
+        self.skips: list[features.nan.SkipSteps] = []
+        self.updates: dict[int, features.updates.Update] = {}  # by token
         self.outcome: Outcome | None = None
         self.reason = ""
         self.finish_cause: Fault | None = None
@@ -521,7 +512,11 @@ class Summarizer:
         has_left = was_running and self.phase != Phase.RUNNING.value
         if has_left and isinstance(event, ev.WorkerInterrupted) and self.open is None:
             self._pause(record).step = event.step  # a pause needs no abort if all ranks have left
-        if isinstance(event, ev.WorkerFailed) and event.error.first_result and self.open is None:
+        if (
+            isinstance(event, ev.WorkerFailed)
+            and features.verify.VerifyInfo.of(event.error).first_result
+            and self.open is None
+        ):
             repetition = self._begin(now_s)
             repetition.step, repetition.is_repetition = event.step, True
         self._note(event, record)
@@ -592,9 +587,11 @@ class Summarizer:
                     self.asked[node] = record.reason.partition("; ")[0]
             case ev.StacksRead() if self.open is not None:
                 self.open.attempts[-1].stacks += event.stacks
-            case ev.LinksDoubted():
+            case features.machines.LinksDoubted():
                 self.doubts_links |= pauses
-            case ev.WorkerSlow() if self.lost_share or (pauses and self._is_slow(record.now_s)):
+            case features.machines.WorkerSlow() if self.lost_share or (
+                pauses and self._is_slow(record.now_s)
+            ):
                 sites = self._sites_of([event.worker.node], *self.slowdowns[-1].sites)
                 self.slowdowns[-1] = replace(self.slowdowns[-1], sites=sites)
 
@@ -602,7 +599,8 @@ class Summarizer:
         return bool(self.slowdowns) and self.slowdowns[-1].until_s >= now_s
 
     def _join(self, joined: ev.NodeJoined) -> None:
-        self.sites[joined.node] = Site(joined.node, joined.machine.name)
+        machine = features.machines.JoinedMachine.of(joined).machine
+        self.sites[joined.node] = Site(joined.node, machine.name if machine else "")
         self.present.add(joined.node)
         if not joined.workers:  # a new agent
             self.asked.pop(joined.node, None)
@@ -614,11 +612,11 @@ class Summarizer:
         """Note a verdict on a node, or something else that the job does in a standstill."""
         stop = self.open or _Open(0.0, 0, 0, 0, None, [])  # without one, only the verdict counts
         match effect:
-            case ev.JudgeNode(node, NodeStanding.READMITTED):
+            case features.machines.JudgeNode(node, features.machines.NodeStanding.READMITTED):
                 self.barred.difference_update(self._sites_of([node]))
                 stop.blamed.discard(node)
-            case ev.JudgeNode(node, standing):
-                if standing is NodeStanding.EXCLUDED:
+            case features.machines.JudgeNode(node, standing):
+                if standing is features.machines.NodeStanding.EXCLUDED:
                     self.barred.update(self._sites_of([node]))
                     self.judged.add(node)
                 plans = filter(None, (attempt.plan for attempt in stop.attempts))
@@ -628,9 +626,9 @@ class Summarizer:
             case ev.ExcludeSlot():
                 stop.blamed.add(effect.slot.node)
                 stop.notes.append(effect.text)
-            case ev.MoveRanks() | ev.NameLinks():
+            case features.machines.MoveRanks() | features.machines.NameLinks():
                 stop.notes.append(effect.text)
-            case ev.SkipSteps():  # the reason has a line of its own
+            case features.nan.SkipSteps():  # the reason has a line of its own
                 stop.notes.append(f"the job has left out {describe_steps(effect.steps)}")
 
     def _machines(self) -> dict[Site, str]:
@@ -658,8 +656,11 @@ class Summarizer:
                 self.outcome, self.reason = event.outcome, record.reason
                 self.has_given_up = True
             case ev.WorkerRestored():
-                self._note_skips(event.inherited, "an earlier start has decided this")
-            case ev.ServicesUsed():
+                self._note_skips(
+                    features.nan.InheritedSkips.of(event).inherited or (),
+                    "an earlier start has decided this",
+                )
+            case features.services.ServicesUsed():
                 self._note_services(event)
             case ev.WorkerReady():
                 self.managed = True
@@ -669,19 +670,19 @@ class Summarizer:
                     self.dead_spares.add((self.num_starts, event.worker))
             case ev.PaceMeasured():
                 self.usual_step_s = event.usual_step_s
-            case ev.PaceChanged() if self.open is None and self.ended_s is None:
+            case features.machines.PaceChanged() if self.open is None and self.ended_s is None:
                 self._note_pace(event, record.now_s)
             case ev.DrainRequested():
                 self.drained_by = event.signum
-            case ev.WorkerSlow():
+            case features.machines.WorkerSlow():
                 self.health[event.note] = None
-            case ev.HealthNoted():
+            case features.machines.HealthNoted():
                 what = "warning for" if event.verdict == "warn" else "no rank may run on"
                 slot = "" if event.slot is None else f", local rank {event.slot}"
                 found = event.text.removeprefix(f"{event.name}: ")
                 self.health[f"{what} node {event.node}{slot} ({event.name}): {found}"] = None
 
-    def _note_pace(self, event: ev.PaceChanged, now_s: float) -> None:
+    def _note_pace(self, event: features.machines.PaceChanged, now_s: float) -> None:
         """Begin, change or end a slowdown. Only the time since the first step of this generation
         counts, because the time before is lost already."""
         since_s = max(now_s - event.age_s, self.first_step[0] if self.first_step else 0.0)
@@ -699,7 +700,7 @@ class Summarizer:
             self.slowdowns[-1] = self.slowdowns[-1].continued(until_s, self.lost_share)
         self.lost_share = 0.0
 
-    def _note_services(self, event: ev.ServicesUsed) -> None:
+    def _note_services(self, event: features.services.ServicesUsed) -> None:
         for name, use in event.uses:
             by_source = self.services.setdefault(name, {})
             # Two reports may overtake each other.
@@ -724,9 +725,9 @@ class Summarizer:
             self._enter(plan, now_s)
         self.present = set()
         archive = inputs.published.archive if inputs.published else None
-        known = filter(
-            None, [*inputs.announced, CodeHistory.of(archive).newest if archive else None]
-        )
+        announced = features.update_history.AnnouncedUpdates.of(inputs).announced or ()
+        newest = features.update_history.CodeHistory.of(archive).newest if archive else None
+        known = filter(None, [*announced, newest])
         for update in sorted(known, key=lambda update: update.revision):
             self.updates[update.token] = update
         for joined in inputs.inventories:
@@ -757,14 +758,20 @@ class Summarizer:
     def _count_steps(self, event: Message, now_s: float) -> None:
         """Note the newest committed step and the newest step on disk."""
         on_disk = getattr(event, "persisted_step", None)
-        if isinstance(event, ev.Persisted):
+        if isinstance(event, features.storage.Persisted):
             on_disk = event.step
         elif not isinstance(event, InBucket):
             self._reach(getattr(event, "step", 0))
-        if isinstance(event, ev.WorkerFailed) and event.error.checkpoint is not None:
+        if (
+            isinstance(event, ev.WorkerFailed)
+            and (checkpoint := features.storage.StorageInfo.of(event.error).checkpoint) is not None
+        ):
             self.persisted_step = None
-            self.doubted_step = max(self.doubted_step, event.error.checkpoint.step)
-        is_doubted = not isinstance(event, ev.Persisted) and 0 < (on_disk or 0) <= self.doubted_step
+            self.doubted_step = max(self.doubted_step, checkpoint.step)
+        is_doubted = (
+            not isinstance(event, features.storage.Persisted)
+            and 0 < (on_disk or 0) <= self.doubted_step
+        )
         if on_disk is not None and not is_doubted:
             self.persisted_step = max(on_disk, self.persisted_step or 0)
         if isinstance(event, ev.WorkerStepped) and event.generation == self.generation:
@@ -784,16 +791,20 @@ class Summarizer:
                 self.killed.add(effect.worker)
             case ev.ExcludeSlot():
                 self.excluded.add(effect.slot)
-                if not isinstance(record.event, ev.HealthCheckFailed):  # this has its own line
+                if not isinstance(
+                    record.event, features.machines.HealthCheckFailed
+                ):  # this has its own line
                     self.health[effect.text] = None
-            case ev.JudgeNode() if effect.standing is not NodeStanding.SUSPECT:
+            case features.machines.JudgeNode() if (
+                effect.standing is not features.machines.NodeStanding.SUSPECT
+            ):
                 self.health.pop(effect.text, None)  # the newest verdict comes last
                 self.health[effect.text] = None
-            case ev.NameLinks():
+            case features.machines.NameLinks():
                 self.health[effect.text] = None
-            case ev.SkipSteps():
+            case features.nan.SkipSteps():
                 self.skips.append(effect)
-            case ev.AnnounceUpdate(update):
+            case features.updates.AnnounceUpdate(update):
                 self.updates[update.token] = update
             case ev.Close() | ev.Stop():
                 self._end(record.now_s)
@@ -804,9 +815,9 @@ class Summarizer:
 
     def _note_skips(self, steps: StepSpans, reason: str) -> None:
         """Note those of these skipped steps that have no reason yet."""
-        known = joined_steps(*(its.steps for its in self.skips))
-        if new := tuple(its for its in steps if not has_steps(known, (its,))):
-            self.skips.append(ev.SkipSteps(new, reason))
+        known = joined_steps(*(skip.steps for skip in self.skips))
+        if new := tuple(run for run in steps if not has_steps(known, (run,))):
+            self.skips.append(features.nan.SkipSteps(new, reason))
 
     def _note_first_plan(self, plan: Plan, now_s: float) -> None:
         """Note what lies between the last start and this one."""
@@ -839,8 +850,8 @@ class Summarizer:
         self._note_generation(plan, now_s)
         point = plan.resume_point
         reason = "an earlier leader has decided this" if plan.generation else "see its options"
-        self._note_skips(point.precautions.skipped, reason)
-        if spike := point.precautions.spike:
+        self._note_skips(features.nan.NanPrecautions.of(point.precautions).skipped or (), reason)
+        if spike := features.nan.NanPrecautions.of(point.precautions).spike:
             self.resumed_step = min(self.resumed_step, point.step)
             self.doubted_step = max(self.doubted_step, self.persisted_step or 0, spike.step)
             self.persisted_step = point.step if point.kind is ResumeKind.DISK else None
@@ -861,7 +872,11 @@ class Summarizer:
             self.open.step = max(self.open.step, plan.resume_point.step)
             self.open.world_size = self.world_size
             self.open.attempts.append(_RecoveryFaults(plan=plan))
-            self.open.notes += [_VERIFIED] * bool(point.precautions.running_recomputation)
+            self.open.notes += [_VERIFIED] * bool(
+                features.script_checks.RecomputationPrecautions.of(
+                    point.precautions
+                ).running_recomputation
+            )
 
     def _launch(self, plan: Plan, now_s: float) -> None:
         """Note the start of the workers before any train function was called."""
@@ -1014,7 +1029,7 @@ class Summarizer:
             health=tuple(reader.health),
             warnings=dict(reader.warnings),
             services={
-                name: ServiceUse.of_all(uses.values())
+                name: features.services.ServiceUse.of_all(uses.values())
                 for name, uses in sorted(self.services.items())
             },
             skips=tuple(reader.skips),
@@ -1074,10 +1089,13 @@ def _nodes_to_blame(attempt: _RecoveryFaults) -> set[str]:
 
 
 def _ranks_to_blame(cause: Fault, attempt: _RecoveryFaults) -> int:
-    if cause.error is not None and cause.error.mismatch is not None:
-        return from_ranks(cause.error.mismatch.wrong_ranks)
-    if isinstance(cause.anomaly, WrongStep):
-        return from_spans(cause.anomaly.ranks)
+    if (
+        cause.error is not None
+        and (mismatch := features.verify.VerifyInfo.of(cause.error).mismatch) is not None
+    ):
+        return from_ranks(mismatch.wrong_ranks)
+    if isinstance((anomaly := features.anomaly_of(cause)), features.nan.WrongStep):
+        return from_spans(anomaly.ranks)
     if cause.kind is FaultKind.HUNG:
         return from_ranks(hangs.began(attempt.stacks))
     if cause.kind in (FaultKind.ANOMALY, FaultKind.COLLECTIVE, FaultKind.VICTIM):

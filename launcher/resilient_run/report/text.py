@@ -11,19 +11,10 @@ import os
 import signal
 from collections.abc import Sequence
 
-from resilient.protocol.anomalies import Anomaly, Spike, WrongStep, describe_steps, joined_steps
-from resilient.protocol.model import (
-    ErrorInfo,
-    Fault,
-    FaultKind,
-    Harm,
-    Outcome,
-    Update,
-    UpdateStage,
-    stop_reason,
-)
-from resilient.protocol.wire import checkpoint_name
+from resilient.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, stop_reason
+from resilient.protocol.steps import describe_steps, joined_steps
 from resilient.stderr import printable
+from resilient_run.report import features
 from resilient_run.report.incidents import Incident, MachineHistory, incidents_of, machines_of
 from resilient_run.report.summary import (
     MeshUse,
@@ -160,7 +151,11 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
     lines = []
     if cause.error is None and not cause.hang:
         lines += _evidence("the last messages", cause, cause.note.partition("\n")[2])
-    elif cause.error is not None and with_traceback and cause.error.checkpoint is None:
+    elif (
+        cause.error is not None
+        and with_traceback
+        and features.storage.StorageInfo.of(cause.error).checkpoint is None
+    ):
         lines += _evidence("the traceback", cause, cause.error.text)
     when = ""
     if summary.training_s is not None:
@@ -202,10 +197,10 @@ def _way_past(summary: Summary, cause: Fault) -> str:
     return f". If the batch is the cause, leave it out with --skip-steps {listed}"
 
 
-def _remedy_for(anomaly: Anomaly) -> str:
-    if isinstance(anomaly, Spike):
+def _remedy_for(anomaly: features.nan.Anomaly) -> str:
+    if isinstance(anomaly, features.nan.Spike):
         return "check the code that calls job.roll_back(), and the data, or raise --max-skips"
-    if not isinstance(anomaly, WrongStep) or anomaly.was_skipped:
+    if not isinstance(anomaly, features.nan.WrongStep) or anomaly.was_skipped:
         return "correct the code that writes this value. If it is intended, add --on-nan ignore"
     if anomaly.is_finite:
         return (
@@ -220,8 +215,8 @@ def _remedy_for(anomaly: Anomaly) -> str:
 
 def _remedy(cause: Fault) -> str:
     """Return what the user should do before the job is started again."""
-    if cause.anomaly is not None:
-        return _remedy_for(cause.anomaly)
+    if (anomaly := features.anomaly_of(cause)) is not None:
+        return _remedy_for(anomaly)
     if cause.kind is FaultKind.CORRUPTED:
         return (
             "test the devices with `dcgmi diag -r 3`, and check that they are of one "
@@ -257,8 +252,11 @@ def fault_text(fault: Fault, *, with_message: bool = False) -> str:
     """
     if fault.error is not None and fault.error.finding is not None:
         return str(fault.error.finding)
-    if fault.error is not None and fault.error.checkpoint is not None:
-        return fault.error.checkpoint.problem
+    if (
+        fault.error is not None
+        and (checkpoint := features.storage.StorageInfo.of(fault.error).checkpoint) is not None
+    ):
+        return checkpoint.problem
     who = "a process without a rank" if fault.rank is None else f"rank {fault.rank}"
     error = "an error"
     if fault.error is not None:
@@ -293,24 +291,24 @@ def _end_text(fault: Fault, who: str, error: str) -> str:
     return f"{who} {how} in the abort of its collectives, which does not count against it"
 
 
-def update_text(update: Update) -> str:
+def update_text(update: features.updates.Update) -> str:
     """Return one line about the progress or the result of an update."""
     name, step, cause = f"the update to code {update.code}", update.step, update.cause
     match update.stage:
-        case UpdateStage.SPREADING:
+        case features.updates.UpdateStage.SPREADING:
             return f"{name} waits until all nodes with ranks have this code"
-        case UpdateStage.READY if update.obstacle:
+        case features.updates.UpdateStage.READY if update.obstacle:
             fault = " for a fault, but at least" * update.at_next_fault
             return f"{name} waits{fault} until {update.obstacle}"
-        case UpdateStage.READY:
+        case features.updates.UpdateStage.READY:
             return f"{name} waits for {'the next fault' if update.at_next_fault else 'a pause'}"
-        case UpdateStage.SWITCHING:
+        case features.updates.UpdateStage.SWITCHING:
             return (
                 f"{name} begins at step {step}, on probation until step {step + update.num_steps}"
             )
-        case UpdateStage.DONE if step:
+        case features.updates.UpdateStage.DONE if step:
             return f"{name} is done: the job runs this code from step {step} on"
-        case UpdateStage.DONE:
+        case features.updates.UpdateStage.DONE:
             return f"no source file has changed, so the job keeps its code {update.code}"
     result = f"returns to step {step} with" if step else "keeps"
     text = f"{name} is given up, and the job {result} its old code: {update.problem}"
@@ -321,11 +319,13 @@ def update_text(update: Update) -> str:
 
 def place_text(fault: Fault) -> str:
     """Return the node of a fault, and the line of the user's code or what else is known."""
-    if fault.error and fault.error.mismatch and not fault.error.mismatch.wrong_ranks:
+    mismatch = features.verify.VerifyInfo.of(fault.error).mismatch if fault.error else None
+    if mismatch and not mismatch.wrong_ranks:
         return "it is not known which rank was wrong"
-    if isinstance(fault.anomaly, Spike):
+    anomaly = features.anomaly_of(fault)
+    if isinstance(anomaly, features.nan.Spike):
         return f"by rank {fault.rank}"
-    if fault.anomaly and not (isinstance(fault.anomaly, WrongStep) and fault.anomaly.ranks):
+    if anomaly and not (isinstance(anomaly, features.nan.WrongStep) and anomaly.ranks):
         return "it is not known on which rank this began"
     place = f"on node {fault.worker.node}"
     if fault.error is not None:
@@ -433,8 +433,12 @@ def cause_text(incident: Incident) -> str:
     if not incident.causes:
         return f"{_some(first.came)} joined" if first.came and not first.left else first.reason
     cause = incident.causes[0]
-    if cause.is_outage and cause.error is not None and cause.error.outage:
-        return f"{fault_text(cause)} ({cause.error.outage})"
+    if (
+        cause.is_outage
+        and cause.error is not None
+        and (outage := features.outages.OutageInfo.of(cause.error).outage)
+    ):
+        return f"{fault_text(cause)} ({outage})"
     return first.evidence or fault_text(cause)
 
 
@@ -577,7 +581,9 @@ def _mesh_lines(meshes: Sequence[MeshUse]) -> list[str]:
 def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
     lines = []
     if summary.persisted_step is not None:
-        path = os.path.join(checkpoint_dir, checkpoint_name(summary.persisted_step))
+        path = os.path.join(
+            checkpoint_dir, features.storage.checkpoint_name(summary.persisted_step)
+        )
         known = f"latest checkpoint: {path}"
         lines.append(known if checkpoint_dir else f"latest step on disk: {summary.persisted_step}")
     # Only the agent passes `checkpoint_dir`. It prints its report before the last upload ends, so

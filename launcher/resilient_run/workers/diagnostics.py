@@ -10,7 +10,8 @@ import os
 import time
 from typing import Any
 
-from resilient.outages import outage_in_traceback
+from resilient import extensions
+from resilient.protocol.messages import extras
 from resilient.protocol.model import ErrorInfo, Fault
 from resilient.stderr import write
 from resilient_run.report.text import fault_text
@@ -88,9 +89,9 @@ def read_error_file(path: str) -> ErrorInfo | None:
         text = str(extra.get("py_callstack", message.get("message", "")))
         name = str(extra.get("type_name") or str(message.get("message", "")).partition(":")[0])
         frame, at_import = str(extra.get("frame", "")), extra.get("at_import") is True
-        # The file lacks this field if torch's @record has written it.
-        outage = str(extra["outage"]) if "outage" in extra else outage_in_traceback(text)
-        return ErrorInfo(name, frame, text[-MAX_TEXT_BYTES:], at_import=at_import, outage=outage)
+        added = extensions.create(extensions.LAUNCHER, "error_extra", extra, text)
+        tail = text[-MAX_TEXT_BYTES:]
+        return ErrorInfo(name, frame, tail, at_import=at_import, extras=extras(*added))
     except (OSError, ValueError, KeyError, TypeError, AttributeError):
         return None
 

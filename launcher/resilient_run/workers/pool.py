@@ -197,7 +197,6 @@ class WorkerPool:
             ev.Close: self.close_workers,
             ev.Stop: self._stop_workers,
             nm.NotifyScript: self._notify,
-            nm.ProbeWriters: self._probe,
         }
 
     def start_worker(self, order: ev.StartWorker, plan: NodePlan | None) -> None:
@@ -235,9 +234,6 @@ class WorkerPool:
         """Tell ranks of a request to stop. A signal would also reach their data workers."""
         for worker in order.workers:
             self.processes.send(worker, wire.StopNotice(order.signum))
-
-    def _probe(self, order: nm.ProbeWriters) -> None:
-        self._callbacks.feed(nm.WritersProbed(probe.stopped_among(order.workers, self.processes)))
 
     # ------------------------------------------------------------ generations
 

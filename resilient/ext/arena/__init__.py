@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.ext.arena.messages import ArenaSettings
+
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
     from resilient.loop.context import ProcessContext
@@ -34,7 +36,7 @@ def worker_extension(context: ProcessContext) -> WorkerExtension | None:
 
 def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
     """Return the sealing of the committed steps, if the agent has arenas."""
-    if not settings.arenas_path:
+    if not ArenaSettings.of(settings).arenas_path:
         return ()
     from resilient.ext.arena.state import open_sealing
 

@@ -16,6 +16,7 @@ import torch
 
 from resilient.errors import CheckpointError
 from resilient.ext.arena.arena import Arena
+from resilient.ext.arena.messages import ArenaSettings
 from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.arena.torch_private import ARENA
 from resilient.protocol.startup import WorkerSettings
@@ -116,8 +117,8 @@ def open_sealing(protected: Protected, settings: WorkerSettings) -> list[Sealing
     if not ARENA.is_usable():
         return []
     try:
-        fd = os.open(settings.arenas_path, os.O_RDWR | os.O_CLOEXEC)
-        return [Sealing(protected, Arena(NodeArenas(fd, settings.keeper_path)))]
+        fd = os.open(ArenaSettings.of(settings).arenas_path, os.O_RDWR | os.O_CLOEXEC)
+        return [Sealing(protected, Arena(NodeArenas(fd, ArenaSettings.of(settings).keeper_path)))]
     except OSError:  # a security policy may hide the files of the agent
         return []
 

@@ -4,6 +4,7 @@ Begin to read at call.py.
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -11,6 +12,13 @@ if TYPE_CHECKING:
     from resilient.loop.context import ProcessContext
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
+
+CHECK_VARIABLE = "RESILIENT_CHECK"
+
+
+def is_checked() -> bool:
+    """Return whether `resilient check` has started this process."""
+    return bool(os.environ.get(CHECK_VARIABLE))
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:

@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, NoReturn
 
 from resilient.errors import Interrupted
+from resilient.ext.inject import injections
 from resilient.ext.inject.fired import mark_fired
-from resilient.protocol import injections
 from resilient.protocol.page import Page
 
 if TYPE_CHECKING:

@@ -37,11 +37,11 @@ from resilient.data.lookahead import BatchQueue, as_lists
 from resilient.data.prefetch import Prefetcher
 from resilient.data.sampling import Shuffler
 from resilient.devices import groups
+from resilient.ext.inject.check_records import TRIAL_SEED, TrialRun, read_trial
 from resilient.ext.inject.recorder import Recorder, simplify_layers
 from resilient.frameworks import fabric
 from resilient.loop.epochs import AlreadyReturned
 from resilient.patches import patch
-from resilient.protocol.check_records import TRIAL_SEED, TrialRun, read_trial
 from resilient.setup.build import modules_in
 from resilient.state.gather import broadcast
 from resilient.state.objects.nested import with_nested

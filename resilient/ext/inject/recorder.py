@@ -35,9 +35,9 @@ from resilient.data.kinds import is_stream
 from resilient.data.loader import JobLoader
 from resilient.devices.device import is_capturing
 from resilient.errors import ConfigError
+from resilient.ext.inject.check_records import PATHS, Digest, Heading, Role, StepRecord, TrialRun
 from resilient.packages import Packages
 from resilient.patches import patch
-from resilient.protocol.check_records import PATHS, Digest, Heading, Role, StepRecord, TrialRun
 from resilient.state.fingerprint import checksums_of
 from resilient.state.objects.marks import MAX_COMPARED, glance_at
 from resilient.state.objects.optimizer_values import plain_parts

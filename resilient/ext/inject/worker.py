@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.ext.inject.check_records import TRIAL_SEED, read_trial
+from resilient.ext.inject.messages import InjectStart
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
 from resilient.process.extension import WorkerExtension
 from resilient.protocol import wire
-from resilient.protocol.check_records import TRIAL_SEED, read_trial
 from resilient.protocol.page import Page
 from resilient.state.small_state.rng import seed_rank
 
@@ -30,12 +31,14 @@ class InjectWorker(WorkerExtension):
         self.trial = read_trial()
 
     def enter(self, start: wire.Start) -> None:
-        if self.injector is None and any(start.injections):
+        if self.injector is None and any(InjectStart.of(start).injections):
             from resilient.ext.inject.injector import Injector
 
             self.injector = Injector(self.context.page, self.context.client.wait_abort)
         if self.injector is not None:
-            self.injector.arm(start.injections, rank=start.rank, generation=start.generation)
+            self.injector.arm(
+                InjectStart.of(start).injections, rank=start.rank, generation=start.generation
+            )
 
     def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
         if self.trial is not None and self.trial.is_seeded:

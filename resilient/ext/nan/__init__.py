@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.ext.nan.messages import NanSettings
+
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
     from resilient.loop.context import ProcessContext
@@ -40,5 +42,7 @@ def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[Sta
     from resilient.ext.nan.poison import PoisonCheck
     from resilient.ext.nan.skips import SkippedSteps
 
-    poison = PoisonCheck(protected.context, protected.live, is_on=settings.checks_finite)
+    poison = PoisonCheck(
+        protected.context, protected.live, is_on=NanSettings.of(settings).checks_finite
+    )
     return (poison, SkippedSteps(protected.live))

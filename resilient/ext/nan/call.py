@@ -32,15 +32,17 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from resilient.errors import ConfigError
+from resilient.ext.nan.messages import NanPrecautions, Spike
 from resilient.ext.nan.poison import PoisonCheck
 from resilient.ext.nan.roll_backs import RollBacks, note_option
 from resilient.ext.nan.skipping import Skipping
 from resilient.ext.nan.skips import SkippedSteps
+from resilient.ext.storage.messages import StorageSettings
 from resilient.loop.batch_hooks import describe_batches
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent
 from resilient.loop.extension import CallExtension, Finding, Objects
-from resilient.protocol.anomalies import Spike, describe_steps
+from resilient.protocol.steps import describe_steps
 from resilient.stderr import say
 
 if TYPE_CHECKING:
@@ -60,16 +62,24 @@ class Anomalies(CallExtension):
         self._watch: StepWatch | None = None
         self._scanned_step = -1
         self._roll_backs = RollBacks(
-            self._protected, context.settings.checkpoints, context.node_directory, point
+            self._protected,
+            StorageSettings.of(context.settings).checkpoints,
+            context.node_directory,
+            point,
         )
-        call.monitors.needed_step = self._precautions.wrong_step  # the last good step
+        call.monitors.needed_step = NanPrecautions.of(
+            self._precautions
+        ).wrong_step  # the last good step
 
     def goes_back(self) -> bool:
-        return bool(self._precautions.spike)
+        return bool(NanPrecautions.of(self._precautions).spike)
 
     def restored(self, objects: Objects, step: int) -> None:
-        options, spike = self._context.settings.checkpoints, self._precautions.spike
-        is_real = not self._precautions.running_recomputation
+        options, spike = (
+            StorageSettings.of(self._context.settings).checkpoints,
+            NanPrecautions.of(self._precautions).spike,
+        )
+        is_real = self._precautions.replayed_step is None
         if options is not None and spike and is_real and self._generation_context.rank == 0:
             note_option(options, spike, self._generation_context.resume_point.step)
 
@@ -95,9 +105,9 @@ class Anomalies(CallExtension):
     def _continue_roll_back(self) -> None:
         """Drop what a roll-back has given up, and raise Interrupted if one is still to be made."""
         place, memory = self._generation_context, self._protected.memory_checkpoints
-        if self._precautions.spike and memory is not None:
+        if NanPrecautions.of(self._precautions).spike and memory is not None:
             memory.give_up_after(place.resume_point.step)
-        reads = place.rank == 0 or self._context.settings.checkpoints is None
+        reads = place.rank == 0 or StorageSettings.of(self._context.settings).checkpoints is None
         if reads and not isinstance(self._context.client, NoAgent):
             self._steps.leave_with(self._roll_backs.unfinished())
 
@@ -129,7 +139,7 @@ class Anomalies(CallExtension):
 
     def _begin_step(self) -> None:
         """Keep only the hooks that the next step needs. A healthy step needs none."""
-        if self._context.step >= self._precautions.watch_until:
+        if self._context.step >= NanPrecautions.of(self._precautions).watch_until:
             self._end_watch()
         elif self._watch is None:
             from resilient.ext.nan.watch import StepWatch

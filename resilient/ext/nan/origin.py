@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from resilient.protocol.anomalies import WrongStep
+from resilient.ext.nan.messages import WrongStep
 from resilient.protocol.ranks import from_ranks, spans
 
 

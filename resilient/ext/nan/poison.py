@@ -15,7 +15,7 @@ from collections.abc import Container, Mapping
 from typing import Any
 
 from resilient.ext.nan.finite import NAN, Scan
-from resilient.protocol.anomalies import Poison
+from resilient.ext.nan.messages import NanPrecautions, Poison
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.committed_step.context import RankContext
 from resilient.state.committed_step.live import LiveState
@@ -87,7 +87,7 @@ class PoisonCheck(Replicated, StateExtension):
         return poison if poison and committed.look() else None
 
     def waits_for_verdict(self, step: int) -> bool:
-        return step < self._context.resume_point.precautions.watch_until
+        return step < NanPrecautions.of(self._context.resume_point.precautions).watch_until
 
     def check_copy(self, part: Part) -> CopyScan | None:
         return CopyScan(self, part) if self.is_on else None

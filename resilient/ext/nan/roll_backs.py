@@ -20,11 +20,12 @@ from pathlib import Path
 import msgspec
 
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
+from resilient.ext.nan.messages import EmptyPass, NanPrecautions, Spike
 from resilient.ext.nan.skips import SkippedSteps
+from resilient.ext.storage.messages import CheckpointOptions
 from resilient.ext.storage.names import REQUEST_PREFIX
-from resilient.protocol.anomalies import EmptyPass, Spike, StepSpans, describe_steps, has_steps
 from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.startup import CheckpointOptions
+from resilient.protocol.steps import StepSpans, describe_steps, has_steps
 from resilient.state.protect import Protected
 from resilient.stderr import say
 
@@ -68,7 +69,10 @@ def check_skips(point: ResumePoint, loaded: StepSpans) -> None:
     """
     if not point.is_start or point.kind is not ResumeKind.DISK:
         return
-    past = ((first, min(last, point.step - 1)) for first, last in point.precautions.skipped)
+    past = (
+        (first, min(last, point.step - 1))
+        for first, last in NanPrecautions.of(point.precautions).skipped
+    )
     if late := tuple(
         span for span in past if span[0] <= span[1] and not has_steps(loaded, (span,))
     ):
@@ -177,7 +181,9 @@ class RollBacks:
         return found
 
     def _missed(self) -> Spike | None:
-        spike = self._point.precautions.missed_by(self._point.step, self._skipped.steps)
+        spike = NanPrecautions.of(self._point.precautions).missed_by(
+            self._point.step, self._skipped.steps
+        )
         if spike and (problem := self._why_unreachable(spike)):
             self.refuse(spike.step, problem)
             return None
@@ -187,7 +193,7 @@ class RollBacks:
         options, step = self._options, self._point.step
         if options is None or not options.roll_back or not options.must_go_back():
             return None
-        if step and (self._point.follows_update or not self._point.is_start):
+        if step and (self._point.is_of_other_code or not self._point.is_start):
             return None  # the user has removed the marker for the next start
         from resilient.ext.storage.checkpoint_catalog import steps_in
 
@@ -210,7 +216,11 @@ class RollBacks:
         return spike
 
     def _usable(self, steps: list[int]) -> list[int]:
-        return [step for step in steps if step > self._point.precautions.unreachable_step]
+        return [
+            step
+            for step in steps
+            if step > NanPrecautions.of(self._point.precautions).unreachable_step
+        ]
 
     def _why_unreachable(self, spike: Spike) -> str:
         """Say why the job cannot go back so far; "" if it probably can.

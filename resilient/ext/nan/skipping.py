@@ -11,13 +11,14 @@ from msgspec.structs import replace
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
+from resilient.ext.nan.messages import NanPrecautions
 from resilient.ext.nan.roll_backs import check_skips
 from resilient.ext.nan.skips import SkippedSteps
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
 from resilient.patches import around, patch
-from resilient.protocol.anomalies import next_run
 from resilient.protocol.events import WorkerRestored
+from resilient.protocol.steps import next_run
 from resilient.torch_private.closures import closure_in
 from resilient.torch_private.tensors import runs_step_hooks, update_cell_of
 
@@ -46,7 +47,10 @@ class Skipping(CallExtension):
 
     def check_objects(self, objects: Objects) -> None:
         has_optimizer = any(isinstance(value, Optimizer) for value in objects.values())
-        if self._place.resume_point.precautions.all_skipped and not has_optimizer:
+        if (
+            NanPrecautions.of(self._place.resume_point.precautions).all_skipped
+            and not has_optimizer
+        ):
             raise ConfigError("the job can skip a step only if job.protect() gets the optimizer")
 
     def restored(self, objects: Objects, step: int) -> None:

@@ -15,8 +15,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from resilient.protocol.anomalies import StepSpans, has_step, joined_steps
+from resilient.ext.nan.messages import NanPrecautions
 from resilient.protocol.model import ResumePoint
+from resilient.protocol.steps import StepSpans, has_step, joined_steps
 from resilient.state.committed_step.live import LiveState
 from resilient.state.encoding import decode, encode
 from resilient.state.extension import StateExtension
@@ -44,7 +45,10 @@ class SkippedSteps(Replicated, StateExtension):
 
     def enter(self, resume_point: ResumePoint) -> None:
         """Begin a generation with the steps of its plan. A roll-back may have been given up."""
-        self.steps, self.loaded = resume_point.precautions.skipped_from(resume_point.step), ()
+        self.steps, self.loaded = (
+            NanPrecautions.of(resume_point.precautions).skipped_from(resume_point.step),
+            (),
+        )
 
     def __contains__(self, step: int) -> bool:
         return has_step(self.steps, step)

@@ -17,8 +17,8 @@ from torch.nn.modules.module import register_module_forward_hook
 from resilient.devices.device import is_capturing
 from resilient.devices.generation import GenerationContext
 from resilient.ext.nan.finite import FINITE, INFINITE, grade_of
+from resilient.ext.nan.messages import Poison, WrongStep
 from resilient.ext.nan.origin import Sighting, find_origin
-from resilient.protocol.anomalies import Poison, WrongStep
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather, is_equal_on_all_ranks
 from resilient.torch_private.tensors import submodules, tree_leaves

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from resilient.ext.nan import roll_backs
+from resilient.ext.nan.messages import NanInfo
+from resilient.ext.storage.messages import StorageSettings
 from resilient.process.extension import Failure, WorkerExtension
 from resilient.protocol.model import ErrorInfo
 
@@ -13,6 +13,8 @@ class NanWorker(WorkerExtension):
     def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
         call, context = failed.call, self.context
         if isinstance(failed.error, NameError) and call and call.steps.follows_empty_pass:
-            empty = roll_backs.describe_empty_pass(context.protected, context.settings.checkpoints)
-            return replace(info, empty_pass=empty)
+            empty = roll_backs.describe_empty_pass(
+                context.protected, StorageSettings.of(context.settings).checkpoints
+            )
+            return NanInfo.update(info, empty_pass=empty)
         return info

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
+from resilient.ext.outages.messages import OutageInfo
 from resilient.outages import outage_of
 from resilient.process import failure
 from resilient.process.extension import Failure, Origin, WorkerExtension
@@ -19,4 +18,4 @@ class OutagesWorker(WorkerExtension):
         is_within_job = failed.is_joining and not failure.is_of_checkpoint(failed.error)
         if failed.harm is not Harm.NONE or is_within_job:
             return info
-        return replace(info, outage=outage_of(failed.error))
+        return OutageInfo.update(info, outage=outage_of(failed.error))

@@ -33,6 +33,7 @@ from resilient.devices.device import free_memory
 from resilient.devices.generation import GenerationContext
 from resilient.devices.mesh import watch_meshes
 from resilient.errors import ConfigError, Interrupted
+from resilient.ext.rehearsal.messages import Rehearsal
 from resilient.ext.rehearsal.torch_private import join_fake_group, keeping_only_portable_code
 from resilient.imports import user_line
 from resilient.loop.call import TrainCall
@@ -54,7 +55,7 @@ _LOOK_EVERY_S = 0.02
 class Rehearsed(NamedTuple):
     """A rehearsal that this process has made, and the device that it has used."""
 
-    order: wire.Rehearsal
+    order: Rehearsal
     device: torch.device
 
     def has_other_device(self, start: wire.Start) -> bool:
@@ -68,7 +69,7 @@ class Rehearsed(NamedTuple):
             torch.compiler.reset()
 
 
-def _stage_of(place: wire.Start | wire.Rehearsal) -> int:
+def _stage_of(place: wire.Start | Rehearsal) -> int:
     return place.rank * place.mesh[0] // place.world_size if place.mesh else 0
 
 
@@ -170,7 +171,7 @@ def _refuse_objects(*args: Any, **kwargs: Any) -> NoReturn:
 
 def rehearse(
     function: Callable[[TrainCall], None],
-    order: wire.Rehearsal,
+    order: Rehearsal,
     has_order: Callable[[], bool],
     make_state: Callable[[Page], Protected],
     real: ProcessContext,
@@ -202,7 +203,7 @@ def rehearse(
 
 def _call(
     function: Callable[[TrainCall], None],
-    order: wire.Rehearsal,
+    order: Rehearsal,
     device: torch.device,
     director: _Director,
     make_state: Callable[[Page], Protected],

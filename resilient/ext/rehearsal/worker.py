@@ -7,6 +7,7 @@ import functools
 import torch.distributed as dist
 
 from resilient.checks import suspicions
+from resilient.ext.rehearsal.messages import Rehearsal, RehearsalOrder
 from resilient.ext.rehearsal.rehearsal import Rehearsed, rehearse
 from resilient.ext.rehearsal.torch_private import REHEARSAL
 from resilient.loop.call import TrainCall
@@ -27,8 +28,11 @@ class RehearsalWorker(WorkerExtension):
         self._rehearsed: Rehearsed | None = None  # until this process joins a generation
 
     def carry_out(self, order: Order, page: Page | None) -> None:
-        if isinstance(order, wire.Import) and order.rehearsal is not None:
-            self._rehearse(order.rehearsal)
+        if (
+            isinstance(order, wire.Import)
+            and (rehearsal := RehearsalOrder.of(order).rehearsal) is not None
+        ):
+            self._rehearse(rehearsal)
 
     def switch_to(self, start: wire.Start) -> bool:
         return self._rehearsed is None or not self._rehearsed.has_other_device(start)
@@ -38,7 +42,7 @@ class RehearsalWorker(WorkerExtension):
             self._rehearsed.forget_other_stage(start)
             self._rehearsed = None
 
-    def _rehearse(self, order: wire.Rehearsal) -> None:
+    def _rehearse(self, order: Rehearsal) -> None:
         """Rehearse, unless this process has had a rank, or has something else to do."""
         context, running = self.context, worker.running()
         assert running is not None

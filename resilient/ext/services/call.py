@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from resilient.errors import ConfigError
+from resilient.ext.services.messages import WaitSettings
 from resilient.ext.services.orders import Load, Loaded, Service
 from resilient.ext.services.publishing import VersionWriter
 from resilient.ext.services.versions import Versions
@@ -41,7 +42,9 @@ class Services(CallExtension):
                 steps.check()
             return steps.step, not (call.generation_context.generation or steps.has_committed)
 
-        default_s = context.settings.wait_timeout_s or sys.float_info.max  # JSON has no infinity
+        default_s = (
+            WaitSettings.of(context.settings).wait_timeout_s or sys.float_info.max
+        )  # JSON has no infinity
         limit_s = default_s if timeout_s is None else timeout_s
         return Service(name, self.orders, (load, loaded), limit_s, place)
 

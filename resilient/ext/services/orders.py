@@ -7,7 +7,7 @@ an answer is a part of the state. After a fault, the train function gives the sa
 A process keeps its answers from one call of the train function to the next, so a survivor repeats
 none of its work. Only the orders of a dead rank, and those that ran on a lost instance, run twice.
 
-Each running order has a thread that asks the desk of the node for a turn; see protocol/desk.py. A
+Each running order has a thread that asks the desk of the node for a turn; see ext/services/desk.py. A
 second thread calls the functions of the script. Nobody can end this one if the instance hangs, so
 it is left behind then. All these threads are daemons, and do not delay the end of the script.
 """
@@ -31,9 +31,9 @@ from torch import Tensor
 
 from resilient.data.contents import deep_copy
 from resilient.errors import ConfigError
+from resilient.ext.services import desk as talk
+from resilient.ext.services.messages import BUGS, ServiceSetting
 from resilient.ext.services.versions import WeightVersion
-from resilient.protocol import desk as talk
-from resilient.protocol.model import BUGS
 from resilient.state.encoding import encode, pack
 from resilient.state.fingerprint import hash_of
 from resilient.state.threads import start_thread
@@ -177,7 +177,7 @@ class OrderBook:
     """
 
     def __init__(
-        self, path: str = "", services: Mapping[str, talk.ServiceSetting] | None = None
+        self, path: str = "", services: Mapping[str, ServiceSetting] | None = None
     ) -> None:
         self._path, self.services = path, dict(services or {})
         self.num_commits = 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from resilient.protocol.activity import ServiceUse, ServiceWait
+from resilient.ext.services.messages import ServiceUse, ServiceWait
 from resilient.protocol.page import EXTENSION_WORDS, TEXT_BYTES, Page
 
 # The row of a service has its waits, its errors, its nanoseconds, and then its name.

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from resilient.devices import timeouts
 from resilient.errors import ConfigError, Interrupted
+from resilient.ext.services.messages import WaitSettings
 from resilient.ext.services.page_rows import ServiceRows
 from resilient.ext.services.worker import ServicesWorker, blame_service
 from resilient.notices import warn
@@ -63,7 +64,9 @@ class ServiceWaits:
         ServiceRows(page).count(row, num_waits=1)
         try:
             if not future.done():
-                limit_s = timeout_s or self._context.settings.wait_timeout_s or math.inf
+                limit_s = (
+                    timeout_s or WaitSettings.of(self._context.settings).wait_timeout_s or math.inf
+                )
                 self._block(future, name, row, limit_s)
             return future.result()
         except Exception as error:

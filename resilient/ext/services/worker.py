@@ -7,9 +7,8 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from msgspec.structs import replace
-
 from resilient.errors import ConfigError
+from resilient.ext.services.messages import ServiceInfo, WaitSettings
 from resilient.loop.context import ProcessContext
 from resilient.outages import wrapped_errors
 from resilient.process.extension import Failure, Origin, WorkerExtension
@@ -32,7 +31,7 @@ class ServicesWorker(WorkerExtension):
 
     def __init__(self, context: ProcessContext) -> None:
         super().__init__(context)
-        self.services = startup.read_settings().services
+        self.services = WaitSettings.of(startup.read_settings()).services
         self.abandoned: WeakKeyDictionary[Future[Any], str] = WeakKeyDictionary()
 
     @functools.cached_property
@@ -40,13 +39,13 @@ class ServicesWorker(WorkerExtension):
         """The orders of `job.service`, with their answers."""
         from resilient.ext.services.orders import OrderBook
 
-        return OrderBook(self.context.settings.desk_path, self.services)
+        return OrderBook(WaitSettings.of(self.context.settings).desk_path, self.services)
 
     def origin_of(self, error: BaseException) -> Origin:
         return Origin.OTHER_PROGRAM if service_of(error) else Origin.PROCESS
 
     def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
-        return replace(info, service=service_of(failed.error))
+        return ServiceInfo.update(info, service=service_of(failed.error))
 
 
 def blame_service(error: BaseException, name: str) -> None:

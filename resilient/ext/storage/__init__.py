@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.ext.storage.messages import StorageSettings
+
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
     from resilient.loop.context import ProcessContext
@@ -17,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...] | None:
-    if (options := call.context.settings.checkpoints) is None:
+    if (options := StorageSettings.of(call.context.settings).checkpoints) is None:
         return None
     from resilient.ext.storage.call import StoredCall
     from resilient.ext.storage.final_weights import FinalWeights
@@ -26,7 +28,7 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...] | None:
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:
-    if context.settings.checkpoints is None:
+    if StorageSettings.of(context.settings).checkpoints is None:
         return None
     from resilient.ext.storage.worker import StorageWorker
 
@@ -35,8 +37,8 @@ def worker_extension(context: ProcessContext) -> WorkerExtension | None:
 
 def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
     """Return the share of this rank in the checkpoints, if the job has a directory for them."""
-    if settings.checkpoints is None:
+    if (checkpoints := StorageSettings.of(settings).checkpoints) is None:
         return ()
     from resilient.ext.storage.state import DiskSaver
 
-    return (DiskSaver(protected, settings.checkpoints.directory),)
+    return (DiskSaver(protected, checkpoints.directory),)

@@ -7,9 +7,9 @@ from torch.optim import Optimizer
 from resilient.ext.storage import starts
 from resilient.ext.storage.checkpoint_reader import newest_objects
 from resilient.ext.storage.disk_trigger import DiskTrigger
+from resilient.ext.storage.messages import CheckpointOptions
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
-from resilient.protocol.startup import CheckpointOptions
 from resilient.stderr import say
 
 
@@ -24,8 +24,7 @@ class StoredCall(CallExtension):
     def saved_objects(self) -> Objects:
         """Return the metadata of the newest checkpoint up to the resume point."""
         point = self._place.resume_point
-        running = point.precautions.running_recomputation  # it needs the seed of the training
-        step = point.step or (running.step if running and running.is_saved else 0)
+        step = point.step or point.precautions.saved_step  # a replay needs the training's seed
         return newest_objects(self._options.directory, step) if step else {}
 
     def goes_back(self) -> bool:

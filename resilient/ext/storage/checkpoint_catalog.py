@@ -32,8 +32,8 @@ from resilient.ext.storage.checkpoint_files import (
     read_index,
     storage_errors,
 )
+from resilient.ext.storage.messages import checkpoint_name
 from resilient.ext.storage.places import Location, Place, place_of
-from resilient.protocol.wire import checkpoint_name
 
 UNFINISHED = ".unfinished"
 """In a folder, the directory through which its writers speak to each other."""

@@ -29,8 +29,8 @@ from resilient.ext.storage.checkpoint_files import (
     check_sizes,
     measure,
 )
+from resilient.ext.storage.messages import checkpoint_name
 from resilient.ext.storage.places import Place
-from resilient.protocol.wire import checkpoint_name
 from resilient.state.copies.file_names import METADATA
 
 SIGN_EVERY_S = 10.0

@@ -36,9 +36,8 @@ from resilient.ext.storage.checkpoint_files import (
     record_name,
     size_of,
 )
+from resilient.ext.storage.messages import CheckpointOptions, checkpoint_name
 from resilient.ext.storage.places import Location, Place, place_of
-from resilient.protocol.startup import CheckpointOptions
-from resilient.protocol.wire import checkpoint_name
 from resilient.state.copies.file_names import manifest_name, metadata_name
 from resilient.state.copies.part_files import (
     LENGTH_BYTES,

@@ -27,8 +27,8 @@ from resilient.ext.storage.checkpoint_catalog import (
     published,
 )
 from resilient.ext.storage.checkpoint_files import FOLDER, INDEX, read_index
+from resilient.ext.storage.messages import checkpoint_name
 from resilient.ext.storage.places import Location, Place, place_of
-from resilient.protocol.wire import checkpoint_name
 
 _LEFT_RECORD = re.compile(r"\.rank-step-(?P<step>\d{8,})(?:\+(?P<sections>\d+))?-.*")
 _REMOVING = ".removing-"

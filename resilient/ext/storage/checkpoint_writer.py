@@ -41,9 +41,10 @@ from resilient.ext.storage.checkpoint_files import (
     record_name,
 )
 from resilient.ext.storage.checkpoint_folder import SIGN_EVERY_S, NewFolder
+from resilient.ext.storage.messages import checkpoint_name
 from resilient.ext.storage.places import Location, Place, place_of
 from resilient.migration import FORMAT_VERSION
-from resilient.protocol.wire import FROZEN, checkpoint_name
+from resilient.protocol.wire import FROZEN
 from resilient.state.copies.part_files import Piece, chunks_of, files_of, wrap
 from resilient.state.parts import Part
 

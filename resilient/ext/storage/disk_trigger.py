@@ -17,6 +17,7 @@ from __future__ import annotations
 import time
 
 from resilient.devices.generation import GenerationContext
+from resilient.ext.storage.messages import StorageSettings
 from resilient.ext.storage.state import WRITE_TIMEOUT_S, DiskSaver, DiskSurvey
 from resilient.loop.between_steps.monitors import DurableCopies
 from resilient.loop.context import ProcessContext
@@ -35,7 +36,10 @@ class DiskTrigger(DurableCopies):
         self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
     ) -> None:
         self._context, self._generation_context, self._steps = context, generation_context, steps
-        self._protected, self._options = context.protected, context.settings.checkpoints
+        self._protected, self._options = (
+            context.protected,
+            StorageSettings.of(context.settings).checkpoints,
+        )
         self._considered_step = self._written_step = -1
         # A fault may have cancelled the newest checkpoint that was due.
         self._may_lack_checkpoint = generation_context.generation > 0

@@ -14,10 +14,15 @@ from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.ext.storage import checkpoint_catalog, checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import FolderStatus, steps_in
 from resilient.ext.storage.checkpoint_files import INDEX, storage_errors
+from resilient.ext.storage.messages import (
+    GIVEN_UP,
+    RESUMED_FROM,
+    CheckpointOptions,
+    StoragePoint,
+    checkpoint_name,
+)
 from resilient.ext.storage.names import REQUEST_PREFIX
 from resilient.protocol.model import ResumePoint
-from resilient.protocol.startup import GIVEN_UP, RESUMED_FROM, CheckpointOptions
-from resilient.protocol.wire import checkpoint_name
 from resilient.state.copies.file_names import manifest_name
 from resilient.stderr import say
 
@@ -59,19 +64,19 @@ def leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
     Raises:
         CheckpointUnreadable: the directory cannot be changed.
     """
-    if not point.precautions.running_recomputation:  # else the newer checkpoint is the good one
+    if point.precautions.replayed_step is None:  # else the newer checkpoint is the good one
         _leave_newer(options, point)
 
 
 def _leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
-    is_chosen, spike = bool(options.chosen_step()), point.precautions.spike
-    if is_chosen or spike or point.damaged_steps:
+    is_chosen, goes_back = bool(options.chosen_step()), point.precautions.goes_back
+    if is_chosen or goes_back or StoragePoint.of(point).damaged_steps:
         try:
             # After a kill between any two of these writes, the next start goes back exactly once.
             if is_chosen and (chosen := checkpoint_catalog.find(options.place, point.step)):
                 checkpoint_retention.keep_for_ever(chosen)
             _set_newer_aside(options, point.step)
-            if spike and options.has_bucket:
+            if goes_back and options.has_bucket:
                 _note_return(options, point.step)
             if is_chosen:
                 _forget_requests(options)
@@ -79,7 +84,7 @@ def _leave_newer(options: CheckpointOptions, point: ResumePoint) -> None:
         except OSError as error:
             problem = f"the checkpoints after step {point.step} cannot be set aside: {error}"
             raise CheckpointUnreadable(problem, step=point.step) from None
-    elif point.follows_update:
+    elif point.is_of_other_code:
         return
     elif point.is_start and options.goes_back and not options.must_go_back():
         _say_gone_back(options, point.step)

@@ -15,8 +15,8 @@ from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.ext.storage import checkpoint_reader, checkpoint_retention, checkpoint_writer
 from resilient.ext.storage.checkpoint_catalog import checkpoints_in, is_superseded, steps_in
 from resilient.ext.storage.checkpoint_files import DiskRequest, attempt_name
+from resilient.ext.storage.messages import Persist
 from resilient.protocol.activity import Activity
-from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.state.encoding import encode
 from resilient.state.extension import StateExtension, StoredCheckpoints, objection_of

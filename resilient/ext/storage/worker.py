@@ -11,6 +11,16 @@ from resilient.errors import CheckpointCorrupt, CheckpointError
 from resilient.ext.storage import checkpoint_writer, starts
 from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name
 from resilient.ext.storage.checkpoint_reader import step_to_resume
+from resilient.ext.storage.messages import (
+    BadCheckpoint,
+    BadCopy,
+    LeaveRandom,
+    Persist,
+    Persisted,
+    ScanCheckpoints,
+    StorageInfo,
+    StorageSettings,
+)
 from resilient.ext.storage.state import DiskSaver
 from resilient.outages import outage_of
 from resilient.process import failure
@@ -19,8 +29,7 @@ from resilient.process.extension import Failure, WorkerExtension
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
-from resilient.protocol.anomalies import Poison
-from resilient.protocol.model import BadCheckpoint, ErrorInfo, ResumeKind
+from resilient.protocol.model import ErrorInfo, ResumeKind
 from resilient.protocol.page import Page
 from resilient.state.small_state.record import by_sections, record_of
 
@@ -30,7 +39,7 @@ WRITER_WAIT_S = 30.0
 
 class StorageWorker(WorkerExtension):
     def open(self) -> None:
-        if self.context.settings.checkpoints is not None:
+        if StorageSettings.of(self.context.settings).checkpoints is not None:
             with suppress(CheckpointError):  # rank 0 reports it if the job is to begin at step 0
                 self._find_checkpoint()
 
@@ -38,25 +47,30 @@ class StorageWorker(WorkerExtension):
         return replace(report, persisted_step=self._persisted_step())
 
     def carry_out(self, order: Order, page: Page | None) -> None:
-        if isinstance(order, wire.LeaveRandom):
+        if isinstance(order, LeaveRandom):
             self._leave_records(order, page)
-        elif isinstance(order, ev.Persist):
+        elif isinstance(order, Persist):
             self._persist(order)
-        elif isinstance(order, ev.ScanCheckpoints):
+        elif isinstance(order, ScanCheckpoints):
             self._report_checkpoint(order)
 
     def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
         """Check that the job may begin, or complete a checkpoint that a dead rank has left."""
-        checkpoints, point = self.context.settings.checkpoints, start.resume_point
+        checkpoints, point = (
+            StorageSettings.of(self.context.settings).checkpoints,
+            start.resume_point,
+        )
         if checkpoints is None:
             return
         self.context.protected.extensions[DiskSaver].start_id = start.seed
-        if point.precautions.spike:  # no checkpoint may appear after the newer ones are set aside
+        if (
+            point.precautions.goes_back
+        ):  # no checkpoint may appear after the newer ones are set aside
             self.context.protected.wait_for_writer()
         if (self._persisted_step() or 0) > point.step:  # the job has given that checkpoint up
             self.context.page.set_persisted(-1)
         if point.kind is ResumeKind.INITIAL and start.rank == 0:
-            if not point.precautions.running_recomputation:
+            if point.precautions.replayed_step is None:
                 starts.check_beginning(checkpoints)
         elif point.kind is ResumeKind.MEMORY and checkpoints.is_regular:
             copies = self.context.protected.memory_checkpoints
@@ -73,11 +87,17 @@ class StorageWorker(WorkerExtension):
         if not isinstance(error, CheckpointError) or not error.is_on_disk:
             return info
         problem, is_damaged = failure.short_text(error), isinstance(error, CheckpointCorrupt)
-        return replace(info, checkpoint=BadCheckpoint(error.step or 0, problem, is_damaged))
+        return StorageInfo.update(
+            info, checkpoint=BadCheckpoint(error.step or 0, problem, is_damaged)
+        )
 
     def close(self, rank: int, *, has_finished: bool) -> None:
-        if has_finished and self.context.settings.checkpoints is not None and rank == 0:
-            starts.finish(self.context.settings.checkpoints, self.context.step)
+        if (
+            has_finished
+            and (checkpoints := StorageSettings.of(self.context.settings).checkpoints) is not None
+            and rank == 0
+        ):
+            starts.finish(checkpoints, self.context.step)
 
     def _find_checkpoint(
         self, damaged_steps: tuple[int, ...] = (), last_step: int | None = None
@@ -88,7 +108,7 @@ class StorageWorker(WorkerExtension):
         Raises:
             CheckpointUnreadable: the directory cannot be read.
         """
-        checkpoints = self.context.settings.checkpoints
+        checkpoints = StorageSettings.of(self.context.settings).checkpoints
         step = (
             None if checkpoints is None else step_to_resume(checkpoints, damaged_steps, last_step)
         )
@@ -96,22 +116,22 @@ class StorageWorker(WorkerExtension):
             self.context.page.set_persisted(step)
         return step
 
-    def _report_checkpoint(self, order: ev.ScanCheckpoints) -> None:
+    def _report_checkpoint(self, order: ScanCheckpoints) -> None:
         """Report the newest checkpoint. A rank on another node may have written it."""
         try:
             self.context.protected.wait_for_writer(WRITER_WAIT_S)
             step = self._find_checkpoint(order.damaged_steps, order.last_step)
-            answer = ev.Persisted(wire.SELF, step)
+            answer = Persisted(wire.SELF, step)
         except Exception as error:
             note = f"{type(error).__name__}: {error}"
-            answer = ev.Persisted(wire.SELF, None, note, outage=outage_of(error))
+            answer = Persisted(wire.SELF, None, note, outage=outage_of(error))
         self.context.client.send(answer)
 
     def _persisted_step(self) -> int | None:
         """Return the step of the newest complete checkpoint that is known."""
         return self.context.page.read().persisted_step
 
-    def _leave_records(self, order: wire.LeaveRandom, page: Page | None) -> None:
+    def _leave_records(self, order: LeaveRandom, page: Page | None) -> None:
         if page is None:
             stored = self.context.protected.stored_records(order.step)
             self._write_records(order.step, stored, replaces=False)
@@ -126,7 +146,7 @@ class StorageWorker(WorkerExtension):
         Args:
             replaces: see `write_record`.
         """
-        if (checkpoints := self.context.settings.checkpoints) is None:
+        if (checkpoints := StorageSettings.of(self.context.settings).checkpoints) is None:
             return
         by_rank: dict[int, list[bytes]] = {}
         for record in records:
@@ -137,17 +157,20 @@ class StorageWorker(WorkerExtension):
                     arguments = checkpoints.directory, step, rank, record, num_sections
                     checkpoint_writer.write_record(*arguments, replaces=replaces)
 
-    def _persist(self, order: ev.Persist) -> None:
+    def _persist(self, order: Persist) -> None:
         """Write a checkpoint, or this worker's shard of it."""
-        client, checkpoints = self.context.client, self.context.settings.checkpoints
+        client, checkpoints = (
+            self.context.client,
+            StorageSettings.of(self.context.settings).checkpoints,
+        )
         if checkpoints is None:
             note = "the job has no checkpoint directory"
-            client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
+            client.send(Persisted(wire.SELF, None, note, order.attempt))
             return
         if client.has_order():  # the leader has already given up this attempt
             return
         if not order.shards:  # the orders before this one have done the work
-            client.send(ev.Persisted(wire.SELF, None, "", order.attempt))
+            client.send(Persisted(wire.SELF, None, "", order.attempt))
             return
         client.page.act(Activity.PERSISTING)
         try:
@@ -165,10 +188,10 @@ class StorageWorker(WorkerExtension):
                 note = f"{type(error).__name__}: {error}"
                 if isinstance(error, OSError) and error.strerror:  # its file has a random name
                     note = f"{error.strerror} in {checkpoints.directory}"
-                client.send(ev.Persisted(wire.SELF, None, note, order.attempt))
+                client.send(Persisted(wire.SELF, None, note, order.attempt))
         else:
             # The worker that writes the first shard also completes the checkpoint.
             step = order.step if 0 in order.shards and not objection else None
-            poison = objection if isinstance(objection, Poison) else None
-            client.send(ev.Persisted(wire.SELF, step, str(objection or ""), order.attempt, poison))
+            poison = objection if isinstance(objection, BadCopy) else None
+            client.send(Persisted(wire.SELF, step, str(objection or ""), order.attempt, poison))
         client.page.act(Activity.WAITING)

@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.ext.storage.messages import StorageSettings
+
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
     from resilient.loop.context import ProcessContext
@@ -17,7 +19,7 @@ REQUIRES = ("storage",)
 
 
 def call_extension(call: TrainCall) -> CallExtension | None:
-    checkpoints = call.context.settings.checkpoints
+    checkpoints = StorageSettings.of(call.context.settings).checkpoints
     if checkpoints is None or not checkpoints.has_sequel:
         return None
     from resilient.ext.trainings.call import FinishedTraining

@@ -14,6 +14,7 @@ import torch
 from resilient import migration
 from resilient.errors import ConfigError
 from resilient.ext.storage.places import Place, place_of
+from resilient.ext.trainings.messages import TrainingSettings, place_of_training
 from resilient.protocol import startup
 from resilient.setup.holders import MISSING
 from resilient.state import encoding
@@ -36,10 +37,16 @@ def places_of(number: int, *, with_copy: bool = False) -> list[Place]:
         with_copy: add its place in `--checkpoint-copy-to`, if there is one.
     """
     settings = startup.read_settings()
-    if not settings.results_directory:
+    if not TrainingSettings.of(settings).results_directory:
         raise FileNotFoundError("the job has no temporary directory")
-    roots = filter(None, [settings.results_directory, settings.results_copy * with_copy])
-    return [place_of(startup.place_of_training(root, number)) for root in roots]
+    roots = filter(
+        None,
+        [
+            TrainingSettings.of(settings).results_directory,
+            TrainingSettings.of(settings).results_copy * with_copy,
+        ],
+    )
+    return [place_of(place_of_training(root, number)) for root in roots]
 
 
 def store(number: int, name: str, content: msgspec.Struct, *, with_copy: bool = False) -> None:

@@ -18,6 +18,7 @@ from resilient.errors import ConfigError, Interrupted, UnsupportedFormat
 from resilient.ext.trainings.call import SkippedLoop
 from resilient.ext.trainings.calls import Call
 from resilient.ext.trainings.early_return import EarlyReturn
+from resilient.ext.trainings.messages import NextTraining, TrainingAsked
 from resilient.ext.trainings.sequence import IN_TRAINER, Behind, Trainings
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
@@ -28,7 +29,6 @@ from resilient.process.process import Process, connect, is_before_training
 from resilient.process.script import preamble
 from resilient.process.training import Training
 from resilient.process.worker import Worker
-from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.page import Page
 
@@ -102,17 +102,17 @@ class TrainingSequence:
         client = process.client
         gc.collect()
         process.leftovers.close()
-        client.send(ev.TrainingAsked(wire.SELF, self.trainings.num_passed + 1))
+        client.send(TrainingAsked(wire.SELF, self.trainings.num_passed + 1))
         order, _ = client.next_order()
         while isinstance(order, wire.Import | wire.ReturnFromMain):  # a new leader repeats the end
             order, _ = client.next_order()
-        if not isinstance(order, wire.NextTraining):
+        if not isinstance(order, NextTraining):
             exits.end_at_once(order.exit_code if isinstance(order, wire.EndScript) else 1)
         client.stop()
         client.forget_generations()
         process.has_finished = False
         os.environ.update(order.environment)
-        self.trainings.num_passed = startup.read_settings().training - 1
+        self.trainings.num_passed = startup.read_settings().job_number - 1
 
     # ------------------------------------------------------------ the trainers of a program
 
@@ -189,7 +189,7 @@ class _WithoutResult:
     """
 
     def __init__(self, client: AgentClient, behind: Behind) -> None:
-        self._client, self._request = client, ev.TrainingAsked(wire.SELF, *behind)
+        self._client, self._request = client, TrainingAsked(wire.SELF, *behind)
         client.send(self._request)
 
     def renew_if_needed(

@@ -33,8 +33,10 @@ import torch
 
 from resilient.devices import groups
 from resilient.errors import CheckpointCorrupt, ConfigError
+from resilient.ext.storage.messages import StorageSettings
 from resilient.ext.trainings import files
 from resilient.ext.trainings.calls import Call, Digests, digests_of, first_difference
+from resilient.ext.trainings.messages import FINISHED
 from resilient.ext.trainings.reads import ReadsBetween
 from resilient.notices import warn
 from resilient.process.script import preamble
@@ -119,7 +121,7 @@ class Trainings:
     @property
     def is_at_finished(self) -> bool:
         """Whether the next call of a train function belongs to an earlier job than this one."""
-        return self.num_passed + 1 < startup.read_settings().training
+        return self.num_passed + 1 < startup.read_settings().job_number
 
     def begin(self, call: Call, *, is_first_job: bool) -> ConfigError | None:
         """Find the training of a call, and count all trainings before it as passed.
@@ -137,7 +139,9 @@ class Trainings:
         if self._last is not None and (refusal := self._write_result()):
             return refusal
         number = self.num_passed + 1
-        has_sequel = settings.checkpoints is not None and settings.checkpoints.has_sequel
+        has_sequel = (
+            checkpoints := StorageSettings.of(settings).checkpoints
+        ) is not None and checkpoints.has_sequel
         if is_first_job and not has_sequel and not self.is_at_finished:
             return None
         rank = preamble.read_rank(f"the script calls training {number}")
@@ -163,7 +167,7 @@ class Trainings:
         # different number may be that of a random search.
         is_same_start = preamble.is_late or stored.start == settings.job_directory != ""
         only_numbers = is_same_start or settings.adapts
-        num_reachable = settings.training - self.num_passed if is_first_job else None
+        num_reachable = settings.job_number - self.num_passed if is_first_job else None
         known = list(itertools.islice(_known_calls(number, rank), num_reachable))
         for is_rough in False, only_numbers:
             for num_left_out, other in enumerate(known):
@@ -212,13 +216,19 @@ class Trainings:
         """
         self.num_passed += 1
         settings = startup.read_settings()
-        is_repeated = settings.checkpoints is not None and settings.checkpoints.has_sequel
+        is_repeated = (
+            checkpoints := StorageSettings.of(settings).checkpoints
+        ) is not None and checkpoints.has_sequel
         if is_repeated:
             with suppress(OSError, CheckpointCorrupt):
                 first = _read_result(self.num_passed, int(os.environ.get("RANK", "0")))
                 value = files.with_parts_of(value, files.unpack(first.value, first.tensors, _CPU))
         is_own = self._refusal_of_sequel is None
-        if is_own and settings.checkpoints is not None and os.environ.get("RANK") == "0":
+        if (
+            is_own
+            and StorageSettings.of(settings).checkpoints is not None
+            and os.environ.get("RANK") == "0"
+        ):
             is_answer = self.num_passed > 1 or (value is not None and len(self._call.arguments) > 1)
             last = _LastCall(self._call, step, settings.job_directory, is_answer)
             with suppress(OSError):  # the result itself is on disk
@@ -266,9 +276,9 @@ class Trainings:
     def _warn_of_lack(self, lack: str) -> None:
         settings = startup.read_settings()
         text = f"a new process cannot get the result of training {self.num_passed}, because {lack}"
-        if settings.checkpoints is None:
+        if (checkpoints := StorageSettings.of(settings).checkpoints) is None:
             effect = "the loss of a process ends the job from now on: add --checkpoint-dir"
-        elif settings.adapts or settings.checkpoints.has_sequel:
+        elif settings.adapts or checkpoints.has_sequel:
             return
         else:
             effect = (
@@ -305,9 +315,9 @@ class Trainings:
 def note_finish() -> None:
     """Note in its directory that a training after the first one has finished. Rank 0 does so."""
     settings = startup.read_settings()
-    if settings.training > 1 and settings.checkpoints is not None:
+    if settings.job_number > 1 and StorageSettings.of(settings).checkpoints is not None:
         with suppress(OSError):  # only a script that leaves this training out needs the note
-            files.places_of(settings.training)[0].put(startup.FINISHED, b"")
+            files.places_of(settings.job_number)[0].put(FINISHED, b"")
 
 
 def _world_size() -> int:
@@ -316,7 +326,7 @@ def _world_size() -> int:
 
 def _refusal(call: Call, number: int, path: str) -> ConfigError:
     advice = "Make the same calls in each process of the job"
-    if startup.read_settings().checkpoints is not None:
+    if StorageSettings.of(startup.read_settings()).checkpoints is not None:
         places = files.places_of(number, with_copy=True)
         results = " and ".join(str(place / files.RESULTS) for place in places)
         advice = (

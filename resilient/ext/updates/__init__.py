@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.ext.updates.messages import UpdatePoint
+
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
     from resilient.loop.context import ProcessContext
@@ -24,9 +26,9 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
 
     point = call.generation_context.resume_point
     parts: list[CallExtension] = [CodeOfCall()]
-    if point.only_keeps:
+    if UpdatePoint.of(point).only_keeps:
         parts.append(KeepForUpdate(call))
-    if point.probation is not None:
+    if UpdatePoint.of(point).probation is not None:
         parts.append(Probation(call))
     return tuple(parts)
 

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from resilient.ext.updates.messages import CodeSettings
 from resilient.ext.updates.shelf import Shelf
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension
@@ -30,7 +31,7 @@ def _active_run() -> str:
 @contextmanager
 def continuing_run(call: TrainCall, training: int) -> Iterator[None]:
     """Run a call of the train function of the training with this number."""
-    paths, place = startup.read_settings().shelf_paths, call.generation_context
+    paths, place = CodeSettings.of(startup.read_settings()).shelf_paths, call.generation_context
     has_shelf = bool(paths) and os.path.exists(paths[0])
     if not has_shelf or call.is_dry_run or _active_run():  # such a run outlives the call
         yield

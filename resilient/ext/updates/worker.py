@@ -10,13 +10,13 @@ from msgspec.structs import replace
 from resilient.errors import ConfigError
 from resilient.ext.updates import trackers
 from resilient.ext.updates.loading import CODE
+from resilient.ext.updates.messages import CODE_VERSION, RunsCode, UpdatePoint
 from resilient.loop.call import TrainCall
 from resilient.process import worker
 from resilient.process.extension import Successor, WorkerExtension
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.page import Page
-from resilient.protocol.startup import CODE_VERSION
 
 
 class UpdatesWorker(WorkerExtension):
@@ -24,19 +24,22 @@ class UpdatesWorker(WorkerExtension):
         return replace(report, code=CODE.digest)
 
     def switch_to(self, start: wire.Start) -> bool:
-        return CODE.enter(start.code)
+        return CODE.enter(RunsCode.of(start).code)
 
     def prepare_successor(self, start: wire.Start, successor: Successor) -> None:
-        successor.environment[CODE_VERSION] = start.code
-        if start.code not in ("", CODE.digest):  # the new preamble may have another seed
+        successor.environment[CODE_VERSION] = RunsCode.of(start).code
+        if RunsCode.of(start).code not in (
+            "",
+            CODE.digest,
+        ):  # the new preamble may have another seed
             successor.generators = None
 
     def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
         running = worker.running()
         is_stuck = running is not None and not running.caller.can_start_again
-        if is_stuck and not CODE.enter(start.code):
+        if is_stuck and not CODE.enter(RunsCode.of(start).code):
             raise ConfigError("this rank has other code than the job, and cannot restart")
-        probation = start.resume_point.probation
+        probation = UpdatePoint.of(start.resume_point).probation
         if probation and not probation.allows(self.context.parallel):
             raise ConfigError(
                 "an update cannot change parallel= or mesh=: stop the job, and start it again"
@@ -45,7 +48,7 @@ class UpdatesWorker(WorkerExtension):
     @contextmanager
     def calling(self, call: TrainCall) -> Iterator[None]:
         """Let the set-up find the files and the run of a tracker that the first one has had."""
-        training = startup.read_settings().training
+        training = startup.read_settings().job_number
         CODE.begin_set_up(training, is_repeated=bool(call.generation_context.generation))
         try:
             with trackers.continuing_run(call, training):
@@ -54,5 +57,5 @@ class UpdatesWorker(WorkerExtension):
             CODE.end_set_up()
 
     def takes_back_call(self, call: TrainCall) -> bool:
-        probation = call.generation_context.resume_point.probation
+        probation = UpdatePoint.of(call.generation_context.resume_point).probation
         return probation is not None and self.context.step < probation.end_step

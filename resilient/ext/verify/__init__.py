@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.ext.verify.messages import VerifySettings
+
 if TYPE_CHECKING:
     from resilient.loop.call import TrainCall
     from resilient.loop.context import ProcessContext
@@ -15,9 +17,11 @@ if TYPE_CHECKING:
     from resilient.state.extension import StateExtension
     from resilient.state.protect import Protected
 
+REQUIRES = ("nan",)
+
 
 def call_extension(call: TrainCall) -> CallExtension | None:
-    if call.is_dry_run or not call.context.settings.verify_every:
+    if call.is_dry_run or not VerifySettings.of(call.context.settings).verify_every:
         return None
     from resilient.ext.verify.call import VerifyIfAgreed
 
@@ -25,7 +29,7 @@ def call_extension(call: TrainCall) -> CallExtension | None:
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:
-    if not context.settings.verify_every:
+    if not VerifySettings.of(context.settings).verify_every:
         return None
     from resilient.ext.verify.worker import VerifyWorker
 
@@ -34,8 +38,8 @@ def worker_extension(context: ProcessContext) -> WorkerExtension | None:
 
 def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:
     """Return the gate of `--verify-every`."""
-    if not settings.verify_every:
+    if not VerifySettings.of(settings).verify_every:
         return ()
     from resilient.ext.verify.state import Verification
 
-    return (Verification(settings.verify_every),)
+    return (Verification(VerifySettings.of(settings).verify_every),)

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from resilient.protocol.model import Mismatch
+from resilient.ext.verify.messages import Mismatch
 
 MAX_SUSPECTS = 64
 """If more ranks than this differ, the cause is the script or a mix of device types."""

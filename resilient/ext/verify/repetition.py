@@ -34,9 +34,10 @@ from torch import Tensor
 
 from resilient.devices.generation import GenerationContext
 from resilient.errors import CheckpointCorrupt
+from resilient.ext.nan.messages import WrongStep
 from resilient.ext.verify.corruption import judge_partners
 from resilient.ext.verify.loans import BorrowedInputs, OwnInputs, StepInput, read_generators
-from resilient.protocol.anomalies import FirstResult, NextRun, Partners, WrongStep
+from resilient.ext.verify.messages import FirstResult, NextRun, Partners, VerifyPrecautions
 from resilient.protocol.ranks import describe, from_ranks, spans
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksum, checksums_of, digest_of
@@ -171,7 +172,7 @@ class Repetitions:
     def after_error(self, error: BaseException, context: GenerationContext) -> FirstResult | None:
         """Return how the check goes on, if the inputs of another rank may have caused this error of
         the script. Otherwise the error comes again in the last run."""
-        first = context.resume_point.precautions.first_result
+        first = VerifyPrecautions.of(context.resume_point.precautions).first_result
         if first is None or not isinstance(self.inputs, BorrowedInputs):
             return None
         problem = f"the script has raised {type(error).__name__} with the batch of another rank"
@@ -179,7 +180,7 @@ class Repetitions:
 
     def name_limit(self, problem: str, place: CheckSite) -> None:
         """Say once on rank 0 why a check has no partners. `problem` may be empty."""
-        first = place.context.resume_point.precautions.first_result
+        first = VerifyPrecautions.of(place.context.resume_point.precautions).first_result
         if first is not None and first.partners is Partners.RANK_BOUND:
             if not problem:
                 return  # the last run may still explain the difference, so `_conclude` names it
@@ -255,7 +256,7 @@ def _obstacle(place: CheckSite) -> str:
         return "the job has only one replica, so no other device has the same parameters"
     if place.device.type == "cuda" and torch.backends.cudnn.benchmark:
         return "each process chooses its own kernels: set torch.backends.cudnn.benchmark = False"
-    partners = place.context.resume_point.precautions.partners
+    partners = VerifyPrecautions.of(place.context.resume_point.precautions).partners
     return _RANK_BOUND if partners is Partners.RANK_BOUND else ""
 
 
@@ -279,7 +280,10 @@ def _judge(
         tensor = f"the gradient of {name}" if name else "a gradient"
         wrong = spans(from_ranks(ranks))
         return WrongStep(last.step, wrong, tensor, is_finite=True, is_outvoted=True)
-    if has_half and context.resume_point.precautions.partners is Partners.AGREED:
+    if (
+        has_half
+        and VerifyPrecautions.of(context.resume_point.precautions).partners is Partners.AGREED
+    ):
         return last
     problem = (
         f"{describe(from_ranks(ranks))} got different gradients for the same batch in step "
@@ -335,7 +339,7 @@ def _read_loan(place: CheckSite, first: FirstResult) -> _Loan | None:
 
 def _first_result_of(context: GenerationContext, step: int) -> FirstResult | None:
     """Return the result that this step has had on this mesh, or None in its first run."""
-    first = context.resume_point.precautions.first_result
+    first = VerifyPrecautions.of(context.resume_point.precautions).first_result
     return first if first and (first.step, first.mesh) == (step, context.sizes) else None
 
 

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from resilient.errors import ConfigError
 from resilient.ext.verify.corruption import find_mismatch, is_caused_by_script
-from resilient.protocol.model import Mismatch, ResumePoint
+from resilient.ext.verify.messages import Mismatch, VerifyPoint, VerifyPrecautions
+from resilient.protocol.model import ResumePoint
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksums_of, digest_of
 from resilient.state.gather import distinct_words, gather_distinct, gather_words
@@ -36,9 +37,9 @@ class Verifier:
         self.every = every
         self.last_due_step: int | None = None
         self._num_sources = len(resume_point.source_ranks)
-        first = resume_point.precautions.first_result
+        first = VerifyPrecautions.of(resume_point.precautions).first_result
         self._is_repetition = first is not None and first.step == resume_point.step
-        self._earlier = resume_point.mismatch
+        self._earlier = VerifyPoint.of(resume_point).mismatch
         self._first_step = resume_point.step
         self.compared_step: int | None = None
         self._verified: tuple[int, int] | None = None  # the step and checksum of a checkpoint

@@ -83,7 +83,7 @@ class RankContext:
         """Take a place in a new generation."""
         self.resume_point, self.rank, self.world_size = resume_point, rank, world_size
         self.group = _nothing if group is None else weakref.ref(group)
-        self.first_public_step = resume_point.probation_end
+        self.first_public_step = resume_point.first_public_step
         self.verdict = None
 
     def may_publish(self, step: int) -> bool:

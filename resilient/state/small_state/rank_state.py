@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from resilient.checks.suspicions import suspect
 from resilient.errors import ResilientError
-from resilient.protocol.anomalies import LostRecords
+from resilient.protocol.model import LostRecords
 from resilient.protocol.node_memory.loose import LooseImages
 from resilient.protocol.page import Page
 from resilient.protocol.ranks import Ranks, Spans, from_ranks, from_spans, spans

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from resilient.errors import ConfigError
-from resilient.protocol.events import HealthCheckFailed, HealthRestored
+from resilient.ext.machines.messages import HealthCheckFailed, HealthRestored
 from resilient_run.commands import run
 from resilient_run.ext.machines.health import gpu, monitor
 from resilient_run.ext.machines.health.host_verdicts import Host

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from resilient.protocol import events as ev
+from resilient.ext.machines.messages import NodeTested, RunNodeTest
 from resilient.protocol.model import Slot
 from resilient_run.commands import run
 from resilient_run.ext.machines.node_testing.runner import NodeTests
@@ -49,7 +49,7 @@ def run_agent(method: str) -> None:
 
 async def _order_tests(options: Options, channel: ZygoteChannel) -> None:
     """Order tests with a partner that never comes, and die during the last one."""
-    answers: list[ev.NodeTested] = []
+    answers: list[NodeTested] = []
     tests = NodeTests(options, channel, ".", see=answers.append, say=print)
     store = open_store()
     descendants = psutil.Process(channel.pid).children
@@ -57,7 +57,7 @@ async def _order_tests(options: Options, channel: ZygoteChannel) -> None:
     async def begin(number: int) -> list[psutil.Process]:
         """Return the processes of a new test when it waits for its partner."""
         rounds = (((options.node, "~"),),)
-        order = ev.RunNodeTest(number, rounds, (store.host, store.port), ENDLESS_S)
+        order = RunNodeTest(number, rounds, (store.host, store.port), ENDLESS_S)
         tests.begin(order, {Slot(options.node, 1)}, {})
         offer = f"node-test/{number}/0/{options.node}/offer/{options.node}"
         await wait_until_async(lambda: store.check([offer]), "the offer")
@@ -79,7 +79,7 @@ async def _order_tests(options: Options, channel: ZygoteChannel) -> None:
     tests.free_devices()
     await wait_answers(2, 3)
     with socket.create_server(("127.0.0.1", 0)) as silent:  # the test hangs in its call of torch
-        tests.begin(ev.RunNodeTest(4, (((options.node, "~"),),), silent.getsockname(), 0.3), (), {})
+        tests.begin(RunNodeTest(4, (((options.node, "~"),),), silent.getsockname(), 0.3), (), {})
         await wait_answers(2, 3, 4)
     assert not any(its.result.links or its.result.problem for its in answers)
     for process in await begin(5):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from unittest.mock import Mock
 
-from resilient.protocol.model import Update
-from resilient_run.decisions.cluster.node_messages import FollowUpdate
+from resilient.ext.updates.messages import Update
+from resilient_run.ext.updates.node_policy import FollowUpdate
 from resilient_run.ext.updates.requests import UpdateRequests
 
 

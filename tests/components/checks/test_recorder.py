@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import numpy
 import torch
 
+from resilient.ext.inject.check_records import TrialRun, read_recording
 from resilient.ext.inject.recorder import Recorder
-from resilient.protocol.check_records import TrialRun, read_recording
 from resilient_run.commands.check.compare import Demand, gaps
 
 

@@ -11,12 +11,14 @@ import torch
 import torch.distributed as dist
 
 from resilient.devices.generation import GenerationContext
+from resilient.ext.nan.messages import WrongStep
 from resilient.ext.verify import repetition
 from resilient.ext.verify.loans import BorrowedInputs
+from resilient.ext.verify.messages import FirstResult, NextRun, Partners, VerifyPrecautions
 from resilient.ext.verify.repetition import CheckSite, Repetitions
-from resilient.protocol.anomalies import FirstResult, NextRun, Partners, Precautions, WrongStep
 from resilient.protocol.mesh.axes import Axes
-from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.messages import extras
+from resilient.protocol.model import Precautions, ResumeKind, ResumePoint
 from resilient.protocol.ranks import from_spans, iterate
 from tests.components.ranks import run_ranks
 
@@ -24,7 +26,9 @@ CPU = torch.device("cpu")
 
 
 def alone(**precautions) -> GenerationContext:
-    point = ResumePoint(ResumeKind.MEMORY, 5, precautions=Precautions(**precautions))
+    point = ResumePoint(
+        ResumeKind.MEMORY, 5, precautions=VerifyPrecautions(**precautions).into(Precautions())
+    )
     return GenerationContext(1, 0, 0, 1, point)
 
 
@@ -73,7 +77,9 @@ def check(
     with patch.object(repetition, "say") as say:
         while not num_runs or isinstance(result, FirstResult):
             partners = (result and result.partners) or partners
-            precautions = Precautions(first_result=result, partners=partners)
+            precautions = Precautions(
+                extras=extras(VerifyPrecautions(first_result=result, partners=partners))
+            )
             point = ResumePoint(ResumeKind.MEMORY, 5, precautions=precautions)
             context = GenerationContext(num_runs, rank, rank, NUM_RANKS, point, axes=axes)
             place = CheckSite(context, CPU, directory)

@@ -10,10 +10,11 @@ import torch
 import torch.distributed as dist
 
 from resilient.devices.generation import GenerationContext
+from resilient.ext.verify.messages import VerifyPrecautions
 from resilient.ext.verify.repetition import CheckSite, Repetitions
 from resilient.ext.verify.verifier import Verifier
-from resilient.protocol.anomalies import Precautions
-from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.messages import extras
+from resilient.protocol.model import Precautions, ResumeKind, ResumePoint
 from resilient.state import gather
 from tests.components.ranks import run_ranks
 
@@ -26,7 +27,11 @@ def verify(rank: int) -> dict[str, tuple[object, bool]]:
     verifier, repetitions = Verifier(1, ResumePoint(ResumeKind.MEMORY, 0)), Repetitions()
 
     def repeat(value: int, first: Any) -> Any:
-        point = ResumePoint(ResumeKind.MEMORY, 0, precautions=Precautions(first_result=first))
+        point = ResumePoint(
+            ResumeKind.MEMORY,
+            0,
+            precautions=Precautions(extras=extras(VerifyPrecautions(first_result=first))),
+        )
         context = GenerationContext(1, rank, rank, SIZE, point)
         gradients = {"weight": torch.tensor([float(value)])}
         return repetitions.compare(0, gradients, CheckSite(context, torch.device("cpu"), ""))

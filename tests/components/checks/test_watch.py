@@ -8,8 +8,8 @@ import torch
 from torch import nn
 
 from resilient.devices.generation import GenerationContext
+from resilient.ext.nan.messages import Poison
 from resilient.ext.nan.watch import StepWatch
-from resilient.protocol.anomalies import Poison
 from resilient.protocol.model import ResumeKind, ResumePoint
 
 

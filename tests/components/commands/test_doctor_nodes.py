@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.protocol.model import LinkResult, NodeResult
+from resilient.ext.machines.messages import LinkResult, NodeResult
 from resilient_run.commands import doctor_nodes, tools
 from resilient_run.commands.doctor_nodes import NodeAnswer, verdicts
 

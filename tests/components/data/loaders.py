@@ -14,7 +14,7 @@ from resilient.data.variables import Writes
 from resilient.errors import ConfigError, Interrupted
 from resilient.ext.exact.loading import exact_options
 from resilient.gradients.batches import GlobalBatch
-from resilient.protocol.anomalies import StepSpans, next_run
+from resilient.protocol.steps import StepSpans, next_run
 from resilient.state.small_state.rng import RandomState, set_seed
 
 

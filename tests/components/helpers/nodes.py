@@ -14,11 +14,10 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
-from resilient.protocol import node_test as messages
-from resilient.protocol.events import RunNodeTest
-from resilient.protocol.model import NodeResult
+from resilient.ext.machines.messages import NodeResult, RunNodeTest
 from resilient.resolver import without_name_servers
 from resilient_run.ext.machines.node_test import rounds
+from resilient_run.ext.machines.node_testing import handover as messages
 from resilient_run.ext.machines.node_testing import program as node_test
 from resilient_run.ext.machines.node_testing import workloads
 from tests.support.waiting import ENDLESS_S, wait_until

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch.distributed as dist
 
-from resilient.protocol.model import NodeResult
+from resilient.ext.machines.messages import NodeResult
 from resilient_run.ext.machines.node_test import NodeFindings, judge
 from resilient_run.ext.machines.node_testing.program import CRASHED, _Finding, _wait_for_stage
 from tests.components.helpers.nodes import open_store, run_test

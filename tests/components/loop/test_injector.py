@@ -16,8 +16,7 @@ import pytest
 
 from resilient.errors import ConfigError
 from resilient.ext.inject.fired import fired_on
-from resilient.ext.inject.injector import InjectedError, Injector
-from resilient.protocol.injections import (
+from resilient.ext.inject.injections import (
     KINDS,
     OF_GRADIENTS,
     OF_MACHINES,
@@ -26,6 +25,7 @@ from resilient.protocol.injections import (
     Injection,
     parse,
 )
+from resilient.ext.inject.injector import InjectedError, Injector
 from resilient.protocol.page import Page
 from tests.support import commands
 from tests.support.waiting import wait_until

@@ -10,7 +10,8 @@ import torch
 
 from resilient.errors import Interrupted
 from resilient.ext.inject.injector import Injector
-from resilient.protocol.model import LinkResult, Member, NodeResult, Slot, Worker
+from resilient.ext.machines.messages import LinkResult, NodeResult
+from resilient.protocol.model import Member, Slot, Worker
 from resilient.protocol.page import Page
 from resilient_run.ext.inject.injected_faults import InjectedFaults
 

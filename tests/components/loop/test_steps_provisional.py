@@ -18,8 +18,7 @@ from torch import nn
 from resilient.errors import Interrupted
 from resilient.ext.inject.call import InjectedFaults
 from resilient.ext.inject.injector import Injector
-from resilient.protocol.anomalies import Rereading
-from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.model import Rereading, ResumeKind, ResumePoint
 from resilient.state.snapshot import MAX_DOUBLED_BYTES
 from resilient.state.verdict import Verdict
 from tests.components.loop.test_steps import BEGINNING, DATA, Process

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import torch
 
+from resilient.ext.rehearsal.messages import Rehearsal
 from resilient.ext.rehearsal.rehearsal import Rehearsed
 from resilient.protocol import wire
 from resilient.protocol.model import ResumeKind, ResumePoint
 
 MESH = (2, 2, 1)
-ORDER = wire.Rehearsal(1, 3, 1, 4, 2, {}, MESH)
+ORDER = Rehearsal(1, 3, 1, 4, 2, {}, MESH)
 
 
 def start_of(rank: int) -> wire.Start:

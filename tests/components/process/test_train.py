@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from resilient.ext.storage.messages import CheckpointOptions, Persist, Persisted, ScanCheckpoints
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.model import StateCopy
@@ -90,21 +91,21 @@ def test_a_waiting_worker_looks_at_the_disk_when_it_is_asked(
     """What was written since it was ready, by ranks that may be gone with their node."""
     directory = tmp_path / "checkpoints"
     with Agent(tmp_path, warm) as agent:
-        settings = startup.WorkerSettings(startup.CheckpointOptions(str(directory), 0))
+        settings = startup.WorkerSettings(CheckpointOptions(str(directory), 0))
         environment = {"OUT": str(tmp_path), **startup.as_variable(settings)}
         rank, spare = agent.launch(TOY, 2, **environment)
         assert spare.of(ev.WorkerReady)[0].persisted_step is None
-        agent.tell(ev.ScanCheckpoints(wire.SELF), spare)
-        agent.wait(lambda: spare.of(ev.Persisted), "an answer")
-        assert spare.of(ev.Persisted)[0].step is None
+        agent.tell(ScanCheckpoints(wire.SELF), spare)
+        agent.wait(lambda: spare.of(Persisted), "an answer")
+        assert spare.of(Persisted)[0].step is None
         agent.start(0, [rank])
         agent.wait_all(ev.WorkerFinished, 0, [rank])
-        agent.tell(ev.Persist(wire.SELF, STEPS, rank.of(ev.WorkerFinished)[0].state_copies), rank)
-        agent.wait(lambda: rank.of(ev.Persisted), "a checkpoint")
-        assert rank.of(ev.Persisted)[0].step == STEPS
-        agent.tell(ev.ScanCheckpoints(wire.SELF), spare)
-        agent.wait(lambda: len(spare.of(ev.Persisted)) == 2, "another answer")
-        assert spare.of(ev.Persisted)[1].step == STEPS
+        agent.tell(Persist(wire.SELF, STEPS, rank.of(ev.WorkerFinished)[0].state_copies), rank)
+        agent.wait(lambda: rank.of(Persisted), "a checkpoint")
+        assert rank.of(Persisted)[0].step == STEPS
+        agent.tell(ScanCheckpoints(wire.SELF), spare)
+        agent.wait(lambda: len(spare.of(Persisted)) == 2, "another answer")
+        assert spare.of(Persisted)[1].step == STEPS
         agent.close()
 
 

@@ -25,6 +25,7 @@ from typing import Any, Protocol, TypeVar
 import pytest
 
 from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout, StaleGeneration
+from resilient.ext.services.messages import ExcuseRanks
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
     Config,
@@ -624,7 +625,7 @@ class Conformance:
         async def test(agents: Agents) -> None:
             agent, lease = agents.of[0], agents.leases[0]
             term = await agents.campaign(0)
-            last = rdzv.Ordered(term, 3, (ev.ExcuseRanks(0),), replaces=1)
+            last = rdzv.Ordered(term, 3, (ExcuseRanks(0),), replaces=1)
             for record in (order(term, 1), order(term, 2), last):
                 await agent.write(lease, term, record)
             assert (await take(agent.watch(), 4))[2:] == [order(term, 2), last]

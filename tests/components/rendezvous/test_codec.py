@@ -15,21 +15,21 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
 
+from resilient.ext.machines.messages import Move
+from resilient.ext.services.messages import ServiceUse
 from resilient.protocol import events as ev
 from resilient.protocol import installed
-from resilient.protocol.activity import ServiceUse
-from resilient.protocol.anomalies import Suspicion
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
     Config,
     Member,
-    Move,
     Plan,
     RankRun,
     ResumeKind,
     ResumePoint,
     Slot,
     StateCopy,
+    Suspicion,
     Version,
     Worker,
     runs_of,

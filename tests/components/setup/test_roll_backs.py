@@ -6,15 +6,23 @@ from types import SimpleNamespace
 
 import pytest
 
+from resilient.ext.nan.messages import NanPrecautions, Spike
 from resilient.ext.nan.roll_backs import RollBacks
-from resilient.protocol.anomalies import Precautions, Spike, joined_steps
-from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.messages import extras
+from resilient.protocol.model import Precautions, ResumeKind, ResumePoint
+from resilient.protocol.steps import joined_steps
 
 
 def restored(loaded, oldest_step: int, directory: str = "") -> RollBacks:
     """Return a rank that has restored step 20 with these skips, in a job that skips 10 to 25."""
-    point = ResumePoint(ResumeKind.MEMORY, 20, precautions=Precautions(skipped=((10, 25),)))
-    skipped = SimpleNamespace(steps=joined_steps(point.precautions.skipped_from(20), loaded))
+    point = ResumePoint(
+        ResumeKind.MEMORY,
+        20,
+        precautions=Precautions(extras=extras(NanPrecautions(skipped=((10, 25),)))),
+    )
+    skipped = SimpleNamespace(
+        steps=joined_steps(NanPrecautions.of(point.precautions).skipped_from(20), loaded)
+    )
     context = SimpleNamespace(memory_checkpoints=SimpleNamespace(steps=lambda: [oldest_step]))
     return RollBacks(SimpleNamespace(skipped=skipped, context=context), None, directory, point)
 

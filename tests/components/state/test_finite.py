@@ -10,9 +10,10 @@ from torch import nn
 
 from resilient.ext.nan import finite
 from resilient.ext.nan.finite import FINITE, INFINITE, MINUS_INFINITE, NAN, Scan, grade_of
+from resilient.ext.nan.messages import NanSettings, Poison
 from resilient.ext.nan.poison import PoisonCheck
 from resilient.ext.storage.checkpoint_catalog import steps_in
-from resilient.protocol.anomalies import Poison
+from resilient.protocol.messages import extras
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.startup import WorkerSettings
@@ -56,7 +57,8 @@ class Masked:
         self.model.register_buffer("lowest", torch.zeros(()))
         self.optimizer, self.step = torch.optim.SGD(self.model.parameters()), 0
         self.state = Protected(
-            memory_checkpoints=checkpoints, settings=WorkerSettings(checks_finite=True)
+            memory_checkpoints=checkpoints,
+            settings=WorkerSettings(extras=extras(NanSettings(checks_finite=True))),
         )
         objects = {"model": self.model, "optimizer": self.optimizer}
         point = ResumePoint(ResumeKind.INITIAL, 0)

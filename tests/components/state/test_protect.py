@@ -29,7 +29,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.ext.storage import checkpoint_reader
 from resilient.ext.storage.checkpoint_files import DiskRequest
-from resilient.protocol.events import Persist
+from resilient.ext.storage.messages import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.page import Page

@@ -27,8 +27,7 @@ from resilient.checks import suspicions
 from resilient.errors import ConfigError
 from resilient.ext.script_checks.state import resize_warning
 from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
-from resilient.protocol.anomalies import LostRecords
-from resilient.protocol.model import ResumeKind, ResumePoint
+from resilient.protocol.model import LostRecords, ResumeKind, ResumePoint
 from resilient.protocol.page import AREA_BYTES, Page
 from resilient.protocol.peer_page import RecordSender
 from resilient.state.manifest import Metadata

@@ -15,9 +15,10 @@ from torch import Tensor
 
 from resilient.ext.storage.checkpoint_catalog import checkpoints_in
 from resilient.ext.storage.checkpoint_reader import problem_of
+from resilient.ext.storage.messages import CheckpointOptions
 from resilient.ext.storage.state import DiskSaver
 from resilient.protocol.node_memory.images import NodeMemory
-from resilient.protocol.startup import CheckpointOptions, WorkerSettings
+from resilient.protocol.startup import WorkerSettings
 from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.state.manifest import Component, Manifest, Metadata, Placement, entry_of
 from resilient.state.parts import Part, as_part

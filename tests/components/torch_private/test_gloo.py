@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import torch.distributed as dist
 
+from resilient.ext.storage.messages import Persisted
 from resilient.protocol import events as ev
 from resilient.torch_private import gloo
 from tests.components.harness import Agent, Worker
@@ -110,7 +111,7 @@ except (RuntimeError, Interrupted):
     while client._num_rounds < rounds + 10:
         time.sleep(0.001)
     grown = len(os.listdir("/proc/self/fd")) > len(open_fds) + 5
-    client.send(ev.Persisted(wire.SELF, 0 if seen else 1, "grown" if grown else where))
+    client.send(Persisted(wire.SELF, 0 if seen else 1, "grown" if grown else where))
     groups.leave()
     client.leave()
 start, _ = client.next_order()  # the same process makes the next generation's groups
@@ -146,7 +147,7 @@ def test_blocked_threads_come_out_and_form_a_new_world(
             agent.wait_all(ev.WorkerStepped, 0, others)
         agent.wait(lambda: all(is_waiting(worker) for worker in others), "the others to block")
         agent.abort(0, *others)
-        agent.wait(lambda: all(w.of(ev.Persisted) for w in others), "them to come out", OUT_S)
+        agent.wait(lambda: all(w.of(Persisted) for w in others), "them to come out", OUT_S)
         for worker in others:
             _, answer = worker.messages[-1]
             assert answer.step == 0, "it came out before the abort: nothing was shown"
@@ -178,7 +179,7 @@ client.send(ev.WorkerStepped(wire.SELF, 0, 1))
 # The train function computes something, and does not notice the abort.
 while client._num_rounds < 50:
     time.sleep(0.001)
-client.send(ev.Persisted(wire.SELF, len(os.listdir("/proc/self/fd")) - num_before, ""))
+client.send(Persisted(wire.SELF, len(os.listdir("/proc/self/fd")) - num_before, ""))
 client.abort_connections()
 groups.leave()
 client.leave()
@@ -196,7 +197,7 @@ def test_a_busy_train_function_does_not_use_up_the_descriptors(
         agent.start(0, workers)
         agent.wait_all(ev.WorkerStepped, 0, workers)
         agent.abort(0, *workers)
-        agent.wait(lambda: all(w.of(ev.Persisted) for w in workers), "the ranks to leave")
+        agent.wait(lambda: all(w.of(Persisted) for w in workers), "the ranks to leave")
         assert [w.messages[-1][1].step < 20 for w in workers] == [True, True]
         agent.close()
 

@@ -9,7 +9,9 @@ import pytest
 from resilient.errors import ConfigError
 from resilient.ext.updates import version
 from resilient.ext.updates.loading import NOT_KEPT
+from resilient.ext.updates.messages import RunsCode
 from resilient.ext.updates.shelf import LOST, SOURCES, VERSIONS
+from resilient.protocol.messages import extras
 from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint
 from resilient_run.agent.network import OtherAgents
 from resilient_run.decisions.cluster.parts import NodePlans
@@ -56,7 +58,13 @@ class Job:
         agent, point = self.agents[name], ResumePoint(ResumeKind.INITIAL, 0)
 
         async def follow():
-            plan = Plan(0, (RankRun("first", 0, 0, 1),), ("", 0), point, code=self.digest)
+            plan = Plan(
+                0,
+                (RankRun("first", 0, 0, 1),),
+                ("", 0),
+                point,
+                extras=extras(RunsCode(code=self.digest)),
+            )
             agent.follow(NodePlans(plan, {}).of(name))
             await wait_until_async(lambda: self.lines or agent.shelf.keys(VERSIONS), "an answer")
 

@@ -17,6 +17,8 @@ import socket
 import sys
 import time
 
+from resilient.ext.inject.messages import InjectStart
+from resilient.ext.storage.messages import Persist, Persisted
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.activity import Activity
@@ -51,7 +53,7 @@ def run(start: wire.Start, fds: list[int]) -> None:
     before = Page(fds[0]).kept(start.resume_point.step) if fds else None
     show(
         start=start.generation, rank=start.rank, pid=os.getpid(), step=start.resume_point.step,
-        injections=start.injections, before=before and before.decode(),
+        injections=InjectStart.of(start).injections, before=before and before.decode(),
         environment=start.environment,
     )  # fmt: skip
     page.enter(start.generation)
@@ -109,10 +111,10 @@ while True:
         run(message, fds)
         continue
     show(told=type(message).__name__)
-    if isinstance(message, ev.Persist):
+    if isinstance(message, Persist):
         full = os.path.exists("disk-full")
         step, note = (None, "no space") if full else (message.step, "")
-        tell(ev.Persisted(wire.SELF, step, note, message.attempt))
+        tell(Persisted(wire.SELF, step, note, message.attempt))
     elif isinstance(message, wire.ReturnFromMain):
         sys.exit(0)
     elif isinstance(message, wire.EndScript):

@@ -19,6 +19,7 @@ from resilient.protocol import installed
 from resilient.protocol.model import Copies, Plan
 from resilient.protocol.ranks import from_spans, iterate
 from resilient.protocol.resume_point import copies_of
+from resilient_run.report import flat_json
 from tests.jobs.launcher.harness import Launcher, event_of, wait_steps_to_the_end
 from tests.jobs.launcher.harness import Run as Agent
 from tests.support.waiting import wait_until
@@ -76,7 +77,8 @@ class Run:
         return [e for line in self.journal for e in line.get("effects", ()) if e["type"] == kind]
 
     def plans(self) -> list[Plan]:
-        return [msgspec.convert(effect["plan"], Plan) for effect in self.effects("PublishPlan")]
+        lines = (msgspec.json.encode(effect["plan"]) for effect in self.effects("PublishPlan"))
+        return [msgspec.json.decode(flat_json.nested(line, Plan), type=Plan) for line in lines]
 
     @property
     def generations(self) -> int:

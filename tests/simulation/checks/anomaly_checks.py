@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from resilient.ext.nan.messages import Anomaly, NanConfig, NanInfo, NanPrecautions, WrongStep
+from resilient.ext.storage.messages import Persist, Persisted
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import Anomaly, WrongStep
 from resilient.protocol.model import Outcome, Plan
 from resilient_run.decisions.state import Decision
 from resilient_run.ext.machines.messages import OpenTrials
@@ -46,11 +47,13 @@ class AnomalyChecks:
 
     def on_decision(self, term: int, event: ev.Event, decision: Decision) -> None:
         state, heard = decision.state, self._heard.get(term, -1)
-        if isinstance(event, ev.WorkerFailed) and (event.error.anomaly or event.error.lost_records):
+        if isinstance(event, ev.WorkerFailed) and (
+            NanInfo.of(event.error).anomaly or event.error.lost_records
+        ):
             # A report that comes after the next plan says nothing about the state of that plan.
             if event.generation == max(self._checks.plans):
                 heard = max(heard, event.generation)
-        elif isinstance(event, ev.Persisted) and event.poison is not None and state.plan:
+        elif isinstance(event, Persisted) and event.poison is not None and state.plan:
             heard = max(heard, state.plan.generation)
             self._refused.add((term, event.poison.step))
         self._heard[term] = heard
@@ -62,7 +65,7 @@ class AnomalyChecks:
         for effect in decision.effects:
             if isinstance(effect, ev.PublishPlan):
                 self._heard_at_plan[term, effect.plan.generation] = heard
-            elif isinstance(effect, ev.Persist) and (term, effect.step) in self._refused:
+            elif isinstance(effect, Persist) and (term, effect.step) in self._refused:
                 self._checks.fail("poison is given up", f"step {effect.step} is written again")
 
     def on_plan(self, plan: Plan, base: int) -> None:
@@ -74,7 +77,7 @@ class AnomalyChecks:
         ensure(since is None or since > self._known, "poison is given up", text)
         if cluster.roll_backs.checks.requests:  # that module checks the skips
             return
-        runs = plan.resume_point.precautions.skipped
+        runs = NanPrecautions.of(plan.resume_point.precautions).skipped
         skipped = {step for first, last in runs for step in range(first, last + 1)}
         ensure(self._skipped <= skipped, "skips", f"{name} forgets one of {sorted(self._skipped)}")
         text = f"{name} skips {sorted(skipped)}"
@@ -87,7 +90,7 @@ class AnomalyChecks:
     @property
     def _max_skips(self) -> int:
         config = self._cluster.settings.config
-        return config.max_skips if config.skips_nan else 0
+        return NanConfig.of(config).max_skips if NanConfig.of(config).skips_nan else 0
 
     def _wrong_twice(self) -> set[int]:
         counts = Counter(step for step, _ in self._wrong)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from msgspec.structs import replace
 
+from resilient.ext.machines.messages import WorkerSlow
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
     INSIDE,
@@ -556,7 +557,7 @@ class Checks:
             self.cluster.completion.on_decision(decision.state.term, cause, inner)
             self.pause_checks.on_decision(decision.state.term, cause, inner, now_s)
             self.disk_checks.on_decision(decision.state.term, cause, inner, now_s)
-            if isinstance(cause, ev.WorkerSlow):
+            if isinstance(cause, WorkerSlow):
                 lags = self.cluster.processes[cause.worker].lags
                 self.ensure(lags, "slow ranks", f"{cause.worker} is not slow: {cause.note}")
             # A note sets no timer if a further decision of the same step replaces its time.

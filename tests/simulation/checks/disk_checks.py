@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING
 
+from resilient.ext.storage.messages import Persist, Persisted, ScanCheckpoints, StoragePoint
 from resilient.protocol import events as ev
 from resilient.protocol.model import INSIDE, Outcome, Phase, ResumeKind, Worker
 from resilient_run.decisions.cluster import log as ch
@@ -86,7 +87,7 @@ class DiskChecks:
         if is_damaged:  # if this step is written again, that is another checkpoint
             self._unread.discard(step)
 
-    def on_last_write(self, order: ev.Persist, shards: list[SimulatedCopy]) -> None:
+    def on_last_write(self, order: Persist, shards: list[SimulatedCopy]) -> None:
         is_one_state = len({(copy.content, copy.sections) for copy in shards}) == 1
         self.checks.ensure(is_one_state, "shards", f"step {order.step} is written from two states")
         self.cluster.completion.on_last_write(order, shards[0].content)
@@ -112,7 +113,7 @@ class DiskChecks:
     def _on_plan(self, record: ch.Published) -> None:
         point, name = record.plan.resume_point, f"plan {record.plan.generation}"
         disk, promise = self.cluster.disk, "no training is discarded"
-        wrong = sorted(set(point.damaged_steps) - self._found_damaged)
+        wrong = sorted(set(StoragePoint.of(point).damaged_steps) - self._found_damaged)
         self.checks.ensure(not wrong, promise, f"{name} takes {wrong} for damaged")
         if self.cluster.recomputations.hidden_step is not None:
             self.has_had_copy &= point.kind is not ResumeKind.INITIAL
@@ -149,14 +150,14 @@ class DiskChecks:
             return
         its, now_s = self._terms.setdefault(term, _Term()), self.cluster.timeline.now_s
         its.damaged = set(decision.state[DamagedCheckpoints].steps)
-        if isinstance(event, ev.Persisted) and event.note and event.attempt == its.attempt:
+        if isinstance(event, Persisted) and event.note and event.attempt == its.attempt:
             its.attempt, its.failed_s = None, now_s
-        if isinstance(event, ev.Persisted) and not event.attempt and event.worker == its.scanner:
+        if isinstance(event, Persisted) and not event.attempt and event.worker == its.scanner:
             its.scanner = None
         for effect in decision.effects:
-            if isinstance(effect, ev.Persist):
+            if isinstance(effect, Persist):
                 its.attempt, its.began_s = effect.attempt, min(its.began_s, now_s)
-            elif isinstance(effect, ev.ScanCheckpoints):
+            elif isinstance(effect, ScanCheckpoints):
                 its.scanner = effect.worker
             elif isinstance(effect, ev.PublishPlan):
                 its.began_s, its.scanner = inf, None
@@ -263,7 +264,7 @@ class DiskChecks:
         """Check a node that ends as stopped, although no leader has said so."""
         if self.cluster.settings.config.persists:
             plan = agent.state.plans.published
-            damaged = plan.resume_point.damaged_steps if plan else ()
+            damaged = StoragePoint.of(plan.resume_point).damaged_steps if plan else ()
             on_disk = self.cluster.disk.newest(damaged) or 0
             step = self._newest(self._copies_of(agent) + agent.reported_memory)
             text = f"{agent.name} ends as drained with step {step}, but the disk has {on_disk}"

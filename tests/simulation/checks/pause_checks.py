@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING
 
+from resilient.ext.machines.messages import HealthCheckFailed
 from resilient.protocol import events as ev
 from resilient.protocol.model import Phase, WaitKind
 from resilient_run.decisions.state import Decision, JobState
@@ -12,7 +13,7 @@ from resilient_run.decisions.state import Decision, JobState
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks
 
-PLANNED = (ev.DrainRequested, ev.ReleaseRequested, ev.HealthCheckFailed)
+PLANNED = (ev.DrainRequested, ev.ReleaseRequested, HealthCheckFailed)
 MIN_SHARE = 0.16
 """The ranks get this share of the grace period, even after the script has had half of it."""
 

@@ -14,9 +14,10 @@ import signal
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from resilient.protocol import events as ev
+from resilient.ext.machines.messages import HealthCheckFailed
 from resilient.protocol.model import Slot
 from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.ext.machines.node_policy import Unfit
 from tests.simulation.faults.endless import FORMS, EndlessFault
 from tests.simulation.faults.kinds import FOR_EVER_S, HURT_S, PHASES, InjectedFault
 from tests.simulation.features import updates
@@ -375,7 +376,7 @@ class FaultInjector:
         if host is not None and host.agent is not None and not host.is_frozen:
             slot = Slot(host.name, fault.slot % host.num_slots)
             self._cluster.arenas.distrust(host.agent, slot)
-            host.agent.see(ev.HealthCheckFailed(slot, "bad memory"))
+            host.agent.see(HealthCheckFailed(slot, "bad memory"))
 
     def _ask(self, host: SimulatedHost, event: nm.NodeEvent, after_s: float) -> None:
         """Ask the agent that runs on this host now to stop."""
@@ -422,7 +423,7 @@ class FaultInjector:
         host = self._cluster.hosts[fault.node % len(self._cluster.hosts)]
         host.num_ailments += 1
         if host.agent is not None and host.agent.watch is not None:
-            self._ask(host, nm.Unfit("it is too hot"), 0.0)
+            self._ask(host, Unfit("it is too hot"), 0.0)
 
         def end() -> None:
             host.num_ailments -= 1

@@ -15,6 +15,8 @@ from random import Random
 
 from msgspec.structs import replace
 
+from resilient.ext.machines.messages import MachineConfig
+from resilient.ext.nan.messages import NanConfig
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import Config
 
@@ -315,12 +317,14 @@ def with_bad_machine(seed: int, num_nodes: int) -> tuple[Settings, list[Injected
     """
     rng, chosen = Random(f"{seed}/machines"), settings(seed, num_nodes)
     max_nodes = rng.randint(max(2, num_nodes - 2), num_nodes - 1) if seed % 3 else num_nodes
-    config = replace(
-        chosen.config,
-        replace=True,
-        min_nodes=rng.choice([max_nodes, max_nodes, max(1, max_nodes - 1)]),
-        max_nodes=max_nodes,
-        min_nodes_timeout_s=600.0,
+    config = MachineConfig.update(
+        replace(
+            chosen.config,
+            replace=True,
+            min_nodes=rng.choice([max_nodes, max_nodes, max(1, max_nodes - 1)]),
+            max_nodes=max_nodes,
+            min_nodes_timeout_s=600.0,
+        ),
         node_test_timeout_s=10.0,
     )
     chosen = dataclasses.replace(chosen, config=config, length=None, reads_rank=seed % 3 == 2)
@@ -355,7 +359,9 @@ def with_nan(seed: int, num_nodes: int) -> tuple[Settings, list[InjectedFault]]:
     come just before another fault, so that this one finds a poisoned state.
     """
     rng, chosen = Random(f"{seed}/nan"), settings(seed, num_nodes)
-    config = replace(chosen.config, skips_nan=rng.random() < 0.7, max_skips=rng.choice([1, 2, 10]))
+    config = NanConfig.update(
+        chosen.config, skips_nan=rng.random() < 0.7, max_skips=rng.choice([1, 2, 10])
+    )
     if not config.makes_copies and rng.random() < 0.7:  # few real jobs have no checkpoint at all
         config = replace(config, makes_copies=True)
         chosen = dataclasses.replace(chosen, memory_steps=10, parallel=rng.choice([None, *MESHES]))

@@ -10,9 +10,9 @@ from collections import defaultdict
 from random import Random
 from typing import TYPE_CHECKING
 
+from resilient.ext.storage.messages import Persist
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import LostRecords
-from resilient.protocol.model import Plan, ResumeKind, Worker
+from resilient.protocol.model import LostRecords, Plan, ResumeKind, Worker
 from resilient.protocol.ranks import from_ranks, from_spans, iterate, spans
 from resilient_run.decisions.state import Decision
 
@@ -138,7 +138,7 @@ class Completion:
                 and processes[worker].generation == generation
             )
         for effect in decision.effects:
-            if isinstance(effect, ev.Persist) and effect.attempt not in self._told:
+            if isinstance(effect, Persist) and effect.attempt not in self._told:
                 heard = (its for its in self._heard if its[:2] == (term, plan.generation))
                 self._told[effect.attempt] = {worker for _, _, worker in heard}
 
@@ -158,7 +158,7 @@ class Completion:
         made = enumerate(self._cluster.lineage.generations)
         return not all(self.is_complete(content) for content, its in made if its == generation)
 
-    def on_last_write(self, order: ev.Persist, content: int) -> None:
+    def on_last_write(self, order: Persist, content: int) -> None:
         """Check that the last checkpoint has no step that a rank has reported as unfinished.
 
         Nobody can know whether the rank of a lost node has finished the step. If it has not, the

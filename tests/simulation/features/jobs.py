@@ -11,6 +11,7 @@ from random import Random
 
 from msgspec.structs import replace
 
+from resilient.ext.nan.messages import NanConfig
 from tests.simulation.faults.kinds import (
     FOR_EVER_S,
     HURT_S,
@@ -64,7 +65,7 @@ def with_roll_backs(seed: int, num_nodes: int) -> Job:
     option = rng.choice(["", "", "roll_back", "resume_from"]) if persists else ""
     chosen = dataclasses.replace(
         chosen,
-        config=replace(config, max_skips=rng.choice([2, 10, 10])),
+        config=NanConfig.update(config, max_skips=rng.choice([2, 10, 10])),
         length=None,
         has_arenas=rng.random() < 0.5,
         checkpoint_steps=7 * persists,

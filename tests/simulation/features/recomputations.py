@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from resilient.protocol.anomalies import Recomputation, RecomputationStage
+from resilient.ext.script_checks.messages import (
+    Recomputation,
+    RecomputationInfo,
+    RecomputationPrecautions,
+    RecomputationStage,
+)
+from resilient.ext.storage.messages import StoragePoint
+from resilient.protocol.messages import extras
 from resilient.protocol.model import ErrorInfo, Plan
 
 if TYPE_CHECKING:
@@ -34,12 +41,17 @@ class Recomputations:
     def some_leave(self, model: GenerationModel) -> bool:
         """Let rank 0 leave before this step, if it has a finding. Return whether it has."""
         if self._cluster.settings.suspicion and (finding := self._finding(model)) is not None:
-            model.ranks[0].leave_with(ErrorInfo("", "", recomputation=finding))
+            model.ranks[0].leave_with(
+                ErrorInfo("", "", extras=extras(RecomputationInfo(recomputation=finding)))
+            )
         return model.is_broken
 
     def _finding(self, model: GenerationModel) -> Recomputation | None:
         point, step = model.plan.resume_point, model.ranks[0].step
-        order, running = point.precautions.recomputation, point.precautions.running_recomputation
+        order, running = (
+            RecomputationPrecautions.of(point.precautions).recomputation,
+            RecomputationPrecautions.of(point.precautions).running_recomputation,
+        )
         if running is None:
             is_due = 0 < step == point.step and order is None and self._is_deterministic
             return self._request(step) if is_due else None
@@ -52,8 +64,8 @@ class Recomputations:
 
     def _request(self, step: int) -> Recomputation:
         return Recomputation(
-            RecomputationStage.REQUESTED,
             step,
+            RecomputationStage.REQUESTED,
             (),
             has_older_on_disk=any(its < step for its in self._cluster.disk.contents),
             may_begin_again=step <= MAX_YOUNG_STEP,
@@ -62,14 +74,20 @@ class Recomputations:
     def on_plan(self, plan: Plan) -> None:
         """Check a plan. Call this before the other checks, which would miss the hidden step."""
         cluster, point, name = self._cluster, plan.resume_point, f"plan {plan.generation}"
-        order, running = point.precautions.recomputation, point.precautions.running_recomputation
+        order, running = (
+            RecomputationPrecautions.of(point.precautions).recomputation,
+            RecomputationPrecautions.of(point.precautions).running_recomputation,
+        )
         self.hidden_step = None if running is None else running.step
         if order is None:
             return
         is_settled = running is not None or order.stage is RecomputationStage.ENDED
         cluster.checks.ensure(is_settled, "repeated steps", f"{name} is {order.stage.value}")
         if order.is_saved:
-            is_there = order.step in cluster.disk.contents or order.step in point.damaged_steps
+            is_there = (
+                order.step in cluster.disk.contents
+                or order.step in StoragePoint.of(point).damaged_steps
+            )
             cluster.checks.ensure(is_there, "saved", f"{name} counts on step {order.step}")
         if running is not None:
             text = f"{name} resumes from {point.step} to compare step {running.step}"

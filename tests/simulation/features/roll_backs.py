@@ -13,8 +13,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from resilient.protocol.anomalies import Spike, StepSpans, has_step, has_steps, joined_steps
+from resilient.ext.nan.messages import NanConfig, NanInfo, NanPrecautions, Spike
+from resilient.protocol.messages import extras
 from resilient.protocol.model import ErrorInfo, Outcome, Plan, ResumeKind, ResumePoint
+from resilient.protocol.steps import StepSpans, has_step, has_steps, joined_steps
 from resilient_run.decisions.faults.verdict import CONFIG_ERROR
 from tests.simulation.world.disk import EARLIER_START
 from tests.simulation.world.state_lineage import ROOT
@@ -59,11 +61,14 @@ class SimulatedRollBacks:
     def _can_reach(self, process: Process, point: ResumePoint, spike: Spike) -> bool:
         steps = self._cluster.lineage.steps
         found = self._cluster.disk.contents or [steps[c.content] for c in process.agent.memory]
-        return any(point.precautions.unreachable_step < step <= spike.target for step in found)
+        return any(
+            NanPrecautions.of(point.precautions).unreachable_step < step <= spike.target
+            for step in found
+        )
 
     def _report(self, process: Process, spike: Spike) -> None:
         self.checks.on_request(spike)
-        process.leave_with(ErrorInfo("", "", anomaly=spike))
+        process.leave_with(ErrorInfo("", "", extras=extras(NanInfo(anomaly=spike))))
 
     def some_ask(self, model: GenerationModel) -> bool:
         """Let the script make its calls of this step. Return whether a rank has left."""
@@ -89,7 +94,9 @@ class SimulatedRollBacks:
         is_on_disk = point.kind is ResumeKind.DISK
         maker = cluster.lineage.generations[given.content] if is_on_disk else given.generation
         loaded = self.skipped[maker]
-        skipped = joined_steps(point.precautions.skipped_from(point.step), loaded)
+        skipped = joined_steps(
+            NanPrecautions.of(point.precautions).skipped_from(point.step), loaded
+        )
         self.skipped[model.generation] = skipped
         if not (self.must_go_back or self.checks.requests):
             return
@@ -105,7 +112,7 @@ class SimulatedRollBacks:
                 self._repeat_unfinished(process, point, skipped, loaded if is_on_disk else ())
 
     def _leave_newer(self, point: ResumePoint) -> None:
-        disk, spike = self._cluster.disk, point.precautions.spike
+        disk, spike = self._cluster.disk, NanPrecautions.of(point.precautions).spike
         if spike and self.must_go_back:
             self.files[None].append(replace(spike, is_new=False))
         if spike or disk.chosen_step:
@@ -123,7 +130,7 @@ class SimulatedRollBacks:
                 self.checks.is_refused = True
                 process.leave_with(ErrorInfo(CONFIG_ERROR, "train.py:5 in main", "--roll-back"))
                 return
-        elif missed := point.precautions.missed_by(point.step, skipped):
+        elif missed := NanPrecautions.of(point.precautions).missed_by(point.step, skipped):
             if self._can_reach(process, point, missed):
                 found.append(missed)
             else:
@@ -180,9 +187,14 @@ class RollBackChecks:
         if not self.requests:
             return base
         point, checks, name = plan.resume_point, self._cluster.checks, f"plan {plan.generation}"
-        spike, asked = point.precautions.spike, joined_steps(*(r.steps for r in self.requests))
-        text = f"{name} skips {point.precautions.all_skipped}, but the user has named {asked}"
-        checks.ensure(has_steps(asked, point.precautions.all_skipped), "skips", text)
+        spike, asked = (
+            NanPrecautions.of(point.precautions).spike,
+            joined_steps(*(r.steps for r in self.requests)),
+        )
+        text = f"{name} skips {NanPrecautions.of(point.precautions).all_skipped}, but the user has named {asked}"
+        checks.ensure(
+            has_steps(asked, NanPrecautions.of(point.precautions).all_skipped), "skips", text
+        )
         self.last_step = spike.target if spike else inf
         if spike:
             is_asked = any(request.target == spike.target for request in self.requests)
@@ -192,15 +204,17 @@ class RollBackChecks:
             is_right = is_asked and (point.step <= spike.target or is_made)
             checks.ensure(is_right, "a roll-back is made", text)
             self._left = self._left or len(self._cluster.lineage.steps) - 1
-        if point.precautions.unreachable_step > self._unreachable_step:
-            self._unreachable_step = point.precautions.unreachable_step
+        if (
+            unreachable_step := NanPrecautions.of(point.precautions).unreachable_step
+        ) > self._unreachable_step:
+            self._unreachable_step = unreachable_step
             self.on_given_up(self._unreachable_step)
             if self._left and point.kind is ResumeKind.MEMORY:
                 return self._left
         return base
 
     def on_first_step(self, plan: Plan) -> None:
-        cluster, spike = self._cluster, plan.resume_point.precautions.spike
+        cluster, spike = self._cluster, NanPrecautions.of(plan.resume_point.precautions).spike
         self._left = None
         if spike:
             self._owed.append(spike)
@@ -209,7 +223,7 @@ class RollBackChecks:
             self.last_step = inf
         if cluster.settings.is_calm:
             text = f"the job makes {self._num_made} roll-backs"
-            is_allowed = self._num_made <= cluster.settings.config.max_skips
+            is_allowed = self._num_made <= NanConfig.of(cluster.settings.config).max_skips
             cluster.checks.ensure(is_allowed, "skips", text)
         name = f"generation {plan.generation}"
         self._check_state(name, cluster.checks.bases[plan.generation], plan.generation, self._owed)
@@ -232,7 +246,7 @@ class RollBackChecks:
 
     def explains(self, outcome: Outcome | None) -> bool:
         """Return whether a roll-back or an option is a true reason for this end of the job."""
-        disk, max_skips = self._cluster.disk, self._cluster.settings.config.max_skips
+        disk, max_skips = self._cluster.disk, NanConfig.of(self._cluster.settings.config).max_skips
         if outcome is Outcome.TRAIN_FUNCTION_FAILED:
             return self._num_made >= max_skips and self.last_step < inf
         is_impossible = self.is_refused or disk.chosen_step in disk.damaged

@@ -8,15 +8,24 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.ext.nan.messages import NanInfo, Poison
+from resilient.ext.updates.messages import (
+    AnnounceUpdate,
+    CodeObtained,
+    RunsCode,
+    Update,
+    UpdatePoint,
+    UpdateRequested,
+    UpdateStage,
+)
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import Poison
-from resilient.protocol.model import ErrorInfo, Plan, Update, UpdateStage
+from resilient.protocol.messages import extras
+from resilient.protocol.model import ErrorInfo, Plan
 from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.faults.verdict import CONFIG_ERROR
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials
 from resilient_run.ext.updates.messages import CodeHistory
-from resilient_run.ext.updates.node_policy import KnownCode
+from resilient_run.ext.updates.node_policy import FollowUpdate, KnownCode
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent
@@ -55,7 +64,7 @@ class Updates:
             return
         token = self._num_commands = self._num_commands + 1
         options = at_next_fault, NUM_STEPS, TIMEOUT_S, known.revision if known else 0
-        request = ev.UpdateRequested(Update(token, f"{kind}-{token}", agent.name, *options))
+        request = UpdateRequested(Update(token, f"{kind}-{token}", agent.name, *options))
 
         def repeat() -> None:
             if agent.runs and KnownCode.of(agent.state).newest is known:
@@ -64,13 +73,13 @@ class Updates:
 
         repeat()
 
-    def follow(self, agent: SimulatedAgent, effect: nm.FollowUpdate) -> None:
+    def follow(self, agent: SimulatedAgent, effect: FollowUpdate) -> None:
         update = effect.update
 
         def obtained() -> None:
             problem = "no file" * (_kind_of(update.code) == "missing")
             self._obtained.add((agent, problem or update.code))
-            agent.see(ev.CodeObtained(agent.name, update.token, problem))
+            agent.see(CodeObtained(agent.name, update.token, problem))
 
         if effect.obtains:
             agent.host.later(self._cluster.rng.choice([0.01, 0.5, 4.0]), obtained)
@@ -81,7 +90,7 @@ class Updates:
         """Return whether the state of this process must not leave it."""
         if process.model is None or process.stage != "training":
             return False
-        return process.step < process.model.plan.resume_point.probation_end
+        return process.step < process.model.plan.resume_point.first_public_step
 
     def keep(self, model: GenerationModel) -> bool:
         """Let the ranks of a keeping generation copy their state. Return whether they are done."""
@@ -99,8 +108,8 @@ class Updates:
 
     def breaks(self, model: GenerationModel) -> bool:
         """Let bad code show its mistake in this step. Return whether it has."""
-        kind, _, number = model.plan.code.partition("-")
-        probation = model.plan.resume_point.probation
+        kind, _, number = RunsCode.of(model.plan).code.partition("-")
+        probation = UpdatePoint.of(model.plan.resume_point).probation
         if probation is None or kind == "good":
             return False
         process = model.ranks[int(number) % len(model.ranks)]
@@ -111,7 +120,11 @@ class Updates:
         elif kind in _STATUSES:
             process.exit_later(_STATUSES[kind], 0.0)
         elif kind == "nan":
-            process.leave_with(ErrorInfo("", "", anomaly=Poison(probation.end_step, "weight")))
+            process.leave_with(
+                ErrorInfo(
+                    "", "", extras=extras(NanInfo(anomaly=Poison(probation.end_step, "weight")))
+                )
+            )
         elif kind == "hangs":
             process.stuck = True
         else:
@@ -121,24 +134,24 @@ class Updates:
 
     def note_progress(self, model: GenerationModel) -> None:
         """Note whether a probation is passed, after a rank has committed a step or finished."""
-        ranks, probation = model.ranks.values(), model.plan.resume_point.probation
+        ranks, probation = model.ranks.values(), UpdatePoint.of(model.plan.resume_point).probation
         if probation is not None:
             is_over = model.num_finished == model.plan.world_size
             if is_over or any(process.step >= probation.end_step for process in ranks):
-                self._passed.add(model.plan.code)
+                self._passed.add(RunsCode.of(model.plan).code)
 
     # ------------------------------------------------------------ the promises
 
     def counts(self, copy: SimulatedCopy) -> bool:
         """Return whether the job must keep this copy, as far as its code is concerned."""
         plan = self._cluster.checks.plans.get(copy.generation)
-        return plan is None or plan.code in self._accepted
+        return plan is None or RunsCode.of(plan).code in self._accepted
 
     def on_change(self, change: ch.Change) -> None:
         """Check each announcement. Call this before the other checks."""
         if isinstance(change, ch.Ordered):
             for effect in change.effects:
-                if isinstance(effect, ev.AnnounceUpdate):
+                if isinstance(effect, AnnounceUpdate):
                     self._on_announced(effect.update)
         elif isinstance(change, ch.Published) and change.archive is not None:
             if (update := CodeHistory.of(change.archive).newest) is not None:
@@ -172,13 +185,21 @@ class Updates:
         if not self._newest:
             return
         self._check_origin(base, name)
-        is_other = self._code_of(base) != plan.code and point.step > 0
-        self._ensure(point.follows_update or not is_other, "code of a plan", f"{name} is no start")
-        if point.probation is None:
-            self._ensure(plan.code == self._accepted[-1], "code of a plan", f"{name}: {plan.code}")
+        is_other = self._code_of(base) != RunsCode.of(plan).code and point.step > 0
+        self._ensure(
+            UpdatePoint.of(point).follows_update or not is_other,
+            "code of a plan",
+            f"{name} is no start",
+        )
+        if UpdatePoint.of(point).probation is None:
+            self._ensure(
+                RunsCode.of(plan).code == self._accepted[-1],
+                "code of a plan",
+                f"{name}: {RunsCode.of(plan).code}",
+            )
         else:
             agents = {cluster.processes[member.worker].agent for member in plan.members}
-            have_code = all((agent, plan.code) in self._obtained for agent in agents)
+            have_code = all((agent, RunsCode.of(plan).code) in self._obtained for agent in agents)
             self._ensure(have_code, "code of a plan", f"a node of {name} lacks it")
             kept = cluster.checks.continued((c for agent in agents for c in agent.memory), None)
             self._ensure(base in kept, "state of the update", f"{name} could not return")
@@ -204,7 +225,7 @@ class Updates:
     def _code_of(self, content: int) -> str:
         """Return the code that has made the last step of a state."""
         plan = self._cluster.checks.plans.get(self._cluster.lineage.generations[content])
-        return "" if plan is None else plan.code
+        return "" if plan is None else RunsCode.of(plan).code
 
     def _ensure(self, holds: bool, promise: str, text: str) -> None:
         self._cluster.checks.ensure(holds, promise, text)

@@ -11,13 +11,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import NamedTuple
 
+from resilient.ext.machines.messages import JoinedMachine, Machine, RankWork, WorkMeasured
+from resilient.ext.storage.messages import Persist, Persisted
+from resilient.ext.updates.messages import RunsCode
 from resilient.protocol import events as ev
 from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.messages import extras
 from resilient.protocol.model import (
     Config,
     Copies,
     ErrorInfo,
-    Machine,
     Member,
     Outcome,
     Phase,
@@ -88,7 +91,7 @@ class LargeJob:
         self._meter, self._random = meter, random.Random(0)
         self._numbers: Counter[str] = Counter()
         self._starting: list[Worker] = []
-        self._writing: list[ev.Persist] = []
+        self._writing: list[Persist] = []
         self._wake_s: float | None = None
 
     @property
@@ -116,13 +119,13 @@ class LargeJob:
         """Let each node send the times of its steps, and wait for their comparison."""
         plan = self.plan
 
-        def work(rank: int) -> ev.RankWork:
+        def work(rank: int) -> RankWork:
             work_s = (6 if rank == slow_rank else 4) + rank % 7 / 1000
-            return ev.RankWork(rank, work_s, work_s + 0.1, 0.01, work_s, 7 - work_s, 4, 7)
+            return RankWork(rank, work_s, work_s + 0.1, 0.01, work_s, 7 - work_s, 4, 7)
 
         self._report(
             {
-                node: [ev.WorkMeasured(node, plan.generation, (*map(work, plan.ranks_on(node)),))]
+                node: [WorkMeasured(node, plan.generation, (*map(work, plan.ranks_on(node)),))]
                 for node in plan.nodes
             }
         )
@@ -207,9 +210,8 @@ class LargeJob:
             1,
             workers,
             self.state.term,
-            machine=Machine(node),
             rack=rack,
-            code=CODE,
+            extras=extras(JoinedMachine(machine=Machine(node)), RunsCode(code=CODE)),
         )
 
     def _label(self, rank: int, step: int, source: str) -> StateCopy:
@@ -220,13 +222,16 @@ class LargeJob:
     def _start_workers(self) -> None:
         starting, self._starting = self._starting, []
         parallel = self.layout.parallel
-        self._report_each(ev.WorkerReady(one, parallel=parallel, code=CODE) for one in starting)
+        self._report_each(
+            ev.WorkerReady(one, parallel=parallel, extras=extras(RunsCode(code=CODE)))
+            for one in starting
+        )
 
     def _end(self, outcome: Outcome) -> None:
         """Write the last step, and end all processes. The publisher of the step answers last."""
         publisher, *others = self._writing
-        self._report_each(ev.Persisted(one.worker, None, attempt=one.attempt) for one in others)
-        self._report_each([ev.Persisted(publisher.worker, self.step, attempt=publisher.attempt)])
+        self._report_each(Persisted(one.worker, None, attempt=one.attempt) for one in others)
+        self._report_each([Persisted(publisher.worker, self.step, attempt=publisher.attempt)])
         self._report_each(ev.WorkerExited(worker, 0, self.step) for worker in self.job.workers)
         closed = self.records[-1]
         assert isinstance(closed, ch.Closed) and closed.outcome is outcome, closed
@@ -275,16 +280,14 @@ class LargeJob:
                 reports[node].append(report(member, live) if report else left)
         self._report(reports)
         if (scanner := self.job[Scan].worker) is not None:
-            self._report_each([ev.Persisted(scanner, None)])
+            self._report_each([Persisted(scanner, None)])
 
     # ------------------------------------------------------------ the rendezvous
 
     def _arrive(self, nodes: Iterable[str]) -> None:
         self._feed(leader.ChangeBatch(tuple(ch.NodeArrived(n, 1, self.num_slots) for n in nodes)))
 
-    def _report_each(
-        self, events: Iterable[ev.WorkerReady | ev.Persisted | ev.WorkerExited]
-    ) -> None:
+    def _report_each(self, events: Iterable[ev.WorkerReady | Persisted | ev.WorkerExited]) -> None:
         reports: dict[str, list[ev.Event]] = {}
         for event in events:
             reports.setdefault(event.worker.node, []).append(event)
@@ -329,4 +332,4 @@ class LargeJob:
         self.records.append(record)
         orders = record.effects if isinstance(record, ch.Ordered) else ()
         self._starting += [order.worker for order in orders if isinstance(order, ev.StartWorker)]
-        self._writing += [order for order in orders if isinstance(order, ev.Persist)]
+        self._writing += [order for order in orders if isinstance(order, Persist)]

@@ -12,6 +12,9 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from resilient.errors import RendezvousError
+from resilient.ext.machines.messages import RankWork, RunNodeTest, WorkMeasured
+from resilient.ext.storage.messages import Persist, ScanCheckpoints
+from resilient.ext.updates.messages import RunsCode
 from resilient.protocol import events as ev
 from resilient.protocol.model import Outcome, Worker
 from resilient.protocol.resume_point import in_runs
@@ -22,8 +25,11 @@ from resilient_run.decisions.cluster.contacts import Contacts
 from resilient_run.decisions.cluster.job_store import Lease, LeaseLost, NameTaken
 from resilient_run.decisions.cluster.node_state import NodeConfig
 from resilient_run.decisions.cluster.parts import NodePlan, Parts
+from resilient_run.ext.machines.node_policy import Unfit
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.ext.machines.slowness import SlownessAnalysis
+from resilient_run.ext.storage.node_policy import ProbeWriters, WritersProbed
+from resilient_run.ext.updates.node_policy import FollowUpdate
 from tests.simulation.world.link import SimulatedWatch, call
 from tests.simulation.world.peers import SimulatedPeers
 from tests.simulation.world.processes import Process, SimulatedCopy
@@ -100,7 +106,7 @@ class SimulatedAgent:
         if not self.runs:
             return
         if self.host.num_ailments:
-            self.feed(nm.Unfit("it is too hot"))
+            self.feed(Unfit("it is too hot"))
             self.host.later(UNFIT_S, self.boot)
         else:
             self.watch = SimulatedWatch(self, self._on_changes, self._on_compacted)
@@ -179,8 +185,8 @@ class SimulatedAgent:
             work_s = self.cluster.settings.step_s / (1.0 if process.lags else LAG)
             wait_s = self.cluster.settings.step_s - work_s
             times = work_s, work_s, 0.0, work_s, wait_s, 1.0, work_s + wait_s
-            ranks.append(ev.RankWork(member.rank, *times))
-        self.see(ev.WorkMeasured(self.name, plan.generation, tuple(ranks)))
+            ranks.append(RankWork(member.rank, *times))
+        self.see(WorkMeasured(self.name, plan.generation, tuple(ranks)))
 
     def _apply(self, event: nm.NodeEvent, decision: node.NodeDecision) -> None:
         self.state = decision.state
@@ -215,15 +221,15 @@ class SimulatedAgent:
                 self._abort(generation, sorted(self.processes))
             case nm.CarryOut(inner):
                 self._order(inner)
-            case nm.ProbeWriters(workers):
+            case ProbeWriters(workers):
                 stopped = tuple(worker for worker in workers if self.processes[worker].stopped)
-                self._feed_next(nm.WritersProbed(stopped))
+                self._feed_next(WritersProbed(stopped))
             case nm.LimitCheckpoints():
                 pass  # simulated checkpoints are not uploaded
             case nm.NotifyScript(workers):
                 for worker in workers:
                     self._with(worker, lambda process: process.notify())
-            case nm.FollowUpdate():
+            case FollowUpdate():
                 self.cluster.updates.follow(self, effect)
             case nm.Say(text):
                 self.note(f"says: {text}")
@@ -313,7 +319,7 @@ class SimulatedAgent:
             case ev.StartWorker(worker, slot):
                 self.cluster.checks.on_start(self, effect)
                 process = self.processes[worker] = Process(self, worker, slot)
-                self.cluster.processes[worker], process.code = process, effect.code
+                self.cluster.processes[worker], process.code = process, RunsCode.of(effect).code
                 self.cluster.starts(process)
             case ev.KillWorker(worker, _, after_s):
                 if after_s:
@@ -327,14 +333,14 @@ class SimulatedAgent:
             case ev.PauseGeneration(generation, workers):
                 for worker in self.processes.keys() & workers:
                     self.processes[worker].paused = generation
-            case ev.Persist(worker):
+            case Persist(worker):
                 self.cluster.checks.on_persist(self)
                 self._with(worker, lambda process: process.persist(effect))
-            case ev.ScanCheckpoints(worker):
+            case ScanCheckpoints(worker):
                 self._with(worker, lambda process: process.scan_checkpoints(effect))
             case ev.AnswerRelease():
                 self.cluster.drains.answer(effect)
-            case ev.RunNodeTest():
+            case RunNodeTest():
                 self.cluster.machines.test(self, effect)
             case ev.Close(workers):
                 self._let_go(workers, 0)

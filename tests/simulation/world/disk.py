@@ -10,8 +10,8 @@ from math import inf
 from random import Random
 from typing import TYPE_CHECKING
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import BadCheckpoint, Plan
+from resilient.ext.storage.messages import BadCheckpoint, Persist
+from resilient.protocol.model import Plan
 from tests.simulation.world.state_lineage import ROOT
 
 if TYPE_CHECKING:
@@ -140,7 +140,7 @@ class SimulatedDisk:
         return 0.1 * (len(copies) / copies[0].num_shards if self._cluster.settings.is_calm else 1)
 
     def write_shards(
-        self, order: ev.Persist, copies: list[SimulatedCopy], publish: Callable[[int], None]
+        self, order: Persist, copies: list[SimulatedCopy], publish: Callable[[int], None]
     ) -> None:
         """Write some shards of the last step.
 

@@ -11,7 +11,11 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from resilient.ext.nan.messages import NanInfo, NanPrecautions
+from resilient.ext.storage.messages import StorageInfo, StoragePoint
+from resilient.ext.updates.messages import UpdatePoint
 from resilient.protocol import events as ev
+from resilient.protocol.messages import extras
 from resilient.protocol.model import ErrorInfo, Plan, ResumeKind
 from tests.simulation.world.processes import COLLECTIVE_ERROR, Process, SimulatedCopy
 from tests.simulation.world.state_lineage import ROOT
@@ -197,7 +201,9 @@ class GenerationModel:
             self._given[rank] = SimulatedCopy(content, -1)
         else:
             self.cluster.checks.disk_checks.on_unusable(bad.step, is_damaged=bad.is_damaged)
-            error = ErrorInfo("builtins.OSError", "train.py:5 in main", checkpoint=bad)
+            error = ErrorInfo(
+                "builtins.OSError", "train.py:5 in main", extras=extras(StorageInfo(checkpoint=bad))
+            )
             process.fail(error, in_collective=False)
         return bad is None
 
@@ -276,7 +282,7 @@ class GenerationModel:
         self._stepping = True
         cluster = self.cluster
         step_s = cluster.settings.step_s * cluster.rng.uniform(0.9, 1.1) * cluster.slowness
-        work = self._keep if self.plan.resume_point.only_keeps else self._collective
+        work = self._keep if UpdatePoint.of(self.plan.resume_point).only_keeps else self._collective
         cluster.timeline.after(step_s, work)
 
     def _keep(self) -> None:
@@ -312,7 +318,7 @@ class GenerationModel:
         self._stall += 1
         self.num_steps += 1
         if self.num_steps == 1:
-            self.cluster.disk.move_aside(self.plan.resume_point.damaged_steps)
+            self.cluster.disk.move_aside(StoragePoint.of(self.plan.resume_point).damaged_steps)
         if self.is_returning:
             self.last_step = self.plan.resume_point.step + self.num_steps
         self.cluster.checks.on_step(self)
@@ -385,7 +391,10 @@ class GenerationModel:
         the ranks must first wait for the copy before."""
         first, cluster = self.ranks[0], self.cluster
         assert first.live is not None
-        if first.step != self.plan.resume_point.precautions.wrong_step or not first.step:
+        if (
+            first.step != NanPrecautions.of(self.plan.resume_point.precautions).wrong_step
+            or not first.step
+        ):
             return False
         if cluster.updates.withholds(first):
             return False
@@ -407,13 +416,15 @@ class GenerationModel:
         ranks = [process for _, process in sorted(self.ranks.items())]
         if refusing := [process for process in ranks if process.refused]:
             for process in refusing:
-                process.leave_with(ErrorInfo("", "", anomaly=process.refused))
+                process.leave_with(
+                    ErrorInfo("", "", extras=extras(NanInfo(anomaly=process.refused)))
+                )
             return True
         assert ranks[0].live is not None
         finding = self.cluster.numbers.compute(self.plan, ranks[0].live.content)
         if finding is not None:
             for process in ranks:
-                if finding.anomaly is not None:  # it shows only after the optimizer
+                if NanInfo.of(finding).anomaly is not None:  # it shows only after the optimizer
                     process.begin_step()
                 self._soon(process, 0.05, lambda its: its.leave_with(finding))
         return finding is not None

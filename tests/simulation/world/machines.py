@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import SIGKILL_STATUS, ErrorInfo, LinkResult, NodeResult, Plan
+from resilient.ext.machines.messages import LinkResult, NodeResult, NodeTested, RunNodeTest
+from resilient.protocol.model import SIGKILL_STATUS, ErrorInfo, Plan
 
 if TYPE_CHECKING:
     from tests.simulation.faults.endless import EndlessFault
@@ -96,7 +96,7 @@ class Machines:
         """Return whether all ranks wait for each other in the next step of this one."""
         return self.bugs.get("deadlock", (-1, 0))[0] == process.step
 
-    def test(self, agent: SimulatedAgent, order: ev.RunNodeTest) -> None:
+    def test(self, agent: SimulatedAgent, order: RunNodeTest) -> None:
         """Run the part of a node in a node test. A pair fails if a partner is away at this time."""
         cluster, links = self._cluster, []
         for name in filter(None, order.partners(agent.name)):
@@ -105,5 +105,5 @@ class Machines:
             passes = is_there and cluster.network.can_train(agent.name, name)
             links.append(LinkResult(name, "" if passes else "no answer", 0.1))
         took_s = order.timeout_s if any(its.problem for its in links) else 3.0
-        answer = ev.NodeTested(agent.name, order.number, NodeResult(tuple(links)))
+        answer = NodeTested(agent.name, order.number, NodeResult(tuple(links)))
         agent.host.later(cluster.rng.uniform(0.1, took_s), lambda: agent.see(answer))

@@ -11,9 +11,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from resilient.protocol.anomalies import FirstResult, NextRun, Poison, WrongStep, has_step
+from resilient.ext.nan.messages import NanInfo, NanPrecautions, Poison, WrongStep
+from resilient.ext.verify.messages import FirstResult, NextRun, VerifyInfo, VerifyPrecautions
+from resilient.protocol.messages import extras
 from resilient.protocol.model import ErrorInfo, Plan, Slot
 from resilient.protocol.ranks import from_ranks, spans
+from resilient.protocol.steps import has_step
 
 if TYPE_CHECKING:
     from tests.simulation.world.cluster import Cluster
@@ -44,16 +47,19 @@ class Numbers:
         lineage, precautions = self._cluster.lineage, plan.resume_point.precautions
         step = lineage.steps[before]
         if (result := self._first_result(plan, step)) is not None:
-            return ErrorInfo("", "", first_result=result)
-        is_skipped, ranks = has_step(precautions.skipped, step), self._ranks_with_nan(plan, step)
+            return ErrorInfo("", "", extras=extras(VerifyInfo(first_result=result)))
+        is_skipped, ranks = (
+            has_step(NanPrecautions.of(precautions).skipped, step),
+            self._ranks_with_nan(plan, step),
+        )
         self.once.clear()
         if before in lineage.poisoned:
             ranks = list(range(plan.world_size))
         elif is_skipped or not ranks:
             return None
-        if step < precautions.watch_until:
+        if step < NanPrecautions.of(precautions).watch_until:
             wrong = WrongStep(step, spans(from_ranks(ranks)), "a gradient", was_skipped=is_skipped)
-            return ErrorInfo("", "", anomaly=wrong)
+            return ErrorInfo("", "", extras=extras(NanInfo(anomaly=wrong)))
         if before not in lineage.poisoned:
             self._cluster.note("world", f"step {step} poisons the state")
             lineage.poisoned[lineage.commit(before, plan.generation)] = plan.generation
@@ -72,7 +78,7 @@ class Numbers:
     def _first_result(self, plan: Plan, step: int) -> FirstResult | None:
         """Return the result of this step if the ranks must compute it once more."""
         every = self._cluster.settings.verify_steps
-        first = plan.resume_point.precautions.first_result
+        first = VerifyPrecautions.of(plan.resume_point.precautions).first_result
         if not every or (step + 1) % every or (first is not None and step < first.step):
             return None
         result = FirstResult(step, plan.mesh or (1, plan.world_size, 1), 0)

@@ -6,8 +6,11 @@ from collections.abc import Mapping
 from math import inf
 from typing import TYPE_CHECKING
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import ErrorInfo, NodeStanding, Outcome, Phase, Worker
+from resilient.ext.machines.messages import JudgeNode, NodeStanding
+from resilient.ext.outages.messages import OutageInfo
+from resilient.ext.services.messages import ServiceInfo
+from resilient.protocol.messages import extras
+from resilient.protocol.model import ErrorInfo, Outcome, Phase, Worker
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.ext.machines.messages import NodeEvidence
 from tests.simulation.faults.kinds import FOR_EVER_S, InjectedFault
@@ -17,8 +20,12 @@ if TYPE_CHECKING:
     from tests.simulation.world.cluster import Cluster
     from tests.simulation.world.processes import Process
 
-STORAGE_ERROR = ErrorInfo("builtins.OSError", "data.py:9 in read", outage="OSError: stale")
-SERVICE_ERROR = ErrorInfo("builtins.RuntimeError", "train.py:9 in main", service="engine")
+STORAGE_ERROR = ErrorInfo(
+    "builtins.OSError", "data.py:9 in read", extras=extras(OutageInfo(outage="OSError: stale"))
+)
+SERVICE_ERROR = ErrorInfo(
+    "builtins.RuntimeError", "train.py:9 in main", extras=extras(ServiceInfo(service="engine"))
+)
 REPLACED_WITHIN_S = 90.0
 MAX_ATTEMPTS = 30
 """Growing back-offs allow no more attempts than this in the time that a simulated job waits."""
@@ -123,7 +130,7 @@ class SimulatedOutage:
             return
         state, ensure = decision.state, self._cluster.checks.ensure
         self._excluded |= {slot.node for slot in state.excluded}
-        verdicts = (effect for effect in decision.effects if isinstance(effect, ev.JudgeNode))
+        verdicts = (effect for effect in decision.effects if isinstance(effect, JudgeNode))
         self._excluded |= {one.node for one in verdicts if one.standing is NodeStanding.EXCLUDED}
         healthy = self._excluded - ({self._node} if self._fault.kind == "stale" else set())
         ensure(not healthy, "an outage blames nobody", f"{sorted(healthy)} is excluded")

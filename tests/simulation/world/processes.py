@@ -13,8 +13,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from resilient.ext.nan.messages import NanInfo, NanPrecautions, Poison
+from resilient.ext.outages.messages import OutageInfo
+from resilient.ext.storage.messages import Persist, Persisted, ScanCheckpoints
+from resilient.ext.updates.messages import RunsCode, UpdatePoint
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import Poison
+from resilient.protocol.messages import extras
 from resilient.protocol.model import (
     NEEDS_RANK,
     ErrorInfo,
@@ -238,8 +242,8 @@ class Process:
             if plan.generation <= self._missed:  # it reads the order and the abort together
                 copies = self.state_copies()
                 self.say(ev.WorkerInterrupted(self.worker, plan.generation, self.step, copies))
-            elif self.code != plan.code or self._lacks_script:
-                self.code = plan.code
+            elif self.code != RunsCode.of(plan).code or self._lacks_script:
+                self.code = RunsCode.of(plan).code
                 self._restart(plan)
             elif (self._in_new_process and self._has_trained) or self._lacks_rank(plan):
                 self._restart(plan)
@@ -287,7 +291,9 @@ class Process:
         self.stage, self.generation, self.leaving = "entered", plan.generation, False
         self.progress()
         self.model = self.cluster.model(plan)
-        if plan.resume_point.precautions.spike:  # the rank waits for the writer of its node
+        if NanPrecautions.of(
+            plan.resume_point.precautions
+        ).spike:  # the rank waits for the writer of its node
             for process in self.agent.processes.values():
                 while process.writes and process.acts:
                     process.writes.pop(0)()
@@ -311,7 +317,7 @@ class Process:
         self.live, self.dirty = copy, False
         self.stage, self._has_trained = "training", True
         self.progress()
-        if self.model is not None and not self.model.plan.resume_point.only_keeps:
+        if self.model is not None and not UpdatePoint.of(self.model.plan.resume_point).only_keeps:
             self.say(ev.WorkerRestored(self.worker, self.generation))
         if self.cluster.settings.reaction and not self.agent.state.stop.script_signums:
             self.agent.feed(nm.ScriptHandles((15,)))
@@ -354,7 +360,7 @@ class Process:
                 self._begin_memory_checkpoint(self.model)
         point = self.model.plan.resume_point
         is_first = self._stepped != self.generation
-        if is_first or self.step in (point.report_step, point.probation_end):
+        if is_first or self.step in (point.report_step, point.first_public_step):
             self.say(ev.WorkerStepped(self.worker, self.generation, self.step))
         if is_first:
             self._stepped = self.generation
@@ -385,7 +391,10 @@ class Process:
         assert self.model is not None
         lengths = (self.cluster.length, self.model.last_step)
         if self.stage == "training" and any(its and self.step >= its for its in lengths):
-            if self.model.plan.resume_point.only_keeps or self._leaves_with_poison():
+            if (
+                UpdatePoint.of(self.model.plan.resume_point).only_keeps
+                or self._leaves_with_poison()
+            ):
                 return
             self.stage = "finished"
             if self.is_open:  # the last step has no sections
@@ -464,15 +473,15 @@ class Process:
         held = self.copies() if self.stage == "training" else []
         poison = self.cluster.numbers.poison_in(held[0].content) if held else None
         if poison is not None:
-            self.leave_with(ErrorInfo("", "", anomaly=poison))
+            self.leave_with(ErrorInfo("", "", extras=extras(NanInfo(anomaly=poison))))
         return poison is not None
 
     def leave_with(self, error: ErrorInfo, *, in_collective: bool = False) -> None:
         """Leave the generation with this error or finding, even after an abort."""
         assert self.model is not None
         self._has_trained |= error.is_outage  # a real worker counts this call, even in its set-up
-        if error.anomaly is not None:
-            self.cluster.checks.anomaly_checks.on_found(self.model.plan, error.anomaly)
+        if (anomaly := NanInfo.of(error).anomaly) is not None:
+            self.cluster.checks.anomaly_checks.on_found(self.model.plan, anomaly)
         self._come_out()
         event = ev.WorkerFailed(
             self.worker,
@@ -551,21 +560,28 @@ class Process:
 
     # ------------------------------------------------------------ the disk
 
-    def scan_checkpoints(self, order: ev.ScanCheckpoints) -> None:
+    def scan_checkpoints(self, order: ScanCheckpoints) -> None:
         def done() -> None:
             if (error := self.cluster.outage.error_of(self, place=IN_SET_UP)) is not None:
-                self.say(ev.Persisted(self.worker, None, error.outage, outage=error.outage))
+                self.say(
+                    Persisted(
+                        self.worker,
+                        None,
+                        OutageInfo.of(error).outage,
+                        outage=OutageInfo.of(error).outage,
+                    )
+                )
                 return
             if self.cluster.disk.fails_to_list():
-                self.say(ev.Persisted(self.worker, None, "input/output error"))
+                self.say(Persisted(self.worker, None, "input/output error"))
                 return
             self.cluster.checks.disk_checks.on_scan()
             self.persisted = self.cluster.disk.newest(order.damaged_steps, order.last_step)
-            self.say(ev.Persisted(self.worker, self.persisted))
+            self.say(Persisted(self.worker, self.persisted))
 
         self.later(self.cluster.rng.uniform(0.002, 0.05), done)
 
-    def persist(self, order: ev.Persist) -> None:
+    def persist(self, order: Persist) -> None:
         """Write some shards of the last step. The writer of the first one waits for all others."""
         rng, disk = self.cluster.rng, self.cluster.disk
         if self.cluster.num_writers_to_stop:
@@ -575,7 +591,7 @@ class Process:
         shards = self._shards_for(order)
 
         def answer(step: int | None, note: str = "", poison: Poison | None = None) -> None:
-            self.say(ev.Persisted(self.worker, step, note, order.attempt, poison))
+            self.say(Persisted(self.worker, step, note, order.attempt, poison))
 
         def publish(content: int) -> None:
             disk.write(order.step, content)
@@ -599,7 +615,7 @@ class Process:
 
         self.later(rng.choice([0.3, 3.0]), done)
 
-    def _shards_for(self, order: ev.Persist) -> list[SimulatedCopy]:
+    def _shards_for(self, order: Persist) -> list[SimulatedCopy]:
         """Return the copies that the process would write."""
         readable = self.readable()
         for label, copy in list(readable.items()):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from resilient.ext.verify.corruption import MAX_SUSPECTS, find_mismatch, is_caused_by_script
-from resilient.protocol.model import Mismatch
+from resilient.ext.verify.messages import Mismatch
 
 UNDECIDED = Mismatch(5, "w", checksums=(7, 8))
 MANY = MAX_SUSPECTS + 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from resilient.protocol.check_records import (
+from resilient.ext.inject.check_records import (
     Digest,
     Heading,
     Recording,

@@ -8,24 +8,37 @@ import pytest
 from msgspec import structs
 
 from resilient.errors import ConfigError
+from resilient.ext.machines.messages import (
+    HealthCheckFailed,
+    HealthNoted,
+    HealthRestored,
+    LinksDoubted,
+    NodeResult,
+    NodeTested,
+    PaceChanged,
+    RankWork,
+    Remedy,
+    WorkerSlow,
+    WorkMeasured,
+)
+from resilient.ext.services.messages import ServiceAwaited, ServicesUsed, ServiceUse
+from resilient.ext.storage.messages import Persisted
+from resilient.ext.trainings.messages import TrainingAsked
+from resilient.ext.updates.messages import CodeObtained, Update, UpdateRequested
 from resilient.protocol import events as ev
 from resilient.protocol import installed, resume_point
-from resilient.protocol.activity import ServiceUse
 from resilient.protocol.model import (
     Config,
     ErrorInfo,
     Fault,
     FaultKind,
-    NodeResult,
     Outcome,
     Phase,
     RankStack,
-    Remedy,
     ResumeKind,
     ResumePoint,
     Slot,
     StateCopy,
-    Update,
     Worker,
 )
 from resilient.protocol.resume_point import alone
@@ -59,29 +72,29 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.WorkerFailed(W0, 0, 5, ERROR, False, LIVE),
         ev.WorkerFinished(W0, 0, 5, LIVE),
         ev.WorkerExited(W0, -9, 5),
-        ev.TrainingAsked(W0, 2),
+        TrainingAsked(W0, 2),
         ev.WorkersHung(0, (W0, W1), 5, 0.0),
         ev.WorkersStill(0, (W0, W1), 5, 30.0),
-        ev.ServiceAwaited(0),
-        ev.ServicesUsed("n0/1", (("reward", ServiceUse(3, 1, 0.5)),)),
+        ServiceAwaited(0),
+        ServicesUsed("n0/1", (("reward", ServiceUse(3, 1, 0.5)),)),
         ev.StacksRead(0, (RankStack(0, "load", "data.py:7"),)),
-        ev.WorkMeasured("n0", 0, (ev.RankWork(0, 0.1, 0.2, 0.01, 0.1, 0.05, 16.0, 0.16),)),
-        ev.WorkerSlow(W0, 0, remedy=Remedy.NEW_PROCESS),
-        ev.PaceChanged(0, 5, 0.2, 0.1, 3.0),
-        ev.LinksDoubted(0, "slow"),
+        WorkMeasured("n0", 0, (RankWork(0, 0.1, 0.2, 0.01, 0.1, 0.05, 16.0, 0.16),)),
+        WorkerSlow(W0, 0, remedy=Remedy.NEW_PROCESS),
+        PaceChanged(0, 5, 0.2, 0.1, 3.0),
+        LinksDoubted(0, "slow"),
         ev.NodesSilent(("n1",)),
         ev.PaceMeasured(0.1),
         ev.RoomForSpares("n0", has_room=False),
-        ev.HealthCheckFailed(Slot("n0", 0), "bad"),
-        ev.HealthRestored(Slot("n0", 0)),
-        ev.NodeTested("n0", 1, NodeResult()),
+        HealthCheckFailed(Slot("n0", 0), "bad"),
+        HealthRestored(Slot("n0", 0)),
+        NodeTested("n0", 1, NodeResult()),
         ev.Warned("slow kernel", "each commit takes longer"),
-        ev.HealthNoted("n0", "host.shm", "warn", "host.shm: 64.0 MiB of 64.0 MiB free"),
-        ev.Persisted(W0, 5),
+        HealthNoted("n0", "host.shm", "warn", "host.shm: 64.0 MiB of 64.0 MiB free"),
+        Persisted(W0, 5),
         ev.DrainRequested(15),
         ev.ReleaseRequested("n0", "n0", 1),
-        ev.UpdateRequested(Update(7, "new", "n0", False, 20, 60.0)),
-        ev.CodeObtained("n0", 7),
+        UpdateRequested(Update(7, "new", "n0", False, 20, 60.0)),
+        CodeObtained("n0", 7),
         ev.OrdersDelayed(4.0),
         ev.TimePassed(),
         ev.Alike(ev.WorkerInterrupted(W0, 0, 5, LIVE), ((0, 1),)),

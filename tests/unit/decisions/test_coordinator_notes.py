@@ -9,13 +9,14 @@ from itertools import chain, permutations
 import pytest
 from msgspec.structs import replace
 
+from resilient.ext.machines.messages import JoinedMachine, Machine
 from resilient.protocol import events as ev
+from resilient.protocol.messages import extras
 from resilient.protocol.model import (
     Config,
     ErrorInfo,
     FaultKind,
     Harm,
-    Machine,
     Outcome,
     Phase,
     StateCopy,
@@ -87,7 +88,12 @@ def test_the_report_that_ends_stopping_is_decided() -> None:
 
 
 def test_nodes_join_at_once() -> None:
-    joined = [ev.NodeJoined(f"n{i}", 2, 1, machine=Machine(f"m{i}"), rack="r") for i in range(3)]
+    joined = [
+        ev.NodeJoined(
+            f"n{i}", 2, 1, rack="r", extras=extras(JoinedMachine(machine=Machine(f"m{i}")))
+        )
+        for i in range(3)
+    ]
     state = after(coordinator.initial(Config(min_nodes=4, max_nodes=4)), joined[0])
     restarted = replace(joined[1], incarnation=2, rack="")
     assert noted(state, [*joined[1:], restarted]).state.racks == {"n0": "r", "n2": "r"}

@@ -6,7 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
+from resilient.ext.machines.messages import HealthCheckFailed
+from resilient.ext.services.messages import ExcuseRanks, ServiceAwaited
+from resilient.ext.updates.messages import RunsCode
 from resilient.protocol import events as ev
+from resilient.protocol.messages import extras
 from resilient.protocol.model import Config, Outcome, Phase, Plan, Slot, StateCopy, Status, Worker
 from resilient_run.decisions.cluster import leader as ld
 from resilient_run.decisions.cluster import log as ch
@@ -92,9 +96,9 @@ def test_each_excuse_takes_the_place_of_the_last_one() -> None:
     job = training()
     num_before = len(job.orders)
     for generation in (0, 7, 0):
-        job.feed(ch.Reported("n1", job.nodes["n1"].incarnation, 0, ev.ServiceAwaited(generation)))
+        job.feed(ch.Reported("n1", job.nodes["n1"].incarnation, 0, ServiceAwaited(generation)))
     first, second = job.orders[num_before:]
-    assert first.effects == (ev.ExcuseRanks(0),)
+    assert first.effects == (ExcuseRanks(0),)
     assert (first.replaces, second.replaces) == (0, first.number)
 
 
@@ -142,7 +146,7 @@ def test_a_plan_is_written_before_the_orders_that_follow_from_it() -> None:
 
 def test_a_kill_is_written_before_the_plan_that_is_decided_with_it() -> None:
     job = training()
-    job.report("n1", ev.HealthCheckFailed(Slot("n1", 0), "bad"))
+    job.report("n1", HealthCheckFailed(Slot("n1", 0), "bad"))
     job.feed(job.left("w0", 40))
     assert job.feed(job.left("w1@n1", 40)) == [
         "kill w1@n1",
@@ -223,7 +227,7 @@ def test_time_that_passed_too_early_is_not_told_on() -> None:
 
 def test_no_rank_is_late_whose_report_comes_before_the_echo() -> None:
     job = training()
-    job.report("n0", ev.HealthCheckFailed(Slot("n0", 0), "too hot"))
+    job.report("n0", HealthCheckFailed(Slot("n0", 0), "too hot"))
     job.feed(job.left("w1@n1", 40))  # the time limit of the other rank has begun now
     report = job.left("w0", 40)
     job.answers = False
@@ -432,8 +436,11 @@ def test_the_job_takes_the_code_of_most_nodes_and_a_new_leader_knows_it() -> Non
     for node in digests:
         job.joined(node)
     for member in job.core.plan.members:
-        job.report(member.slot.node, ev.WorkerReady(member.worker, code=digests[member.slot.node]))
-    assert job.published.plan.code == "b"
+        job.report(
+            member.slot.node,
+            ev.WorkerReady(member.worker, extras=extras(RunsCode(code=digests[member.slot.node]))),
+        )
+    assert RunsCode.of(job.published.plan).code == "b"
     job.elect("n1")
     for node in digests:
         job.joined(node, managed=True)

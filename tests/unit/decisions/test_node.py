@@ -8,9 +8,16 @@ import pytest
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
+from resilient.ext.machines.messages import HealthCheckFailed, HealthRestored
+from resilient.ext.storage.messages import (
+    BadCheckpoint,
+    Persist,
+    Persisted,
+    ScanCheckpoints,
+    StorageInfo,
+)
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
-    BadCheckpoint,
     ErrorInfo,
     Member,
     Outcome,
@@ -34,10 +41,13 @@ from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_state import NodeConfig
 from resilient_run.decisions.cluster.parts import NodePlans, OrderPart, divide
 from resilient_run.decisions.state import Durable
+from resilient_run.ext.machines.node_policy import Unfit
 from resilient_run.ext.storage.node_policy import (
     NUM_FROZEN_PROBES,
     PROBE_S,
+    ProbeWriters,
     WatchedWriters,
+    WritersProbed,
 )
 
 CONFIG = NodeConfig("n0", 2, repeat_s=1.0, fence_margin_s=2.0)
@@ -227,7 +237,7 @@ def test_an_order_is_carried_out_once_and_only_by_those_it_concerns() -> None:
 
 def test_without_a_lease_nothing_is_persisted() -> None:
     agent = Agent(ends_s=10.0)
-    persist = ev.Persist(W0, 5, (StateCopy(5),))
+    persist = Persist(W0, 5, (StateCopy(5),))
     assert agent.tell(ordered(persist, number=1)) == [nm.CarryOut(persist)]
     agent.now_s = 9.0
     assert agent.tell(ordered(persist, number=2)) == []
@@ -249,12 +259,12 @@ def test_an_abort_that_comes_before_the_entry_is_answered_at_once() -> None:
 
 def test_each_leader_is_told_which_slots_are_not_fit() -> None:
     agent = Agent()
-    bad, worse = (ev.HealthCheckFailed(Slot("n0", number), "bad") for number in (0, 1))
+    bad, worse = (HealthCheckFailed(Slot("n0", number), "bad") for number in (0, 1))
     agent.tell(nm.Seen(bad))
     agent.tell(nm.Seen(worse))
     agent.tell(nm.Changed(ch.LeaderChanged("n1", 5)))
     assert [r.event for r in agent.state.outbox.reports][-2:] == [bad, worse]
-    agent.tell(nm.Seen(ev.HealthRestored(Slot("n0", 0))))
+    agent.tell(nm.Seen(HealthRestored(Slot("n0", 0))))
     agent.tell(nm.Changed(ch.LeaderChanged("n2", 6)))
     told = [r.event for r in agent.state.outbox.reports]
     assert isinstance(told[-2], ev.NodeJoined) and told[-1] == worse
@@ -428,8 +438,8 @@ def test_the_newest_generation_is_fenced() -> None:
     assert agent.at(9.0) == late
 
 
-KILL, PERSIST = ev.KillWorker(W0, "did not leave"), ev.Persist(W0, 5, (StateCopy(5),))
-SCAN, START = ev.ScanCheckpoints(W0), ev.StartWorker(Worker("n0", 9), None)
+KILL, PERSIST = ev.KillWorker(W0, "did not leave"), Persist(W0, 5, (StateCopy(5),))
+SCAN, START = ScanCheckpoints(W0), ev.StartWorker(Worker("n0", 9), None)
 
 
 def test_orders_that_come_while_the_lease_ends_wait_for_its_renewal() -> None:
@@ -508,7 +518,7 @@ def test_an_inventory_has_what_is_on_disk_and_whether_the_script_is_managed() ->
     assert (first.persisted_step, first.managed) == (None, False)
     agent.store()
     agent.tell(nm.Seen(ev.WorkerReady(W0, 20)))
-    agent.tell(nm.Seen(ev.Persisted(W0, 40)))
+    agent.tell(nm.Seen(Persisted(W0, 40)))
     agent.tell(nm.Seen(ev.WorkerExited(W0, -9, 35, persisted_step=30)))
     agent.store()
     second = inventory(agent.tell(nm.Changed(ch.LeaderChanged("n0", 2)))[-1])
@@ -694,7 +704,7 @@ def test_a_node_claims_only_a_step_that_it_knows_to_be_on_disk() -> None:
     trains = (ev.WorkerRestored(W0, 0), STEPPED, ev.WorkerReady(W1, persisted_step=8))
     assert outcome_after(*map(nm.Seen, trains)) is Outcome.NOT_SAVED
     # Workers still remember a checkpoint that has proved damaged, here or on another node.
-    error = replace(ERROR, checkpoint=BadCheckpoint(8, "damaged", is_damaged=True))
+    error = StorageInfo.update(ERROR, checkpoint=BadCheckpoint(8, "damaged", is_damaged=True))
     failed = ev.WorkerFailed(W0, 0, 5, error, False, (StateCopy(5),), 8)
     assert outcome_after(nm.Seen(failed)) is Outcome.NOT_SAVED
     elsewhere = ch.Published(plan(1, "n1"), archive=Durable(doubted_step=8))
@@ -806,7 +816,7 @@ def test_signals_limit_the_last_upload_even_after_the_end() -> None:
 
 
 def test_an_unfit_node_waits_before_the_start_only_if_it_has_peers() -> None:
-    unfit = nm.Unfit("hot")
+    unfit = Unfit("hot")
     end = nm.End("this node should not train: hot", Outcome.UNFIT)
     assert n.step(n.initial(replace(CONFIG, has_peers=False)), unfit, 0.0).effects == (end,)
     state = n.step(n.initial(replace(CONFIG, give_up_s=60.0)), unfit, 0.0).state
@@ -818,10 +828,10 @@ def test_a_writer_that_continues_now_and_then_is_not_killed() -> None:
     agent.state = replace(agent.state, config=replace(CONFIG, persists=True))
     agent.enter(plan(0, "n0", "n1"))
     agent.tell(ordered(PERSIST, number=5))
-    assert agent.at(PROBE_S) == [nm.ProbeWriters((W0,))]
-    stopped = [nm.WritersProbed((W0,))] * NUM_FROZEN_PROBES
-    assert not any(map(agent.tell, [*stopped, nm.WritersProbed(()), *stopped]))
-    agent.tell(nm.Seen(ev.Persisted(W0, 5)))
+    assert agent.at(PROBE_S) == [ProbeWriters((W0,))]
+    stopped = [WritersProbed((W0,))] * NUM_FROZEN_PROBES
+    assert not any(map(agent.tell, [*stopped, WritersProbed(()), *stopped]))
+    agent.tell(nm.Seen(Persisted(W0, 5)))
     assert agent.tell(stopped[0]) == [] and not WatchedWriters.of(agent.state).writers
 
 

@@ -6,14 +6,15 @@ from collections import Counter
 
 import pytest
 
+from resilient.ext.machines.messages import RunNodeTest
 from resilient.protocol import events as ev
 from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint, Slot, Worker
-from resilient.protocol.node_test import part_of
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.contacts import Contacts
 from resilient_run.decisions.cluster.liveness import NUM_NEAR_LEADER, NUM_WATCHERS
 from resilient_run.decisions.cluster.parts import NodePlans, OrderPart, PlanPart, divide
 from resilient_run.ext.machines.node_test import rounds
+from resilient_run.ext.machines.node_testing.handover import part_of
 from resilient_run.rendezvous import codec
 
 START = ResumePoint(ResumeKind.INITIAL, 0)
@@ -33,7 +34,7 @@ def records_of(plan: Plan, nodes: dict[str, ch.NodeArrived]) -> list[ch.Publishe
     """Return a record of each kind that names all nodes."""
     incarnations, workers = dict.fromkeys(nodes, 1), tuple(m.worker for m in plan.members)
     starts = [ev.StartWorker(member.worker, member.slot) for member in plan.members]
-    test = ev.RunNodeTest(0, rounds(list(plan.nodes)), ("host", 1), 60.0, tuple(plan.nodes))
+    test = RunNodeTest(0, rounds(list(plan.nodes)), ("host", 1), 60.0, tuple(plan.nodes))
     orders = (ev.AnnouncePlan(plan), *starts), (ev.AbortGeneration(0, workers, "why"),), (test,)
     published = ch.Published(plan, dict.fromkeys(nodes, (1, 9)), incarnations)
     return [published, *(ch.Ordered(1, 1, effects, incarnations) for effects in orders)]
@@ -109,11 +110,11 @@ def test_a_node_knows_its_ranks_within_its_role() -> None:
 @pytest.mark.parametrize("num_nodes", [2, 5, 40])
 def test_a_node_tests_the_same_with_its_share_as_with_the_whole_order(num_nodes: int) -> None:
     _, nodes = job_of(num_nodes)
-    whole = ev.RunNodeTest(3, rounds(list(nodes)), ("host", 1), 60.0, tuple(nodes)[-1:])
+    whole = RunNodeTest(3, rounds(list(nodes)), ("host", 1), 60.0, tuple(nodes)[-1:])
     parts = divide(ch.Ordered(1, 1, (whole,), dict.fromkeys(nodes, 1)), nodes)
     for node in nodes:
         part = parts.own[node]
-        assert isinstance(part, OrderPart) and isinstance(share := part.effects[0], ev.RunNodeTest)
+        assert isinstance(part, OrderPart) and isinstance(share := part.effects[0], RunNodeTest)
         assert share.busy
         assert part_of(share, node, {}, {}, 0.0) == part_of(whole, node, {}, {}, 0.0)
         assert set(whole.partners(node)) - {None} <= {contact.node for contact in part.contacts}

@@ -10,6 +10,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from resilient.ext.machines.messages import HealthCheckFailed
+from resilient.ext.storage.messages import Persist, Persisted
 from resilient.protocol import events as ev
 from resilient.protocol import installed
 from resilient.protocol.mesh.parallel import Parallel
@@ -221,11 +223,11 @@ def test_without_permission_the_mesh_keeps_its_size_but_needs_no_idle_slot() -> 
     config = Config(num_spares=0, min_world_size=None, min_nodes=2, max_nodes=2)
     world = World(2, Parallel(max_replicas=3), config)
     world.begin(1)
-    world.tell(ev.HealthCheckFailed(world.plan.members[0].slot, "bad"))
+    world.tell(HealthCheckFailed(world.plan.members[0].slot, "bad"))
     world.out(1)
     assert (world.plan.generation, world.plan.world_size) == (1, 3)
     world.begin(2)
-    world.tell(ev.HealthCheckFailed(world.plan.members[0].slot, "bad"))
+    world.tell(HealthCheckFailed(world.plan.members[0].slot, "bad"))
     world.out(2)
     assert world.plan.generation == 1
     assert "2 ranks can continue, but the minimum is 3 (--min-world-size, " in world.reason
@@ -327,7 +329,7 @@ def test_a_mesh_that_never_fits_is_the_users_to_mend() -> None:
 def test_the_least_world_size_of_the_command_line_counts_too() -> None:
     world = World(2, Parallel(tensor=(2,)), Config(num_spares=0, min_world_size=3))
     world.begin(1)
-    world.tell(ev.HealthCheckFailed(Slot("b", 0), "hot"))
+    world.tell(HealthCheckFailed(Slot("b", 0), "hot"))
     world.out(1)
     assert world.state.phase is Phase.COLLECTING and world.state.waits_for(WaitKind.NODES)
     assert "2 groups of 2 slots" in world.reason and "(min_world_size=3)" in world.reason
@@ -429,7 +431,7 @@ def test_a_standby_node_replaces_a_node_with_one_bad_device(is_dead: bool) -> No
     if is_dead:
         world.die("b/1")
     else:
-        world.tell(ev.HealthCheckFailed(Slot("b", 1), "too hot"))
+        world.tell(HealthCheckFailed(Slot("b", 1), "too hot"))
     world.out(40, world.own)
     assert world.slots == "a/0 a/1 c/0 c/1"
     assert world.plan.resume_point.step == (36 if is_dead else 40)
@@ -497,7 +499,7 @@ def test_a_job_that_cannot_continue_writes_its_peer_checkpoint_to_disk() -> None
     world.lose("b")
     world.out(5, world.own)
     world.later(world.config.min_nodes_timeout_s)
-    (persist,) = (effect for effect in world.effects if isinstance(effect, ev.Persist))
+    (persist,) = (effect for effect in world.effects if isinstance(effect, Persist))
     assert (persist.worker.node, persist.step, persist.shards) == ("a", 4, (0, 1, 2, 3))
 
 
@@ -509,12 +511,12 @@ def test_a_worker_dies_while_the_last_step_is_written(has_replica: bool, has_wri
     fill_memories(world, 4)
     world.tell(ev.DrainRequested(15))
     world.out(5, world.replica if has_replica else world.own)
-    first = [effect for effect in world.effects if isinstance(effect, ev.Persist)]
+    first = [effect for effect in world.effects if isinstance(effect, Persist)]
     (dying,) = (persist.worker for persist in first if persist.shards == (1,))
     if has_written:
-        world.tell(ev.Persisted(dying, None, "", first[0].attempt))
+        world.tell(Persisted(dying, None, "", first[0].attempt))
     world.tell(ev.WorkerExited(dying, -9))
-    again = [effect for effect in world.effects if isinstance(effect, ev.Persist)][len(first) :]
+    again = [effect for effect in world.effects if isinstance(effect, Persist)][len(first) :]
     if has_written:
         assert again == []
         return
@@ -525,9 +527,9 @@ def test_a_worker_dies_while_the_last_step_is_written(has_replica: bool, has_wri
     sources = {its.source for persist in again for its in persist.copies}
     assert sources == {"live" if has_replica else "memory"}
     for persist in again:  # late answers to the first attempt do not count
-        world.tell(ev.Persisted(persist.worker, None, "", first[0].attempt))
+        world.tell(Persisted(persist.worker, None, "", first[0].attempt))
     assert world.state.phase is Phase.COLLECTING
-    world.tell(ev.Persisted(again[-1].worker, None, "the disk is full", again[-1].attempt))
+    world.tell(Persisted(again[-1].worker, None, "the disk is full", again[-1].attempt))
     assert world.state.phase is Phase.COLLECTING  # the job tries again while it has time
     world.later(world.config.grace_s)
     assert world.state.outcome is Outcome.NOT_SAVED
@@ -543,7 +545,7 @@ def test_the_id_of_a_write_attempt_depends_on_the_clock() -> None:
         world.later(delay_s)
         world.tell(ev.DrainRequested(15))
         world.out(5, world.own)
-        attempts += {effect.attempt for effect in world.effects if isinstance(effect, ev.Persist)}
+        attempts += {effect.attempt for effect in world.effects if isinstance(effect, Persist)}
     old, new = attempts
     assert old != new
 
@@ -557,7 +559,7 @@ def test_all_shards_of_the_last_step_come_from_memory_if_one_of_them_must() -> N
     world.tell(ev.DrainRequested(15))
     world.die("b/0")
     world.out(5, world.own)
-    (persist,) = (effect for effect in world.effects if isinstance(effect, ev.Persist))
+    (persist,) = (effect for effect in world.effects if isinstance(effect, Persist))
     assert (persist.worker.node, persist.copies) == ("b", held)
 
 

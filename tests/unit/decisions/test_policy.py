@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 from resilient import extensions
-from resilient.protocol.model import Config, Machine
+from resilient.ext.machines.messages import Machine
+from resilient.protocol.model import Config
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job import coordinator, failover
 from resilient_run.decisions.policy import installed_policies

@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from resilient.ext.nan.messages import NanInfo, NanPrecautions, Spike
+from resilient.ext.storage.messages import Persisted, ScanCheckpoints
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import Spike
+from resilient.protocol.messages import extras
 from resilient.protocol.model import (
     ErrorInfo,
     Outcome,
@@ -19,6 +21,7 @@ from resilient.protocol.model import (
 )
 from resilient_run.ext.nan.messages import NanHistory
 from resilient_run.ext.storage.last_write import LastWrite
+from tests.support.configs import with_options
 from tests.unit.decisions.job import CONFIG, Job, training
 
 WORKERS = Worker("n0", 0), Worker("n1", 1)
@@ -32,27 +35,27 @@ def ask(job: Job, *in_memory: int) -> Job:
     copies = tuple(StateCopy(step, "memory", generation) for step in in_memory)
     for worker, spike in zip(WORKERS, SPIKES, strict=True):
         job.report(worker.node, ev.CheckpointsInMemory(worker.node, copies))
-        error = ErrorInfo("", "", anomaly=spike)
+        error = ErrorInfo("", "", extras=extras(NanInfo(anomaly=spike)))
         left = ev.WorkerFailed(worker, generation, 50, error, False, (StateCopy(50),), 45)
         job.report(worker.node, left)
     return job
 
 
 def started(**options) -> Job:
-    return training(replace(CONFIG, persists=True, **options))
+    return training(with_options(CONFIG, persists=True, **options))
 
 
 def scan(job: Job, *on_disk: int) -> None:
     """Answer the newest order to look at the disk."""
     effects = (effect for order in job.orders for effect in order.effects)
-    *_, order = (its for its in effects if isinstance(its, ev.ScanCheckpoints))
+    *_, order = (its for its in effects if isinstance(its, ScanCheckpoints))
     steps = (its for its in on_disk if order.last_step is None or its <= order.last_step)
-    job.report(order.worker.node, ev.Persisted(order.worker, max(steps, default=None)))
+    job.report(order.worker.node, Persisted(order.worker, max(steps, default=None)))
 
 
 def start_of(job: Job) -> tuple:
     point = job.published.plan.resume_point
-    return point.kind, point.step, point.precautions.all_skipped
+    return point.kind, point.step, NanPrecautions.of(point.precautions).all_skipped
 
 
 @pytest.mark.parametrize(
@@ -60,7 +63,7 @@ def start_of(job: Job) -> tuple:
 )
 def test_requests_of_one_generation_make_one_roll_back_up_to_the_limit(older, start):
     job = ask(started(max_skips=1), older, 48)
-    job.report("n0", ev.Persisted(WORKERS[0], 45))  # the answer to an earlier look
+    job.report("n0", Persisted(WORKERS[0], 45))  # the answer to an earlier look
     scan(job, 20, 45)
     assert start_of(job) == (*start, BOTH)
     job.enter()
@@ -83,7 +86,7 @@ def test_without_an_old_checkpoint_the_job_continues_and_skips_nothing(in_memory
     scan(job, 45)
     scan(job, 45)
     assert start_of(job) == (*start, ())
-    assert job.published.plan.resume_point.precautions.unreachable_step == 30
+    assert NanPrecautions.of(job.published.plan.resume_point.precautions).unreachable_step == 30
 
 
 @pytest.mark.parametrize("has_plan", [False, True])

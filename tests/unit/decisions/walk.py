@@ -17,6 +17,8 @@ from typing import Any
 
 from msgspec import structs
 
+from resilient.ext.machines.messages import HealthCheckFailed, MoveRanks, Remedy, WorkerSlow
+from resilient.ext.storage.messages import Persist, Persisted, ScanCheckpoints
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
     Config,
@@ -24,7 +26,6 @@ from resilient.protocol.model import (
     Harm,
     Phase,
     Plan,
-    Remedy,
     ResumeKind,
     Slot,
     StateCopy,
@@ -355,13 +356,13 @@ class Walk:
         if not process.unkillable:
             self._end(effect.worker, -9, self.soon() + effect.after_s)
 
-    def _do_MoveRanks(self, effect: ev.MoveRanks) -> None:
+    def _do_MoveRanks(self, effect: MoveRanks) -> None:
         """Do nothing, because the effect is only a line for people."""
 
     def _do_ExcludeSlot(self, effect: ev.ExcludeSlot) -> None:
         pass
 
-    def _do_Persist(self, effect: ev.Persist) -> None:
+    def _do_Persist(self, effect: Persist) -> None:
         process = self.processes[effect.worker]
         assert self.config.persists
         assert effect.step <= self._complete_step(), "it writes a step that is not complete"
@@ -376,17 +377,17 @@ class Walk:
             if ok:
                 self.disk = effect.step
             step, note = (effect.step, "") if ok else (None, "disk full")
-            self.decide(ev.Persisted(effect.worker, step, note, effect.attempt))
+            self.decide(Persisted(effect.worker, step, note, effect.attempt))
 
         self.tell(self.rng.choice([0.5, 5.0, 25.0]), persisted)
 
-    def _do_ScanCheckpoints(self, effect: ev.ScanCheckpoints) -> None:
+    def _do_ScanCheckpoints(self, effect: ScanCheckpoints) -> None:
         process = self.processes[effect.worker]
         assert self.config.persists and process.stage in ("ready", "finished", "gone")
 
         def looked() -> None:
             if process.stage != "gone" and not process.doomed and not process.stuck:
-                self.decide(ev.Persisted(effect.worker, self.disk))
+                self.decide(Persisted(effect.worker, self.disk))
 
         self.tell(self.soon(), looked)
 
@@ -517,7 +518,7 @@ class Walk:
                 self._break_peers(worker)
         elif kind == "slow" and training and self.plan is not None:
             worker = self.rng.choice(training)
-            self.decide(ev.WorkerSlow(worker, self.plan.generation, remedy=Remedy.NEW_PROCESS))
+            self.decide(WorkerSlow(worker, self.plan.generation, remedy=Remedy.NEW_PROCESS))
         elif kind == "collective" and training:
             self._break_peers(None)
         elif kind == "stick" and inside and self.state.outcome is None:
@@ -528,7 +529,7 @@ class Walk:
                 self._end(self.rng.choice(sorted(extra)), 1, 0.001)
         elif kind == "health" and self.rng.random() < 0.1:
             slot = Slot(NODE, self.rng.randrange(self.num_slots))
-            self.decide(ev.HealthCheckFailed(slot, "bad"))
+            self.decide(HealthCheckFailed(slot, "bad"))
 
     def _trouble_plain(self) -> None:
         running = [w for w, p in self.processes.items() if p.stage == "starting" and not p.doomed]

@@ -11,8 +11,13 @@ from pathlib import Path
 import pytest
 
 from resilient.errors import UnsupportedFormat
-from resilient.protocol import events as ev
-from resilient.protocol.model import Machine
+from resilient.ext.machines.messages import (
+    ClearMachine,
+    CountFault,
+    ListMachine,
+    Machine,
+    MachineChange,
+)
 from resilient_run.commands.tools import main
 from resilient_run.ext.machines.health import machine_file
 from resilient_run.ext.machines.record_access import MachineRecords
@@ -23,26 +28,26 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "machines.txt"
 
 
-def update(path: Path, *changes: ev.MachineChange) -> dict[str, Machine]:
+def update(path: Path, *changes: MachineChange) -> dict[str, Machine]:
     machine_file.update(str(path), changes)
     return machine_file.read(str(path))
 
 
 def test_a_machine_is_listed_until_it_is_cleared(path: Path, capsys) -> None:
     assert main(["excluded", str(path)]) == 0
-    found = update(path, ev.CountFault("b", ("a", "c")), ev.ListMachine("b", "no link"))
+    found = update(path, CountFault("b", ("a", "c")), ListMachine("b", "no link"))
     assert found["b"] == Machine("b", "no link", 1) and found["a"] == Machine("a", "", 0, 0.5)
-    found = update(path, ev.ListMachine("c", "no mount", needs_repair=True))
+    found = update(path, ListMachine("c", "no mount", needs_repair=True))
     assert found["c"] == Machine("c", "no mount", 0, 0.5, needs_repair=True)
     assert main(["excluded", str(path)]) == 0
     assert capsys.readouterr().out == "\nb,c\n"
-    assert update(path, ev.ClearMachine("b"))["b"] == Machine("b", "", 1)
-    assert update(path, ev.ClearMachine("b", with_faults=True)).keys() == {"a", "c"}
+    assert update(path, ClearMachine("b"))["b"] == Machine("b", "", 1)
+    assert update(path, ClearMachine("b", with_faults=True)).keys() == {"a", "c"}
 
 
 def test_equal_machines_have_the_usual_faults_however_long_they_have_served(path: Path) -> None:
     for job in ("abc", "ad", "aefg"):
-        faults = [ev.CountFault(name, tuple(job.replace(name, ""))) for name in job]
+        faults = [CountFault(name, tuple(job.replace(name, ""))) for name in job]
         found = update(path, *faults)
     assert (found["a"].num_faults, found["g"].num_faults) == (3, 1)
     for machine in found.values():
@@ -51,14 +56,14 @@ def test_equal_machines_have_the_usual_faults_however_long_they_have_served(path
 
 def test_a_fault_is_taken_back(path: Path) -> None:
     others = "b", "c", "d"
-    update(path, ev.CountFault("a", others))
-    found = update(path, ev.CountFault("a", others, -1))
+    update(path, CountFault("a", others))
+    found = update(path, CountFault("a", others, -1))
     assert found == {name: Machine(name) for name in "abcd"}
 
 
 def test_jobs_that_write_at_once_lose_nothing(path: Path) -> None:
     with ThreadPoolExecutor(4) as jobs:
-        list(jobs.map(lambda _: update(path, ev.CountFault("a", ("b",))), range(40)))
+        list(jobs.map(lambda _: update(path, CountFault("a", ("b",))), range(40)))
     assert machine_file.read(str(path))["a"].num_faults == 40
     assert list(path.parent.iterdir()) == [path]
 
@@ -69,7 +74,7 @@ def test_old_records_end_but_what_a_person_has_written_stays(path: Path) -> None
     old = "a  # 2001-01-01 faults=1 usual=0.0 bad\n"
     path.write_text(f"{old}{by_hand}d  # {last_day} faults=0 usual=0.0 bad\n")
     path.chmod(0o664)
-    found = update(path, ev.ClearMachine("b"), ev.CountFault("e", ("d",)))
+    found = update(path, ClearMachine("b"), CountFault("e", ("d",)))
     assert machine_file.listed(str(path)) == ["b", "c", "d"] and found["b"].evidence == "its fan"
     assert found["b"].needs_repair and not found["d"].needs_repair
     assert by_hand in path.read_text() and f"d  # {last_day}" in path.read_text()
@@ -77,7 +82,7 @@ def test_old_records_end_but_what_a_person_has_written_stays(path: Path) -> None
 
 
 def test_no_text_of_another_node_becomes_a_name_for_slurm(path: Path) -> None:
-    update(path, ev.ListMachine("a", "x\nb\n" + "ä" * 2000), ev.ListMachine("c\n$(d)", "bad"))
+    update(path, ListMachine("a", "x\nb\n" + "ä" * 2000), ListMachine("c\n$(d)", "bad"))
     lines = path.read_bytes().splitlines()
     assert [line.partition(b"#")[0].strip() for line in lines] == [b"", b"", b"a"]
     assert max(map(len, lines)) < 1023
@@ -87,10 +92,10 @@ def test_a_write_that_fails_leaves_the_file_as_it_was(path: Path, monkeypatch) -
     def fail(fd: int) -> None:
         raise OSError("the disk is full")
 
-    before = update(path, ev.ListMachine("a", "bad"))
+    before = update(path, ListMachine("a", "bad"))
     monkeypatch.setattr(os, "fsync", fail)
     with pytest.raises(OSError, match="full"):
-        update(path, ev.ClearMachine("a"))
+        update(path, ClearMachine("a"))
     assert machine_file.read(str(path)) == before and list(path.parent.iterdir()) == [path]
 
 
@@ -99,7 +104,7 @@ def test_a_file_of_a_later_release_is_neither_read_nor_changed(path):
     with pytest.raises(UnsupportedFormat, match="upgrade resilient"):
         machine_file.listed(str(path))
     with pytest.raises(UnsupportedFormat):
-        update(path, ev.ListMachine("b", "bad"))
+        update(path, ListMachine("b", "bad"))
     assert path.read_text() == text
 
 
@@ -142,7 +147,7 @@ def test_a_list_is_read_as_people_write_it_also_after_a_job_has_written(path, te
         assert [name.lower() for name in machine_file.listed(str(path))] == ["gpu-17", "gpu-18"]
         machine, lines = as_an_agent_reads(path, "gpu-17")
         assert machine.name == "gpu-17" and machine.evidence and not lines
-        update(path, ev.CountFault("a", ("b",)))
+        update(path, CountFault("a", ("b",)))
 
 
 def test_ranges_have_the_meaning_that_slurm_gives_them(path):
@@ -153,9 +158,9 @@ def test_ranges_have_the_meaning_that_slurm_gives_them(path):
 
 def test_a_machine_has_one_record_in_any_letter_case(path):
     path.write_text("GPU-17\n")
-    update(path, ev.CountFault("gpu-17", ("a",)), ev.ListMachine("B", "no link"))
+    update(path, CountFault("gpu-17", ("a",)), ListMachine("B", "no link"))
     assert machine_file.listed(str(path)) == ["B", "gpu-17"]
-    assert update(path, ev.ClearMachine("b")).keys() == {"a", "gpu-17"}
+    assert update(path, ClearMachine("b")).keys() == {"a", "gpu-17"}
 
 
 @pytest.mark.parametrize(

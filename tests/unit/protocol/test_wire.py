@@ -11,15 +11,28 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from resilient.ext.machines.messages import (
+    ClearMachine,
+    CountFault,
+    JudgeNode,
+    ListMachine,
+    MoveRanks,
+    NameLinks,
+    NodeStanding,
+    RunNodeTest,
+)
+from resilient.ext.nan.messages import Poison, SkipSteps
+from resilient.ext.services.messages import ExcuseRanks
+from resilient.ext.storage.messages import LeaveRandom, Persist, Persisted, ScanCheckpoints
+from resilient.ext.trainings.messages import NextTraining, TrainingAsked
+from resilient.ext.updates.messages import AnnounceUpdate, Update
 from resilient.protocol import events as ev
 from resilient.protocol import installed, wire
-from resilient.protocol.anomalies import Poison
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
     ErrorInfo,
     Fault,
     FaultKind,
-    NodeStanding,
     Outcome,
     Phase,
     Plan,
@@ -28,9 +41,9 @@ from resilient.protocol.model import (
     ResumePoint,
     Slot,
     StateCopy,
-    Update,
     Worker,
 )
+from resilient_run.report import flat_json
 from resilient_run.report.journal import Record, parse_record
 from resilient_run.workers.process import WorkerProcess
 from tests.unit.decisions.test_coordinator import EXAMPLES
@@ -54,11 +67,11 @@ FROM_WORKER: list[wire.Message] = [
     ev.WorkerInterrupted(wire.SELF, 1, 40, STATE_COPIES, 30),
     ev.WorkerFailed(wire.SELF, 1, 40, ERROR, True, STATE_COPIES),
     ev.WorkerFinished(wire.SELF, 1, 40, ()),
-    ev.Persisted(wire.SELF, 40),
-    ev.Persisted(wire.SELF, None, "disk full"),
-    ev.Persisted(wire.SELF, None, "not finite", 1, Poison(40, "model.weight")),
+    Persisted(wire.SELF, 40),
+    Persisted(wire.SELF, None, "disk full"),
+    Persisted(wire.SELF, None, "not finite", 1, Poison(40, "model.weight")),
     ev.DrainRequested(15),
-    ev.TrainingAsked(wire.SELF, 1, "why"),
+    TrainingAsked(wire.SELF, 1, "why"),
     wire.HandlesStop((15, 2)),
     wire.Renew({"RANK": "1"}),
     wire.CollectiveFound("all_reduce"),
@@ -75,17 +88,17 @@ FROM_AGENT: list[wire.Message] = [
     wire.Donate(1, 0, "127.0.0.1", 29500, RESUME_POINT),
     wire.Abort(1, "rank 2 was killed by signal 9"),
     wire.Pause(1),
-    wire.LeaveRandom(40, is_peer_page=True),
+    LeaveRandom(40, is_peer_page=True),
     wire.LendRecords(40),
     wire.NextNode(1),
-    ev.Persist(wire.SELF, 40, (StateCopy(40),)),
-    ev.ScanCheckpoints(wire.SELF),
+    Persist(wire.SELF, 40, (StateCopy(40),)),
+    ScanCheckpoints(wire.SELF),
     wire.FindCollective(),
     wire.MayPersist(False),
     wire.StopNotice(15),
     wire.Import(("transformers",)),
     wire.ReturnFromMain(),
-    wire.NextTraining({"NAME": "value"}),
+    NextTraining({"NAME": "value"}),
     wire.EndScript(70, "no copy is left"),
 ]
 
@@ -182,7 +195,7 @@ def test_the_order_to_start_does_not_grow_with_the_ranks() -> None:
 
 @pytest.mark.parametrize("event", EXAMPLES.values(), ids=lambda event: type(event).__name__)
 def test_an_event_goes_through_the_journal_and_comes_back(event: ev.Event) -> None:
-    record = parse_record(msgspec.json.encode(Record(0.0, event, Phase.RUNNING, ())))
+    record = parse_record(flat_json.encode(Record(0.0, event, Phase.RUNNING, ())))
     assert record is not None
     back = record.event
     assert back == event and type(back) is type(event)
@@ -200,34 +213,34 @@ EFFECTS: list[ev.Effect] = [
     ev.AnnouncePlan(PLAN),
     ev.AbortGeneration(1, (Worker("n0", 0),), "why"),
     ev.PauseGeneration(1, (Worker("n0", 0),)),
-    ev.ExcuseRanks(1),
+    ExcuseRanks(1),
     ev.DumpStacks((Worker("n0", 0),)),
     ev.TerminateWorker(Worker("n0", 0)),
     ev.KillWorker(Worker("n0", 0), "why"),
     ev.ExcludeSlot(Slot("n0", 0), "why"),
-    ev.Persist(Worker("n0", 0), 40, (StateCopy(40),)),
-    ev.ScanCheckpoints(Worker("n0", 0)),
+    Persist(Worker("n0", 0), 40, (StateCopy(40),)),
+    ScanCheckpoints(Worker("n0", 0)),
     ev.Close((Worker("n0", 0),)),
     ev.Stop((Worker("n0", 0),), Outcome.DRAINED, "why"),
     ev.Finish(Outcome.TRAIN_FUNCTION_FAILED, CAUSE, "why"),
     ev.Release("n1", "asked to leave"),
-    ev.MoveRanks("moving rank 1"),
-    ev.NameLinks("no link is slow"),
-    ev.SkipSteps(((7, 7), (20, 24)), "a gradient was not finite"),
+    MoveRanks("moving rank 1"),
+    NameLinks("no link is slow"),
+    SkipSteps(((7, 7), (20, 24)), "a gradient was not finite"),
     ev.AnswerRelease("n1", "n0", 1, "it stays"),
-    ev.ListMachine("m1", "no link"),
-    ev.AnnounceUpdate(Update(7, "new", "n0", False, 20, 60.0, cause=CAUSE)),
-    ev.ClearMachine("m1"),
-    ev.CountFault("m1", ("m0", "m2")),
-    ev.RunNodeTest(7, ((("n0", "n1"),),), ("127.0.0.1", 1), 60.0, ("n0",)),
-    ev.JudgeNode("n1", NodeStanding.EXCLUDED, "why"),
+    ListMachine("m1", "no link"),
+    AnnounceUpdate(Update(7, "new", "n0", False, 20, 60.0, cause=CAUSE)),
+    ClearMachine("m1"),
+    CountFault("m1", ("m0", "m2")),
+    RunNodeTest(7, ((("n0", "n1"),),), ("127.0.0.1", 1), 60.0, ("n0",)),
+    JudgeNode("n1", NodeStanding.EXCLUDED, "why"),
 ]
 
 
 @pytest.mark.parametrize("effect", EFFECTS, ids=lambda effect: type(effect).__name__)
 def test_every_effect_can_be_written_to_the_journal(effect: ev.Effect) -> None:
     record = Record(0.0, ev.TimePassed(), Phase.RUNNING, (effect,))
-    assert parse_record(msgspec.json.encode(record)) == record
+    assert parse_record(flat_json.encode(record)) == record
 
 
 def test_every_effect_is_tried() -> None:

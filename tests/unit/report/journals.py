@@ -16,6 +16,7 @@ from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import Config, ErrorInfo, Phase, StateCopy, Worker
 from resilient_run.decisions.job import coordinator
 from resilient_run.decisions.state import JobState
+from resilient_run.report import flat_json
 from resilient_run.report.journal import VERSION, Header, Record
 from tests.support import commands
 
@@ -25,7 +26,7 @@ HEADER = Header(VERSION, Config(), start_unix_s=1.0, now_s=0.0)
 
 
 def line(value: object) -> bytes:
-    return msgspec.json.encode(value) + b"\n"
+    return flat_json.encode(value) + b"\n"
 
 
 def code_without_a_reader(arguments: Sequence[str]) -> int:

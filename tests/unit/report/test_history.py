@@ -8,9 +8,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from resilient.ext.machines.messages import JudgeNode, NodeStanding
+from resilient.ext.storage.messages import Persisted
+from resilient.ext.verify.messages import FirstResult, VerifyInfo
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import FirstResult
-from resilient.protocol.model import Config, ErrorInfo, NodeStanding, Outcome, Status, WorkerReport
+from resilient.protocol.messages import extras
+from resilient.protocol.model import Config, ErrorInfo, Outcome, Status, WorkerReport
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.job import failover
 from resilient_run.ext.storage.last_write import LastWrite
@@ -56,7 +59,7 @@ def start(logs: Path, run: str, unix_s: float, step: int, checkpoints: str = "c"
 def stop(job: Job, now_s: float, step: int) -> None:
     job.feed(now_s, ev.DrainRequested(15))
     job.interrupt(now_s, 0, step)
-    job.feed(now_s + 1, ev.Persisted(job.worker(0), step, attempt=job.state[LastWrite].attempt))
+    job.feed(now_s + 1, Persisted(job.worker(0), step, attempt=job.state[LastWrite].attempt))
     job.end(now_s + 2, status=75)
     assert job.state.outcome is Outcome.DRAINED
 
@@ -220,7 +223,7 @@ def test_a_leader_that_is_lost_before_the_first_plan_does_not_cut_the_history(
 
 def test_a_kill_during_a_check_is_an_incident(tmp_path: Path) -> None:
     killed = start(tmp_path, "killed", 1000.0, step=0)
-    error = ErrorInfo("", "", first_result=FirstResult(9, (1, 1, 1), 0))
+    error = ErrorInfo("", "", extras=extras(VerifyInfo(first_result=FirstResult(9, (1, 1, 1), 0))))
     killed.feed(10.0, ev.WorkerFailed(killed.worker(0), 0, 9, error, False, ()))
     text = text_of(start(tmp_path, "last", 8200.0, step=5))
     assert ["was killed" in row.cause for row in incident_rows(text)] == [True]
@@ -229,7 +232,7 @@ def test_a_kill_during_a_check_is_an_incident(tmp_path: Path) -> None:
 
 def test_a_machine_is_excluded_until_a_later_start_trains_on_it(tmp_path: Path) -> None:
     first = start(tmp_path, "first", 1000.0, step=0)
-    verdict = ev.JudgeNode(first.worker(0).node, NodeStanding.EXCLUDED, "it is broken")
+    verdict = JudgeNode(first.worker(0).node, NodeStanding.EXCLUDED, "it is broken")
     with first.path.open("ab") as file:
         file.write(line(Record(3.0, ev.PaceMeasured(0.5), first.state.phase, (verdict,))))
     assert [*History(str(first.path)).read().machines.values()] == ["excluded"]

@@ -7,9 +7,17 @@ from pathlib import Path
 
 import pytest
 
+from resilient.ext.machines.messages import (
+    Delay,
+    JoinedMachine,
+    Machine,
+    PaceChanged,
+    Remedy,
+    WorkerSlow,
+)
 from resilient.protocol import events as ev
-from resilient.protocol.model import Machine, RankStack, Remedy
-from resilient_run.ext.machines.slowdowns import Delay
+from resilient.protocol.messages import extras
+from resilient.protocol.model import RankStack
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.incidents import incidents_of, machines_of
 from resilient_run.report.journal import read_journal
@@ -24,7 +32,7 @@ from tests.unit.report.journals import Job
 def job(tmp_path: Path) -> Job:
     """Rank 0 trains on node a, and rank 1 on node b, whose machine is m."""
     job = Job(tmp_path / "journal.jsonl", num_ranks=1, max_nodes=2)
-    job.feed(0.2, ev.NodeJoined("b", 1, machine=Machine("m")))
+    job.feed(0.2, ev.NodeJoined("b", 1, extras=extras(JoinedMachine(machine=Machine("m")))))
     job.start()
     return job
 
@@ -40,9 +48,9 @@ def go_on(job: Job, now_s: float, step: int) -> None:
 
 
 def test_a_slowdown_and_its_remedy_are_one_incident_and_a_death_is_another(job: Job) -> None:
-    job.feed(30.0, ev.PaceChanged(0, 20, 2.0, 1.0, 10.0, Delay.RANKS.value))
+    job.feed(30.0, PaceChanged(0, 20, 2.0, 1.0, 10.0, Delay.RANKS.value))
     slow = job.worker(1)
-    job.feed(30.0, ev.WorkerSlow(slow, 0, "it is slow", Remedy.NEW_PROCESS))
+    job.feed(30.0, WorkerSlow(slow, 0, "it is slow", Remedy.NEW_PROCESS))
     for rank in job.ranks():
         job.interrupt(31.0, rank, 21)
     job.feed(31.0, ev.WorkerExited(slow, -9, 21))
@@ -65,7 +73,7 @@ def test_the_slower_steps_of_fewer_ranks_belong_to_the_loss_of_their_node(job: J
     job.feed(10.0, ev.NodeLeft("b"))
     job.interrupt(10.0, 0, 9)
     go_on(job, 10.0, 9)
-    job.feed(41.0, ev.PaceChanged(1, 25, 2.0, 1.0, 30.0, Delay.SIZE.value))
+    job.feed(41.0, PaceChanged(1, 25, 2.0, 1.0, 30.0, Delay.SIZE.value))
     (row,) = incident_rows(summary_text(summary_of(job)))
     assert row[1:4] == ("b on m", "16.00 s", "the node of rank 1 was lost")
 

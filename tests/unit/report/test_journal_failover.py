@@ -8,10 +8,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from resilient.ext.machines.messages import HealthNoted
 from resilient.protocol import events as ev
 from resilient.protocol.model import Config, Outcome, Phase, Status, Worker, WorkerReport
 from resilient_run.decisions.cluster import leader
 from resilient_run.decisions.job import failover
+from resilient_run.report import flat_json
 from resilient_run.report.journal import Journal, Record, TookOver, parse_record
 from resilient_run.report.summary import summarize
 from tests.components.rendezvous.test_codec import archive, plan, seeds
@@ -39,7 +41,7 @@ def read_back(
     inputs: failover.FailoverInputs, change: dict[str, Any]
 ) -> failover.FailoverInputs | None:
     """Write the line, change values in its event, and return the inputs that are read from it."""
-    line = json.loads(msgspec.json.encode(Record(0.0, TookOver.of(4, inputs), Phase.RUNNING, ())))
+    line = json.loads(flat_json.encode(Record(0.0, TookOver.of(4, inputs), Phase.RUNNING, ())))
     for name, value in change.items():
         (line["event"] if name == "published" else line["event"]["reported"])[name] = value
     record = parse_record(json.dumps(line).encode())
@@ -100,7 +102,7 @@ def test_the_report_of_a_new_leader_has_only_its_own_steps_but_knows_the_pace() 
 def test_who_begins_a_job_takes_nothing_over() -> None:
     joined = ev.NodeJoined("n1", 2, 9)
     beginning = failover.FailoverInputs(None, (joined,))
-    warned = msgspec.structs.replace(beginning, backlog=(ev.HealthNoted("n1", "a", "warn", "b"),))
+    warned = msgspec.structs.replace(beginning, backlog=(HealthNoted("n1", "a", "warn", "b"),))
     for inputs in beginning, warned:
         assert inputs.is_beginning and not inputs.has_predecessor
         assert failover.resume(Config(), inputs, 0.0).state == failover.JobState(Config())

@@ -6,17 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from resilient.ext.machines.messages import PaceChanged
+from resilient.ext.storage.messages import BadCheckpoint, Persist, Persisted, StorageInfo
 from resilient.protocol import events as ev
 from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.model import (
-    BadCheckpoint,
-    ErrorInfo,
-    FaultKind,
-    Outcome,
-    Phase,
-    RankStack,
-    StateCopy,
-)
+from resilient.protocol.messages import extras
+from resilient.protocol.model import ErrorInfo, FaultKind, Outcome, Phase, RankStack, StateCopy
 from resilient_run.report.journal import Journal, read_journal
 from resilient_run.report.summary import Summary, summarize
 from resilient_run.report.text import summary_text
@@ -35,17 +30,17 @@ def summary_of(job: Job) -> Summary:
 
 def test_slow_steps_are_lost_time_but_no_second_counts_twice(job: Job) -> None:
     job.start()
-    job.feed(30.0, ev.PaceChanged(0, 50, 4.0, 1.0, 10.0, "a link is slow"))  # 3/4 of 20 s to 40 s
-    job.feed(44.0, ev.PaceChanged(0, 56, 2.0, 1.0, 4.0))  # half of 40 s to 50 s
+    job.feed(30.0, PaceChanged(0, 50, 4.0, 1.0, 10.0, "a link is slow"))  # 3/4 of 20 s to 40 s
+    job.feed(44.0, PaceChanged(0, 56, 2.0, 1.0, 4.0))  # half of 40 s to 50 s
     job.die(50.0, 1, 60)
     for rank in (0, 2, 3):
         job.interrupt(50.0, rank, 60)
     job.enter(51.0, joined_s=52.0, restored_s=53.0)
     job.step_all(55.0, 61)
-    job.feed(75.0, ev.PaceChanged(1, 70, 2.0, 1.0, 30.0))  # half of 55 s to 85 s
+    job.feed(75.0, PaceChanged(1, 70, 2.0, 1.0, 30.0))  # half of 55 s to 85 s
     running = summarize(read_journal(str(job.path)), now_s=79.0)
     assert running.lost_by_phase["slow steps"] == pytest.approx(15 + 5 + 12)
-    job.feed(90.0, ev.PaceChanged(1, 80, 1.0, 1.0, 5.0))
+    job.feed(90.0, PaceChanged(1, 80, 1.0, 1.0, 5.0))
     job.finish(101.0, step=100)
     summary = summary_of(job)
     assert summary.lost_by_phase["slow steps"] == pytest.approx(15 + 5 + 15)
@@ -76,15 +71,19 @@ def test_a_job_that_is_not_saved_names_the_usable_step_on_disk(tmp_path: Path) -
     worker = job.worker(0)
     job.feed(1.0, ev.WorkerReady(worker, persisted_step=40))
     job.feed(1.0, ev.StoreOpened(1, "127.0.0.1", 1001))
-    error = ErrorInfo("OSError", "", checkpoint=BadCheckpoint(40, "step 40 is damaged", True))
+    error = ErrorInfo(
+        "OSError",
+        "",
+        extras=extras(StorageInfo(checkpoint=BadCheckpoint(40, "step 40 is damaged", True))),
+    )
     job.feed(1.1, ev.WorkerFailed(worker, 0, 0, error, False, (), 40))
-    job.feed(1.2, ev.Persisted(worker, 20))
+    job.feed(1.2, Persisted(worker, 20))
     job.enter(1.2, joined_s=1.3, restored_s=1.4)
     job.step_all(2.0, 21)
     # The worker still remembers the damaged checkpoint.
     (persist,) = job.feed(9.0, ev.WorkerFinished(worker, 1, 30, (StateCopy(30),), 40))
-    assert isinstance(persist, ev.Persist)
-    job.feed(9.1, ev.Persisted(worker, None, "the disk is full", persist.attempt))
+    assert isinstance(persist, Persist)
+    job.feed(9.1, Persisted(worker, None, "the disk is full", persist.attempt))
     job.feed(2000.0, ev.TimePassed())
     job.end(2001.0)
     summary = summary_of(job)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from resilient.protocol.activity import ServiceUse, ServiceWait
+from resilient.ext.services.messages import ServiceUse, ServiceWait
 from resilient.protocol.model import Config, Phase, Plan, RankRun, ResumeKind, ResumePoint, Worker
 from resilient_run.ext.services.usage import REPORT_S, NodeServices
 from resilient_run.report.journal import VERSION, Header, Journal, Record

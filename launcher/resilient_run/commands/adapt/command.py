@@ -24,7 +24,7 @@ from contextlib import ExitStack, suppress
 import psutil
 
 from resilient.errors import ConfigError
-from resilient.protocol.check_records import read_trial
+from resilient.ext.inject.check_records import read_trial
 from resilient.stderr import say
 from resilient.system_calls import memfd_create
 from resilient_run import slurm_step

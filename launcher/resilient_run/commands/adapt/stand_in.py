@@ -18,9 +18,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any, NoReturn
 
+from resilient.ext.inject.check_records import read_trial
 from resilient.imports import when_imported
 from resilient.patches import patch
-from resilient.protocol.check_records import read_trial
 from resilient.stderr import say
 from resilient_run.commands.adapt import JOB_VARIABLE, link
 from resilient_run.commands.adapt.launchers import launcher_of

@@ -24,14 +24,9 @@ import msgspec
 
 from resilient.checks.suspicions import describe, without
 from resilient.errors import ConfigError
-from resilient.protocol.anomalies import Suspicion
-from resilient.protocol.check_records import (
-    VARIABLE,
-    Recording,
-    Role,
-    TrialRun,
-    read_recording,
-)
+from resilient.ext.inject import CHECK_VARIABLE
+from resilient.ext.inject.check_records import Recording, Role, TrialRun, read_recording
+from resilient.protocol.model import Suspicion
 from resilient.stderr import printable
 from resilient_run.commands.adapt.launchers import launcher_of
 from resilient_run.commands.check.compare import (
@@ -442,7 +437,7 @@ class Checkup:
         # The variables PET_* are options of the launcher, and may name the real checkpoints.
         environment = {k: v for k, v in os.environ.items() if not k.startswith("PET_")}
         trial = msgspec.structs.replace(trial, directory=str(place))
-        environment[VARIABLE] = msgspec.json.encode(trial).decode()
+        environment[CHECK_VARIABLE] = msgspec.json.encode(trial).decode()
         launch = ["--standalone", f"--log-dir={logs}", *options.of_services, *more]
         if options.nproc_per_node is not None:
             launch.append(f"--nproc-per-node={options.nproc_per_node}")

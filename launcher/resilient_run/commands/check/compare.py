@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import NamedTuple
 
-from resilient.protocol.check_records import Digest, Recording, Role, StepRecord
+from resilient.ext.inject.check_records import Digest, Recording, Role, StepRecord
 
 MAX_ROUNDING = 0.05
 """The largest first distance that counts as rounding, even with 16-bit numbers."""

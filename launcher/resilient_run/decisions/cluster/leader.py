@@ -31,13 +31,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.messages import Delivery
-from resilient.protocol.model import Config, Outcome, Plan, Update, WaitKind, Worker
+from resilient.protocol.messages import Delivery, extras
+from resilient.protocol.model import Config, Outcome, Plan, WaitKind, Worker
 from resilient.protocol.ranks import from_ranks, spans
 from resilient.protocol.resume_point import groups_of
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.analysis import Analysis, AnalysisNews
 from resilient_run.decisions.job import coordinator, failover
+from resilient_run.decisions.policy import installed_policies
 from resilient_run.decisions.state import Decision, JobState
 
 Record = ch.Published | ch.Ordered | ch.Closed
@@ -85,7 +86,7 @@ class LeaderState(Struct, frozen=True):
         scripts_go_on: that leader has let the scripts run their code after the training.
         signum: that leader was asked to stop the job with this signal.
         answers: those that older leaders have given to `resilient drain`.
-        announced: the revisions of updates that older leaders have announced.
+        announcements: those of older leaders, in their order.
         backlog: reports that came before every node had reported its workers. They end with the
             incarnation of their node.
         job: the state of the coordinator. None while the leader is still waiting for the nodes.
@@ -114,7 +115,7 @@ class LeaderState(Struct, frozen=True):
     scripts_go_on: bool = False
     signum: int | None = None
     answers: tuple[ev.AnswerRelease, ...] = ()
-    announced: tuple[Update, ...] = ()
+    announcements: tuple[ev.Effect, ...] = ()
     backlog: Sequence[ch.Reported] = ()
     job: JobState | None = None
     queue: tuple[Record, ...] = ()
@@ -358,13 +359,13 @@ class _Turn:
                     orders = []
                     assert self.state.job is not None
                     self.publish(plan)
-                case ev.Finish(outcome, cause, reason, next_training):
+                case ev.Finish(outcome, cause, reason, goes_on, added):
                     self.order(orders)
                     orders = []
                     assert self.state.job is not None
                     drain = self.state.job.drain
                     signum = self.state.signum if drain is None else drain.signum
-                    self.write(ch.Closed(reason, outcome, cause, signum, next_training))
+                    self.write(ch.Closed(reason, outcome, cause, signum, goes_on, added))
                 case _ if effect.delivery is Delivery.SIGNAL:
                     self.signal(effect)
                 case _ if effect.delivery is not Delivery.LEADER:
@@ -513,8 +514,8 @@ def _ordered(turn: _Turn, change: ch.Ordered) -> None:
             turn.set(newest_worker=max(turn.state.newest_worker, effect.worker.number))
         elif isinstance(effect, ev.AnswerRelease):
             turn.set(answers=(*turn.state.answers, effect))
-        elif isinstance(effect, ev.AnnounceUpdate):
-            turn.set(announced=(*turn.state.announced, effect.update))
+        elif effect.delivery is Delivery.ANNOUNCEMENT:
+            turn.set(announcements=(*turn.state.announcements, effect))
         elif isinstance(effect, (ev.Close, ev.Stop)):
             turn.set(ended=(effect.outcome, effect.reason))
             turn.set(scripts_go_on=isinstance(effect, ev.Close))
@@ -606,6 +607,8 @@ def _take_over(turn: _Turn, inventories: list[ev.NodeJoined]) -> None:
     state = turn.state
     unheard = {node for node, known in state.nodes.items() if known.joined is None}
     backlog = [report.event for report in state.backlog if report.node not in unheard]
+    policies = installed_policies(state.config).all
+    inherited = (policy.inherit(state.announcements) for policy in policies)
     inputs = failover.FailoverInputs(
         state.published,
         tuple(inventories),
@@ -616,7 +619,7 @@ def _take_over(turn: _Turn, inventories: list[ev.NodeJoined]) -> None:
         tuple(sorted(state.dead.items())),
         state.scripts_go_on,
         answers=state.answers,
-        announced=state.announced,
+        extras=extras(*filter(None, inherited)),
     )
     resumed = failover.resume(state.config, inputs, turn.now_s)
     turn.took_over = (resumed.state, inputs)

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 
 from resilient.protocol import installed
 from resilient.protocol.messages import Message
-from resilient.protocol.model import Fault, Outcome, Plan, Training
+from resilient.protocol.model import Fault, Outcome, Plan
 from resilient_run.decisions.state import Durable
 
 
@@ -111,14 +111,15 @@ class Closed(Message, frozen=True):
     Attributes:
         cause: the fault from which the exit code of an unmodified script is derived.
         signum: the signal that has ended the job; None if there was none.
-        next_training: see `events.Finish`.
+        goes_on, extras: see `events.Finish`.
     """
 
     reason: str
     outcome: Outcome | None = None
     cause: Fault | None = None
     signum: int | None = None
-    next_training: Training | None = None
+    goes_on: bool = False
+    extras: installed.Extras = ()
 
 
 Change = NodeArrived | NodeGone | LeaderChanged | Reported | Published | Ordered | Closed

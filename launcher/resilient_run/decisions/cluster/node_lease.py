@@ -42,7 +42,7 @@ _OF_THE_NODE = (ev.DrainRequested,)
 
 def on_opened(state: NodeState, event: nm.Opened, now_s: float) -> Result:
     """Begin to register."""
-    state = state.with_arrival(opened_s=now_s, serves=event.serves, machine=event.machine)
+    state = state.with_arrival(opened_s=now_s, serves=event.serves, extras=event.extras)
     return replace(state, attempts=Attempts(due_s=now_s)), [], ""
 
 

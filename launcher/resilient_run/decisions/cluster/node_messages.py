@@ -7,18 +7,13 @@ that needs an answer names the events that give it. These messages never leave t
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from msgspec import Struct
 
 from resilient.protocol import events as ev
-from resilient.protocol.model import (
-    Fault,
-    Machine,
-    Outcome,
-    Training,
-    Update,
-    Worker,
-)
+from resilient.protocol.messages import Extra
+from resilient.protocol.model import Fault, Outcome, Worker
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.parts import NodeChange, NodePlan
 
@@ -34,11 +29,11 @@ class Opened(Struct, frozen=True):
 
     Attributes:
         serves: the rendezvous runs in this agent, so the job cannot continue without this node.
-        machine: the machine of this node, with its record.
+        extras: what the services add to each `NodeJoined` of this node.
     """
 
     serves: bool = False
-    machine: Machine = Machine()
+    extras: tuple[Extra[Any], ...] = ()
 
 
 class LeaderProbed(Struct, frozen=True):
@@ -150,12 +145,6 @@ class PeersSilent(Struct, frozen=True):
     doubted: frozenset[str] = frozenset()
 
 
-class WritersProbed(PolicyEvent, frozen=True):
-    """The answer to ProbeWriters: the workers that a signal has stopped."""
-
-    stopped: tuple[Worker, ...]
-
-
 class Restarting(Struct, frozen=True):
     """A worker that was told to leave this generation is running the script up to the train
     function."""
@@ -174,13 +163,6 @@ class ScriptHandles(Struct, frozen=True):
     """The script reacts to these signals by itself."""
 
     signums: tuple[int, ...]
-
-
-class Unfit(PolicyEvent, frozen=True):
-    """A health check says that this node should not train. Before Opened, the event comes again
-    while this is so."""
-
-    why: str
 
 
 class Broke(Struct, frozen=True):
@@ -324,26 +306,10 @@ class CarryOut(Struct, frozen=True):
     effect: ev.Effect
 
 
-class ProbeWriters(PolicyEffect, frozen=True):
-    """Find out which of these workers a signal has stopped, and answer with WritersProbed."""
-
-    workers: tuple[Worker, ...]
-
-
 class LimitCheckpoints(Struct, frozen=True):
     """Cancel the writes and uploads of checkpoints that are not complete after this time."""
 
     within_s: float
-
-
-class FollowUpdate(PolicyEffect, frozen=True):
-    """Tell a waiting command this revision of an update.
-
-    obtains: also get its code, and answer with the event CodeObtained.
-    """
-
-    update: Update
-    obtains: bool
 
 
 class NotifyScript(Struct, frozen=True):
@@ -368,7 +334,7 @@ class End(Struct, frozen=True):
     cause: Fault | None = None
     signum: int | None = None
     by_command: bool = False
-    next_training: Training | None = None
+    extras: tuple[Extra[Any], ...] = ()
 
 
 NodeEffect = (

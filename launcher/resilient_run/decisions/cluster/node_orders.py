@@ -167,4 +167,4 @@ def note_abort(state: NodeState, generation: int) -> NodeState:
 def on_closed(state: NodeState, change: ch.Closed, now_s: float) -> Result:
     """End the agent, because the job has ended."""
     end = nm.End(change.reason, change.outcome, change.cause, change.signum)
-    return node_rules.end_agent(state, replace(end, next_training=change.next_training))
+    return node_rules.end_agent(state, replace(end, extras=change.extras))

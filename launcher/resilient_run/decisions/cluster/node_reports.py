@@ -222,11 +222,11 @@ def report_inventory(state: NodeState, event: nm.NodeEvent, now_s: float) -> Res
         parallel=inventory.parallel,
         in_memory=inventory.in_memory,
         committed_step=inventory.committed_step,
-        machine=state.arrival.machine,
         serves=state.arrival.serves,
         rack=config.rack,
         usual_step_s=state.usual_step_s,
         node_rank=config.node_rank,
+        extras=state.arrival.extras,
     )
     outdated: list[type[ev.Event]] = [ev.NodeJoined]
     further: list[ev.Event] = []

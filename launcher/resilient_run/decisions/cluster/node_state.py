@@ -23,13 +23,7 @@ from resilient.protocol import events as ev
 from resilient.protocol.footprint import Footprint
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.messages import Extra
-from resilient.protocol.model import (
-    TORCH_TIMEOUT_S,
-    Machine,
-    StateCopy,
-    Worker,
-    WorkerReport,
-)
+from resilient.protocol.model import TORCH_TIMEOUT_S, StateCopy, Worker, WorkerReport
 from resilient_run.decisions.cluster.parts import NodePlan
 
 
@@ -95,12 +89,12 @@ class NodeArrival(Struct, frozen=True):
 
     Attributes:
         opened_s: since when the agent can send requests to the rendezvous.
-        serves, machine: see `node_messages.Opened`.
+        serves, extras: see `node_messages.Opened`.
     """
 
     opened_s: float | None = None
     serves: bool = False
-    machine: Machine = Machine()
+    extras: tuple[Extra[Any], ...] = ()
 
 
 class Attempts(Struct, frozen=True):
@@ -278,14 +272,14 @@ class StopRequest(NamedTuple):
     Attributes:
         at_s: when the grace period has begun.
         spent_s: the part of it that the script has had, before the leader was told.
-        evidence: see `events.DrainRequested`.
+        extras: those of its `events.DrainRequested`.
     """
 
     at_s: float
     signum: int
     reason: str
     spent_s: float = 0.0
-    evidence: str = ""
+    extras: tuple[Extra[Any], ...] = ()
 
 
 class NodeStop(Struct, frozen=True):

@@ -27,7 +27,7 @@ from resilient.protocol.model import Member, Plan, ResumePoint, Worker, workers_
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.liveness import MAX_SMALL_JOB, neighbours
 from resilient_run.decisions.members.placement import is_chosen, show
-from resilient_run.ext.updates.messages import CodeHistory
+from resilient_run.decisions.state import announcements_in
 
 NUM_SOURCES = 8
 """A node of a large job knows so many nodes that are spread over the ranks. It asks them for code
@@ -95,10 +95,10 @@ class NodePlan(Struct, frozen=True, omit_defaults=True):
     in_new_processes: bool = False
     renewed: tuple[Worker, ...] = ()
     seed: int = 0
-    code: str = ""
     ranked: tuple[str, ...] = ()
     watched: tuple[str, ...] = ()
     num_registered: int = 0
+    extras: installed.Extras = ()
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -198,8 +198,7 @@ def _contacts(names: Iterable[str], nodes: _Nodes) -> tuple[ch.NodeArrived, ...]
 def _divide_plan(record: ch.Published, nodes: _Nodes) -> Parts:
     views, archive = NodePlans(record.plan, nodes), record.archive
     doubted_step = archive.doubted_step if archive else 0
-    update = CodeHistory.of(archive).newest if archive else None
-    announcements = (ev.AnnounceUpdate(update),) if update else ()
+    announcements = announcements_in(archive) if archive else ()
     needed = [name for effect in announcements for name in effect.contacts()]
 
     def part(node: str | None) -> PlanPart:
@@ -247,7 +246,7 @@ class NodePlans:
             mesh_text=show(plan) if is_chosen(plan) else "",
             in_new_processes=plan.in_new_processes,
             seed=plan.seed,
-            code=plan.code,
+            extras=plan.extras,
             num_registered=len(nodes),
         )
 

@@ -14,8 +14,7 @@ with its own random number generators.
 
 from __future__ import annotations
 
-from resilient.protocol.anomalies import LostRecords
-from resilient.protocol.model import ResumeKind, ResumePoint, Version
+from resilient.protocol.model import LostRecords, ResumeKind, ResumePoint, Version
 from resilient.protocol.ranks import Ranks, Spans, full, spans
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.state import JobState

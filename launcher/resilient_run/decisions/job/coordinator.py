@@ -210,7 +210,7 @@ def is_note(state: JobState, event: Event, now_s: float) -> bool:
             return state.phase is Phase.STOPPING and not is_news  # people get a line about it
         case ev.WorkerExited():
             return state.phase in (Phase.STOPPING, Phase.CLOSED)
-        case ev.DrainRequested(force=False, evidence=""):
+        case ev.DrainRequested(force=False, extras=()):
             is_pausing = state.phase is Phase.RUNNING and bool(state.generation.pause_reason)
             return is_pausing or state.phase is Phase.STOPPING or state.drain is not None
     handling = installed_policies(state.config).events.get(type(event))

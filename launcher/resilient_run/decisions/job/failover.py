@@ -26,11 +26,11 @@ from resilient.protocol.model import (
     Phase,
     Plan,
     Status,
-    Update,
     Worker,
     WorkerReport,
 )
 from resilient.protocol.ranks import from_ranks
+from resilient_run.decisions import installed as of_policies
 from resilient_run.decisions import news
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.draft import DecisionDraft
@@ -82,7 +82,7 @@ class FailoverInputs(Struct, frozen=True):
         scripts_go_on: that leader has let the scripts run their code after the training.
         dead: nodes whose processes are known to be gone, each with its incarnation.
         answers: those that older leaders have given to `resilient drain` since that plan.
-        announced: the revisions of updates that older leaders have announced, in order.
+        extras: see `Policy.inherit`.
     """
 
     published: Published | None
@@ -94,7 +94,7 @@ class FailoverInputs(Struct, frozen=True):
     dead: tuple[tuple[str, int], ...] = ()
     scripts_go_on: bool = False
     answers: tuple[ev.AnswerRelease, ...] = ()
-    announced: tuple[Update, ...] = ()
+    extras: of_policies.Extras = ()
 
     @property
     def has_predecessor(self) -> bool:

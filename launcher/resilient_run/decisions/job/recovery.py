@@ -26,7 +26,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import Precautions
 from resilient.protocol.mesh.parallel import FULLY_SHARDED
 from resilient.protocol.model import (
     INSIDE,
@@ -35,6 +34,7 @@ from resilient.protocol.model import (
     Outcome,
     Phase,
     Plan,
+    Precautions,
     ResumeKind,
     ResumePoint,
     Slot,

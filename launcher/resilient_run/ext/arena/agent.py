@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from resilient.ext.arena.messages import ArenaSettings
 from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.protocol.model import (
     StateCopy,
@@ -61,7 +62,9 @@ class ArenaService(AgentService):
 
     def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
         path = f"/proc/{os.getpid()}/fd/{self._arenas.fd}"
-        return replace(settings, arenas_path=path, keeper_path=self._arenas.keeper_path)
+        return ArenaSettings.update(
+            settings, arenas_path=path, keeper_path=self._arenas.keeper_path
+        )
 
     def on_exit(self, process: WorkerProcess, status: int) -> None:
         self._distrust(process.pid if status == -signal.SIGBUS else None)  # Linux found a bad page

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 
-from msgspec.structs import replace
-
+from resilient.ext.inject.injections import OF_MACHINES, parse
+from resilient.ext.inject.messages import InjectStart
+from resilient.ext.trainings.messages import TrainingConfig
 from resilient.protocol import events as ev
 from resilient.protocol import wire
-from resilient.protocol.injections import OF_MACHINES, parse
 from resilient.protocol.model import (
     Outcome,
 )
@@ -25,7 +25,7 @@ class InjectService(AgentService):
     def __init__(self, options: Options, agent: AgentContext) -> None:
         self._options, self._agent = options, agent
         self._faults = agent.host.keep(InjectedFaults, lambda: InjectedFaults(options.injections))
-        self._faults.training = options.config.training.number
+        self._faults.training = TrainingConfig.of(options.config).training.number
         self._by_rank: dict[int, tuple[str, ...]] = {}  # in the generation that is entered
 
     async def open(self) -> None:
@@ -53,7 +53,7 @@ class InjectService(AgentService):
         self._faults.note_ranks(plan.generation, ranks, plan.world_size)
 
     def add_to_start(self, start: wire.Start) -> wire.Start:
-        return replace(start, injections=self._by_rank[start.rank])
+        return InjectStart.update(start, injections=self._by_rank[start.rank])
 
     def poll(self) -> None:
         self._faults.observe(process.page for process in self._agent.processes.values())

@@ -16,9 +16,10 @@ from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from resilient.ext.inject import injections
 from resilient.ext.inject.fired import fired_on
-from resilient.protocol import injections
-from resilient.protocol.model import Member, NodeResult
+from resilient.ext.machines.messages import NodeResult
+from resilient.protocol.model import Member
 from resilient.protocol.page import Page
 
 

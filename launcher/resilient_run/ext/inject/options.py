@@ -7,7 +7,7 @@ from argparse import ArgumentTypeError
 from collections.abc import Sequence
 
 from resilient.errors import ConfigError
-from resilient.protocol import injections
+from resilient.ext.inject import injections
 from resilient_run.durations import EXAMPLES, seconds_in
 
 _KINDS = {kind.lower(): kind for kind in injections.KINDS}

@@ -6,7 +6,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.ext.machines.messages import MachineConfig
+
 if TYPE_CHECKING:
+    import argparse
+
     from resilient.protocol.model import Config
     from resilient_run.agent.context import AgentContext
     from resilient_run.agent.service import AgentService
@@ -32,3 +36,7 @@ def create_policy(config: Config) -> Policy:
     from resilient_run.ext.machines.policy import MachinesPolicy
 
     return MachinesPolicy()
+
+
+def config_extra(args: argparse.Namespace) -> MachineConfig:
+    return MachineConfig(node_test_timeout_s=args.node_test_timeout)

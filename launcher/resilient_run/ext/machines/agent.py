@@ -14,13 +14,18 @@ from typing import Any
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
-from resilient.protocol import events as ev
-from resilient.protocol.model import (
+from resilient.ext.machines.messages import (
+    HealthCheckFailed,
+    HealthRestored,
+    JoinedMachine,
     Machine,
-    Outcome,
-    Phase,
-    Slot,
+    MachineConfig,
+    NodeTested,
+    RunNodeTest,
 )
+from resilient.protocol import events as ev
+from resilient.protocol.messages import extras
+from resilient.protocol.model import Outcome, Phase, Slot
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentService, Handlers, Preparation
 from resilient_run.decisions.cluster import node_messages as nm
@@ -28,7 +33,7 @@ from resilient_run.decisions.cluster.analysis import Analysis
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import CannotBegin
 from resilient_run.ext.machines.health.monitor import Health
-from resilient_run.ext.machines.node_policy import NodeHealth
+from resilient_run.ext.machines.node_policy import NodeHealth, Unfit
 from resilient_run.ext.machines.node_testing.runner import NodeTests
 from resilient_run.ext.machines.node_testing.variables import of_network
 from resilient_run.ext.machines.record_access import MachineRecords
@@ -49,7 +54,7 @@ class MachineService(AgentService):
             see=self._see,
             say=agent.say,
             processes=agent.processes.pids,
-            drain=lambda why: agent.pump.feed(nm.Unfit(why)),
+            drain=lambda why: agent.pump.feed(Unfit(why)),
             is_idle=self._is_idle,
             variables=lambda: of_network(options, agent.pool.network_variables),
             budgeted_bytes=lambda: agent.memory.shared.ledger.total_bytes,
@@ -78,7 +83,7 @@ class MachineService(AgentService):
         agent = self._agent
         try:
             while why := await self.health.look():
-                agent.pump.feed(nm.Unfit(why))
+                agent.pump.feed(Unfit(why))
                 await asyncio.sleep(UNFIT_S)
         except ConfigError as error:  # a broken machine can crash a check, and then others go on
             has_peers = self._options.rendezvous.has_peers
@@ -91,7 +96,7 @@ class MachineService(AgentService):
         self._machine = await self._records.read(self._options.machine)
 
     def introduce(self, opened: nm.Opened) -> nm.Opened:
-        return replace(opened, machine=self._machine)
+        return replace(opened, extras=extras(*opened.extras, JoinedMachine(self._machine)))
 
     def start(self) -> None:
         self.health.start()
@@ -106,10 +111,10 @@ class MachineService(AgentService):
     # ------------------------------------------------------------ health
 
     def _see(self, event: ev.Event) -> None:
-        if isinstance(event, ev.NodeTested):
+        if isinstance(event, NodeTested):
             event = self.health.with_links(event)
-        elif isinstance(event, ev.HealthCheckFailed | ev.HealthRestored):
-            is_fit = isinstance(event, ev.HealthRestored)
+        elif isinstance(event, HealthCheckFailed | HealthRestored):
+            is_fit = isinstance(event, HealthRestored)
             self._agent.pool.set_fit(event.slot.local_rank, is_fit=is_fit)
         self._agent.pump.see(event)
 
@@ -130,7 +135,9 @@ class MachineService(AgentService):
 
     def claims_devices(self) -> bool:
         """The test of a standby node comes first, and also shows that the job trains."""
-        is_due = not self._was_tested_as_standby and bool(self._options.config.node_test_timeout_s)
+        is_due = not self._was_tested_as_standby and bool(
+            MachineConfig.of(self._options.config).node_test_timeout_s
+        )
         return is_due or self.node_tests.is_running or self.health.uses_devices
 
     def on_decision(self, event: nm.NodeEvent, now_s: float) -> None:
@@ -147,9 +154,9 @@ class MachineService(AgentService):
     # ------------------------------------------------------------ the node test
 
     def effects(self) -> Handlers:
-        return {ev.RunNodeTest: self._test, SlownessReport: self._tell_slow}
+        return {RunNodeTest: self._test, SlownessReport: self._tell_slow}
 
-    def _test(self, order: ev.RunNodeTest) -> None:
+    def _test(self, order: RunNodeTest) -> None:
         """Begin a node test. While the job trains, it leaves the GPUs to a long check."""
         agent, options = self._agent, self._options
         self._was_tested_as_standby = bool(order.busy) and not agent.has_ranks

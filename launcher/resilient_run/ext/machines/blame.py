@@ -27,19 +27,8 @@ from math import sqrt
 
 from msgspec.structs import replace
 
-from resilient.protocol.model import (
-    ErrorInfo,
-    Fault,
-    FaultKind,
-    Finding,
-    Ground,
-    Harm,
-    Machine,
-    Outcome,
-    Phase,
-    Remedy,
-    Slot,
-)
+from resilient.ext.machines.messages import Finding, Ground, Machine, Remedy
+from resilient.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, Phase, Slot
 from resilient.protocol.ranks import describe, from_ranks, from_spans
 from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
@@ -201,7 +190,7 @@ def _may_be_of_age(
     """Return whether a symptom has come only in old processes, and new ones may not show it."""
     state, ranks = draft.state, from_ranks(verdict.ranks)
     error = state.root_cause.error if state.root_cause else None
-    if not state.has_trained or (error is not None and error.checkpoint):
+    if not state.has_trained or (error is not None and error.is_of_restore):
         return False
     if ranks & from_spans(state[OpenTrials].new_ranks):
         return False

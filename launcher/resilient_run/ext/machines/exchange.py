@@ -8,7 +8,8 @@ The slots of one node count as different hardware only if each has a device of i
 
 from __future__ import annotations
 
-from resilient.protocol.model import Harm, Move, Plan, Slot
+from resilient.ext.machines.messages import Move
+from resilient.protocol.model import Harm, Plan, Slot
 from resilient.protocol.ranks import describe, from_ranks
 from resilient_run.decisions.members.standby import idle_workers
 from resilient_run.decisions.members.waits import describe_nodes
@@ -56,7 +57,7 @@ def _within_nodes(state: JobState, ranks: frozenset[int], slots: list[Slot]) -> 
     """
     assert state.plan is not None
     error = state.root_cause.error if state.root_cause else None
-    is_of_no_device = error is not None and (error.harm is Harm.MEMORY or error.checkpoint)
+    is_of_no_device = error is not None and (error.harm is Harm.MEMORY or error.is_of_restore)
     if not state.footprint.has_device or is_of_no_device:
         return ()
     moves = []

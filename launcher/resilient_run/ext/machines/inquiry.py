@@ -6,7 +6,8 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from resilient.protocol.model import NodeResult, Remedy, Worker
+from resilient.ext.machines.messages import NodeResult, Remedy
+from resilient.protocol.model import Worker
 from resilient_run.decisions.state import GenerationPart, RecoveryPart, TermPart
 
 

@@ -13,8 +13,9 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from resilient.ext.machines.messages import Finding, Ground, MachineConfig, NodeTested, RunNodeTest
 from resilient.protocol import events as ev
-from resilient.protocol.model import Finding, Ground, Phase, Plan, Wait, WaitKind
+from resilient.protocol.model import Phase, Plan, Wait, WaitKind
 from resilient_run.decisions.draft import DecisionDraft, without
 from resilient_run.decisions.faults.verdict import HANG
 from resilient_run.decisions.members.next_members import next_step
@@ -80,11 +81,11 @@ def watch_standby(draft: DecisionDraft) -> Wait | None:
     """Test the nodes without ranks while the job trains. Return the wait for the next test."""
     plan, config, test = draft.state.plan, draft.state.config, draft.state[NodeTests].test
     assert plan is not None
-    if not config.node_test_timeout_s or len(draft.state.nodes) <= plan.num_nodes:
+    if not MachineConfig.of(config).node_test_timeout_s or len(draft.state.nodes) <= plan.num_nodes:
         return None
-    every_s = TEST_EVERY * config.node_test_timeout_s
+    every_s = TEST_EVERY * MachineConfig.of(config).node_test_timeout_s
     if test is not None and test.results is not None:
-        by_s = test.began_s + config.node_test_timeout_s + config.lease_s
+        by_s = test.began_s + MachineConfig.of(config).node_test_timeout_s + config.lease_s
         if draft.now_s < by_s and not _has_answers(draft.state):
             return Wait(WaitKind.NEXT_TEST, "the test of the nodes without ranks", by_s)
         _conclude_about_standby(draft)
@@ -139,7 +140,10 @@ def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] =
     """
     state, config, last = draft.state, draft.state.config, draft.state[NodeTests].test
     assert state.plan is not None
-    timeout_s, store = config.node_test_timeout_s, state.stores.get(state.plan.generation + 1)
+    timeout_s, store = (
+        MachineConfig.of(config).node_test_timeout_s,
+        state.stores.get(state.plan.generation + 1),
+    )
     guests = state[NodeEvidence].exclusions.keys() & (
         state.nodes if state[Inquiry].needs_test else ring
     )
@@ -148,7 +152,7 @@ def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] =
         return False
     # A new leader does not know the tests of the old one, but its clock has another value.
     number = max(last.number + 1 if last else 0, int(1000 * abs(draft.now_s)))
-    order = ev.RunNodeTest(number, rounds, store, timeout_s, tuple(busy))
+    order = RunNodeTest(number, rounds, store, timeout_s, tuple(busy))
     draft.update(NodeTests, test=NodeTest(number, frozenset(order.nodes), draft.now_s, bool(busy)))
     draft.do(order)
     draft.why(f"testing {len(order.nodes)} nodes")
@@ -157,7 +161,7 @@ def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] =
     return True
 
 
-def note_results(draft: DecisionDraft, events: Sequence[ev.NodeTested]) -> None:
+def note_results(draft: DecisionDraft, events: Sequence[NodeTested]) -> None:
     """Keep the answers of the nodes until all have answered."""
     test = draft.state[NodeTests].test
     if test is None or test.results is None:

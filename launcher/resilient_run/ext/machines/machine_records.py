@@ -23,8 +23,20 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from resilient.ext.machines.messages import (
+    ClearMachine,
+    CountFault,
+    DrainEvidence,
+    Finding,
+    Ground,
+    JoinedMachine,
+    JudgeNode,
+    ListMachine,
+    Machine,
+    NodeStanding,
+)
 from resilient.protocol import events as ev
-from resilient.protocol.model import FaultKind, Finding, Ground, Machine, NodeStanding, Slot
+from resilient.protocol.model import FaultKind, Slot
 from resilient_run.decisions.draft import DecisionDraft, without
 from resilient_run.decisions.members.standby import usable_nodes
 from resilient_run.decisions.records import SlotDefect
@@ -41,7 +53,7 @@ NEEDED = "the job has too few nodes without it"
 
 def note_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
     """Keep the record of a machine, and exclude its node if the machine is listed."""
-    state, node, machine = draft.state, event.node, event.machine
+    state, node, machine = draft.state, event.node, JoinedMachine.of(event).machine
     known = state[NodeEvidence].machines.get(node)
     if (
         (finding := state[NodeEvidence].to_list.get(node))
@@ -94,7 +106,7 @@ def note_decision(draft: DecisionDraft, before: JobState, event: ev.Event) -> No
     """Add the effects that write to the records what a decision has found out."""
     if not before[NodeEvidence].machines:
         return
-    verdicts = [effect for effect in draft.effects if isinstance(effect, ev.JudgeNode)]
+    verdicts = [effect for effect in draft.effects if isinstance(effect, JudgeNode)]
     _note_faults(draft, before)
     _note_loss(draft, before)
     _note_returns(draft, before, {verdict.node for verdict in verdicts if verdict.is_needed})
@@ -105,10 +117,10 @@ def note_decision(draft: DecisionDraft, before: JobState, event: ev.Event) -> No
             _list(draft, verdict.node, verdict.evidence, finding is None or finding.is_of_training)
     for effect in [effect for effect in draft.effects if isinstance(effect, ev.ExcludeSlot)]:
         _note_slot(draft, effect)
-    if isinstance(event, ev.DrainRequested) and event.evidence:
+    if isinstance(event, ev.DrainRequested) and (why := DrainEvidence.of(event).evidence):
         is_first = before.drain is None and not before.records.asked
         node = event.node or before.serving_node  # this node asks for the whole job
-        (_list if is_first else _await_proof)(draft, node, event.evidence)
+        (_list if is_first else _await_proof)(draft, node, why)
     _list_proven(draft, before)
 
 
@@ -123,7 +135,7 @@ def _note_faults(draft: DecisionDraft, before: JobState) -> None:
             others = _names(state, (new if number > 0 else old).last_counted) - faulty
             # Without other machines, nothing says how many faults are usual.
             if faulty and others:
-                draft.do(ev.CountFault(faulty.pop(), tuple(sorted(others)), number))
+                draft.do(CountFault(faulty.pop(), tuple(sorted(others)), number))
 
 
 def _note_loss(draft: DecisionDraft, before: JobState) -> None:
@@ -134,7 +146,7 @@ def _note_loss(draft: DecisionDraft, before: JobState) -> None:
     if len(lost) == 1 and not lost & before.records.asked:
         faulty = _names(before, lost)
         if faulty and (others := _names(before, before.plan.nodes) - faulty):
-            draft.do(ev.CountFault(faulty.pop(), tuple(sorted(others))))
+            draft.do(CountFault(faulty.pop(), tuple(sorted(others))))
 
 
 def _note_returns(draft: DecisionDraft, before: JobState, needed: set[str]) -> None:
@@ -158,7 +170,7 @@ def _note_returns(draft: DecisionDraft, before: JobState, needed: set[str]) -> N
                     NodeEvidence,
                     machines={**draft.state[NodeEvidence].machines, node: Machine(name)},
                 )
-            draft.do(ev.ClearMachine(name, with_faults=node in forgiven))
+            draft.do(ClearMachine(name, with_faults=node in forgiven))
 
 
 def _note_slot(draft: DecisionDraft, effect: ev.ExcludeSlot) -> None:
@@ -205,9 +217,7 @@ def _list_proven(draft: DecisionDraft, before: JobState) -> None:
 
 
 def _list(draft: DecisionDraft, node: str, evidence: str, needs_repair: bool = False) -> None:
-    draft.do(
-        *(ev.ListMachine(name, evidence, needs_repair) for name in _names(draft.state, [node]))
-    )
+    draft.do(*(ListMachine(name, evidence, needs_repair) for name in _names(draft.state, [node])))
 
 
 def _names(state: JobState, nodes: Iterable[str]) -> set[str]:

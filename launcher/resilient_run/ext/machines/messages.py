@@ -6,7 +6,8 @@ from collections.abc import Collection, Mapping, Sequence
 
 from msgspec import Struct
 
-from resilient.protocol.model import Finding, Ground, Machine, Move, Remedy, Slot
+from resilient.ext.machines.messages import Finding, Ground, Machine, Move, Remedy
+from resilient.protocol.model import Slot
 from resilient.protocol.ranks import Spans
 from resilient_run.decisions.state import DurablePart
 

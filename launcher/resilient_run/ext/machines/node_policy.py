@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
+from resilient.ext.machines.messages import DrainEvidence, HealthCheckFailed, HealthRestored
 from resilient.protocol import events as ev
 from resilient.protocol.messages import Extra
 from resilient.protocol.model import (
@@ -29,6 +30,13 @@ from resilient_run.decisions.cluster.node_state import (
 SIGTERM = 15
 
 
+class Unfit(nm.PolicyEvent, frozen=True):
+    """A health check says that this node should not train. Before Opened, the event comes again
+    while this is so."""
+
+    why: str
+
+
 class NodeHealth(Extra[NodeState], frozen=True):
     """The health checks that have failed on this node.
 
@@ -41,7 +49,7 @@ class NodeHealth(Extra[NodeState], frozen=True):
     unfit_s: float | None = None
 
 
-def _unfit(state: NodeState, event: nm.Unfit, now_s: float) -> Result:
+def _unfit(state: NodeState, event: Unfit, now_s: float) -> Result:
     """Leave the job as after SIGTERM, although the next signal still counts as the first one.
 
     Before the start, the node waits for a while until it is healthy, unless the job has no other
@@ -49,7 +57,7 @@ def _unfit(state: NodeState, event: nm.Unfit, now_s: float) -> Result:
     """
     reason = f"this node should not train: {event.why}"
     if state.arrival.opened_s is not None:
-        asked = StopRequest(now_s, SIGTERM, reason, evidence=event.why)
+        asked = StopRequest(now_s, SIGTERM, reason, extras=(DrainEvidence(event.why),))
         state, effects, _ = node_stop.leave(state, asked, at_once=False)
         return (
             state,
@@ -67,14 +75,14 @@ def _unfit(state: NodeState, event: nm.Unfit, now_s: float) -> Result:
 class HealthPolicy(NodePolicy):
     """Tells each leader the excluded slots, and takes an unfit node out of the job."""
 
-    events: ClassVar[Mapping[type[Any], Handler]] = {nm.Unfit: _unfit}
-    restated = (ev.HealthCheckFailed, ev.HealthRestored)
+    events: ClassVar[Mapping[type[Any], Handler]] = {Unfit: _unfit}
+    restated = (HealthCheckFailed, HealthRestored)
 
     def note_seen(self, state: NodeState, event: ev.Event) -> NodeState:
-        if not isinstance(event, (ev.HealthCheckFailed, ev.HealthRestored)):
+        if not isinstance(event, (HealthCheckFailed, HealthRestored)):
             return state
         unfit = dict(NodeHealth.of(state).unfit)
-        if isinstance(event, ev.HealthCheckFailed):
+        if isinstance(event, HealthCheckFailed):
             unfit[event.slot] = event.note
         else:
             unfit.pop(event.slot, None)
@@ -82,4 +90,4 @@ class HealthPolicy(NodePolicy):
 
     def restate(self, state: NodeState) -> Sequence[ev.Event]:
         unfit = NodeHealth.of(state).unfit
-        return [ev.HealthCheckFailed(slot, note) for slot, note in sorted(unfit.items())]
+        return [HealthCheckFailed(slot, note) for slot, note in sorted(unfit.items())]

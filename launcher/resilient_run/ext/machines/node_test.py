@@ -13,7 +13,7 @@ from collections.abc import Container, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from resilient.protocol.model import NodeResult
+from resilient.ext.machines.messages import NodeResult
 
 SLOW_S = 2.0
 

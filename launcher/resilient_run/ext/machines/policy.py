@@ -19,6 +19,16 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from resilient.ext.machines.messages import (
+    HealthCheckFailed,
+    HealthNoted,
+    HealthRestored,
+    LinksDoubted,
+    NodeTested,
+    PaceChanged,
+    WorkerSlow,
+    WorkMeasured,
+)
 from resilient.protocol import events as ev
 from resilient.protocol.model import FaultKind, Phase, Plan, Wait, WaitKind
 from resilient.protocol.ranks import from_ranks, spans
@@ -119,14 +129,14 @@ class MachinesPolicy(Policy):
     """The comparisons of machines, and their consequences."""
 
     events: ClassVar = {
-        ev.HealthCheckFailed: Handling(standing.note_unhealthy, set(Phase) - {Phase.CLOSED}),
-        ev.HealthRestored: Handling(standing.note_healthy),
-        ev.HealthNoted: Handling(is_fact=True),
-        ev.NodeTested: Handling(AtOnce(inspection.note_results), is_fact=True),
-        ev.WorkerSlow: Handling(slow_remedies.begin, (Phase.RUNNING,)),
-        ev.LinksDoubted: Handling(slow_links.begin, (Phase.RUNNING,)),
-        ev.WorkMeasured: Handling(),
-        ev.PaceChanged: Handling(),
+        HealthCheckFailed: Handling(standing.note_unhealthy, set(Phase) - {Phase.CLOSED}),
+        HealthRestored: Handling(standing.note_healthy),
+        HealthNoted: Handling(is_fact=True),
+        NodeTested: Handling(AtOnce(inspection.note_results), is_fact=True),
+        WorkerSlow: Handling(slow_remedies.begin, (Phase.RUNNING,)),
+        LinksDoubted: Handling(slow_links.begin, (Phase.RUNNING,)),
+        WorkMeasured: Handling(),
+        PaceChanged: Handling(),
     }
     observers: ClassVar = {
         ev.NodeJoined: _note_joined,

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Callable, Iterable
 
 from resilient.errors import UnsupportedFormat
+from resilient.ext.machines.messages import ListMachine, Machine, MachineChange
 from resilient.protocol import events as ev
-from resilient.protocol.model import Machine
 from resilient_run.ext.machines.health import machine_file
 from resilient_run.threads import in_thread
 from resilient_run.waits import within
@@ -29,7 +29,7 @@ class MachineRecords:
 
     def __init__(self, path: str, say: Callable[[str], None]) -> None:
         self._path, self._say = path, say
-        self._changes: list[ev.MachineChange] = []
+        self._changes: list[MachineChange] = []
         self._writing: asyncio.Task[None] | None = None
         self._has_failed = False
 
@@ -52,7 +52,7 @@ class MachineRecords:
 
     def write(self, effects: Iterable[ev.Effect]) -> None:
         """Begin to write the changes among these effects, after all earlier ones."""
-        changes = [effect for effect in effects if isinstance(effect, ev.MachineChange)]
+        changes = [effect for effect in effects if isinstance(effect, MachineChange)]
         if changes and self._path:
             self._changes += changes
             if self._writing is None or self._writing.done():
@@ -70,7 +70,7 @@ class MachineRecords:
                 self._has_failed = True
                 return
             for name in sorted(
-                {change.name for change in changes if isinstance(change, ev.ListMachine)}
+                {change.name for change in changes if isinstance(change, ListMachine)}
             ):
                 self._say(f"{self._path} now lists the machine {name}")
 

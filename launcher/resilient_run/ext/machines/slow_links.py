@@ -14,8 +14,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import FaultKind, Finding, Ground
+from resilient.ext.machines.messages import Finding, Ground, LinksDoubted, NameLinks
+from resilient.protocol.model import FaultKind
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.orders import pause
 from resilient_run.decisions.members.waits import describe_nodes
@@ -29,7 +29,7 @@ NUM_TESTS = 3
 """The number of tests in a row in which a node must be slow."""
 
 
-def begin(draft: DecisionDraft, event: ev.LinksDoubted) -> None:
+def begin(draft: DecisionDraft, event: LinksDoubted) -> None:
     """End the generation for a test, or let the nodes return whose loss has not helped."""
     state = draft.state
     assert state.plan is not None
@@ -70,15 +70,13 @@ def conclude(draft: DecisionDraft, found: node_test.NodeFindings) -> None:
         return
     draft.update(Inquiry, link_search=None, needs_test=False)
     if not slow:
-        draft.do(
-            ev.NameLinks(_why_nobody(state.nodes.keys() - state[NodeEvidence].exclusions.keys()))
-        )
+        draft.do(NameLinks(_why_nobody(state.nodes.keys() - state[NodeEvidence].exclusions.keys())))
     for node in sorted(slow):
         evidence = f"its link is slow, and {search.evidence}. Three times, {found.bad[node]}"
         finding = Finding(evidence, state.committed_step, Ground.SLOW_LINK)
         if not trials.suspect(draft, trials.Case(finding, frozenset({node}))):
             text = f"node {node} keeps its ranks, because no standby node can take over: {evidence}"
-            draft.do(ev.NameLinks(text))
+            draft.do(NameLinks(text))
 
 
 def _why_nobody(nodes: set[str]) -> str:

@@ -29,8 +29,8 @@ from typing import NamedTuple, TypeVar
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
-from resilient.protocol.events import RankWork, WorkMeasured
-from resilient.protocol.model import Phase, Plan, Remedy, Slot, Worker
+from resilient.ext.machines.messages import RankWork, Remedy, WorkMeasured
+from resilient.protocol.model import Phase, Plan, Slot, Worker
 from resilient.protocol.ranks import describe, from_ranks
 from resilient_run.decisions.cluster.analysis import AnalysisNews
 from resilient_run.decisions.members.standby import standby_nodes

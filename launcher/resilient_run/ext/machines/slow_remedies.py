@@ -10,8 +10,8 @@ It returns if its ranks turn out to be slow on the new node, too.
 
 from __future__ import annotations
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import Fault, FaultKind, Finding, Ground, Remedy
+from resilient.ext.machines.messages import Finding, Ground, Remedy, WorkerSlow
+from resilient.protocol.model import Fault, FaultKind
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.verdict import root_cause
 from resilient_run.decisions.job import recovery
@@ -21,7 +21,7 @@ from resilient_run.ext.machines import standing, trials
 from resilient_run.ext.machines.inquiry import Inquiry
 
 
-def begin(draft: DecisionDraft, event: ev.WorkerSlow) -> None:
+def begin(draft: DecisionDraft, event: WorkerSlow) -> None:
     """End the generation for a remedy, or let the former node of a slow rank return."""
     state, node, rank = draft.state, event.worker.node, draft.state.rank_of(event.worker)
     if not state.is_current(event.generation) or rank is None:

@@ -25,7 +25,6 @@ al., arXiv:2410.12588). slow_links.py carries the test out.
 from __future__ import annotations
 
 from collections.abc import Collection
-from enum import Enum
 from math import inf
 from statistics import median, median_low
 from typing import NamedTuple
@@ -33,7 +32,13 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from resilient.protocol import events as ev
+from resilient.ext.machines.messages import (
+    Delay,
+    LinksDoubted,
+    MachineConfig,
+    PaceChanged,
+    RankWork,
+)
 from resilient.protocol.model import Phase
 from resilient_run.decisions.state import JobState
 from resilient_run.ext.machines import slow_ranks
@@ -83,7 +88,7 @@ class JobPace(NamedTuple):
     queued_s: float = 0.0
 
     @classmethod
-    def of(cls, works: Collection[ev.RankWork]) -> JobPace:
+    def of(cls, works: Collection[RankWork]) -> JobPace:
         """Return the pace from the summaries of all ranks."""
         stall_s = min(work.stall_s for work in works)
         return cls(
@@ -116,16 +121,6 @@ class JobPace(NamedTuple):
             return inf
         even_s = self.compute_s + self.data_s + self.least_wait_s  # a step in which no rank is late
         return max(factor * self.step_s, factor * even_s + other.uneven_s)
-
-
-class Delay(Enum):
-    """The cause of the additional time in a slow step. The value is a text for people."""
-
-    LINKS = "all ranks wait longer for each other, so a link or the network is slow"
-    DATA = "the ranks wait longer for their data"
-    PROCESSORS = "the ranks wait longer for a processor, so their machines are busy"
-    RANKS = "the other ranks wait for a slow one"
-    SIZE = "the job has fewer ranks"
 
 
 class Slowdown(Struct, frozen=True):
@@ -188,7 +183,7 @@ class PaceWatch(Struct, frozen=True):
 class PaceNews(NamedTuple):
     """The result of `watch`: events for the coordinator, and a line for people or ""."""
 
-    events: tuple[ev.PaceChanged | ev.LinksDoubted, ...] = ()
+    events: tuple[PaceChanged | LinksDoubted, ...] = ()
     line: str = ""
 
 
@@ -212,7 +207,7 @@ def watch(
     # A median changes when half of its steps have changed. The first one covers all of them.
     age_s = max(slow_ranks.NUM_STEPS * pace.step_s, slow_ranks.WINDOW_S) / (1 if is_first else 2)
     known, news = _follow(known, ranks, now_s, age_s, lasting_s)
-    if ranks.replaces and plan.num_nodes > 1 and job.config.node_test_timeout_s:
+    if ranks.replaces and plan.num_nodes > 1 and MachineConfig.of(job.config).node_test_timeout_s:
         known, doubts = _doubt_links(known, job, now_s)
         news = news._replace(events=(*news.events, *doubts))
     return known, news
@@ -270,7 +265,7 @@ def _follow(
     pace, slowdown = known.pace, known.slowdown
     assert pace is not None
     expected_s = known.expected_s(pace)
-    change = ev.PaceChanged(known.generation, ranks.step, pace.step_s, expected_s, age_s)
+    change = PaceChanged(known.generation, ranks.step, pace.step_s, expected_s, age_s)
     factor = SLOW if slowdown is None else CHANGE  # so that it does not end with the first noise
     if pace.step_s < max(factor * expected_s, expected_s + MIN_DIFFERENCE_S):
         return _end_if_lasting(known, replace(change, expected_s=pace.step_s), now_s, lasting_s)
@@ -293,7 +288,7 @@ def _follow(
 
 
 def _end_if_lasting(
-    known: PaceWatch, change: ev.PaceChanged, now_s: float, lasting_s: float
+    known: PaceWatch, change: PaceChanged, now_s: float, lasting_s: float
 ) -> tuple[PaceWatch, PaceNews]:
     """Note a normal pace. Within a generation, it must last, so that a slowdown gets one line."""
     slowdown, is_first = known.slowdown, known.told is None
@@ -308,7 +303,7 @@ def _end_if_lasting(
     return replace(known, slowdown=None, told=None), news._replace(line=line)
 
 
-def _tell_change(known: PaceWatch, change: ev.PaceChanged) -> tuple[PaceWatch, PaceNews]:
+def _tell_change(known: PaceWatch, change: PaceChanged) -> tuple[PaceWatch, PaceNews]:
     """Give the journal the pace of a slowdown, if it has become normal or has changed much."""
     told, factor = known.told, change.step_s / change.expected_s
     if told is not None and (told == 1) == (factor == 1) and 1 / CHANGE < factor / told < CHANGE:
@@ -333,7 +328,7 @@ def _delay(known: PaceWatch) -> Delay:
 
 def _doubt_links(
     known: PaceWatch, job: JobState, now_s: float
-) -> tuple[PaceWatch, tuple[ev.LinksDoubted, ...]]:
+) -> tuple[PaceWatch, tuple[LinksDoubted, ...]]:
     """Ask for a test of the links if it pays off, or say that the last one has not helped."""
     pace, slowdown = known.pace, known.slowdown
     if pace is None or slowdown is None or not slowdown.is_named or slowdown.normal_s is not None:
@@ -342,7 +337,7 @@ def _doubt_links(
         generation, step_s = slowdown.tested
         known = replace(known, slowdown=replace(slowdown, tested=None), due_s=now_s)
         has_stayed = generation < known.generation and CHANGE * pace.step_s > step_s
-        return known, (ev.LinksDoubted(known.generation, has_stayed=True),) * has_stayed
+        return known, (LinksDoubted(known.generation, has_stayed=True),) * has_stayed
     if _delay(known) is not Delay.LINKS:
         return known, ()
     cost_s = (TEST_S + job.generation.entry_s) * BACK_OFF**slowdown.num_tests
@@ -352,7 +347,7 @@ def _doubt_links(
     tested = known.generation, pace.step_s
     slowdown = replace(slowdown, lost_s=0.0, num_tests=slowdown.num_tests + 1, tested=tested)
     evidence = f"a step took {_ms(pace.step_s)} instead of {_ms(known.expected_s(pace))}"
-    return replace(known, slowdown=slowdown), (ev.LinksDoubted(known.generation, evidence),)
+    return replace(known, slowdown=slowdown), (LinksDoubted(known.generation, evidence),)
 
 
 def _ms(time_s: float) -> str:

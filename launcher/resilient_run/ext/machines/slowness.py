@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from resilient.ext.machines.messages import HealthCheckFailed, WorkerSlow, WorkMeasured
 from resilient.protocol import events as ev
 from resilient_run.decisions.cluster.analysis import Analysis, AnalysisNews
 from resilient_run.decisions.cluster.leader import LeaderState
@@ -17,7 +18,7 @@ from resilient_run.ext.machines.slowdowns import PaceWatch, watch
 class SlownessAnalysis(Analysis, frozen=True):
     """The comparison of the ranks with each other, and that of the job with its own past."""
 
-    takes = (ev.WorkMeasured,)
+    takes = (WorkMeasured,)
 
     ranks: SlowRanks = SlowRanks()
     pace: PaceWatch = PaceWatch()
@@ -28,7 +29,7 @@ class SlownessAnalysis(Analysis, frozen=True):
         return min((time_s for time_s in times_s if time_s is not None), default=None)
 
     def with_measurement(self, event: ev.Event) -> Analysis:
-        assert isinstance(event, ev.WorkMeasured)
+        assert isinstance(event, WorkMeasured)
         return replace(self, ranks=self.ranks.with_summary(event))
 
     def evaluate(
@@ -46,7 +47,7 @@ class SlownessAnalysis(Analysis, frozen=True):
             results.append(report)
             if report.slowest is not None:
                 results.append(
-                    ev.WorkerSlow(
+                    WorkerSlow(
                         report.slowest,
                         ranks.generation,
                         note=report.text,
@@ -56,7 +57,7 @@ class SlownessAnalysis(Analysis, frozen=True):
                 )
             if report.exclude is not None:
                 note = "it is slow with a new process, too"
-                results.append(ev.HealthCheckFailed(report.exclude, note))
+                results.append(HealthCheckFailed(report.exclude, note))
         return SlownessAnalysis(ranks, pace), results
 
 

@@ -10,8 +10,16 @@ from collections.abc import Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
+from resilient.ext.machines.messages import (
+    Finding,
+    Ground,
+    HealthCheckFailed,
+    HealthRestored,
+    JudgeNode,
+    NodeStanding,
+)
 from resilient.protocol import events as ev
-from resilient.protocol.model import Finding, Ground, NodeStanding, Phase, Slot
+from resilient.protocol.model import Phase, Slot
 from resilient_run.decisions.draft import DecisionDraft, without
 from resilient_run.decisions.faults import hand_overs
 from resilient_run.decisions.job.orders import abort, pause_soon, staff
@@ -39,7 +47,7 @@ def exclude_node(
     draft.mark([node], num_losses=state.records[node].num_losses + 1)
     end_trials(draft, [state[OpenTrials].suspects.get(node)])
     if not is_told:
-        draft.do(ev.JudgeNode(node, NodeStanding.EXCLUDED, finding.evidence))
+        draft.do(JudgeNode(node, NodeStanding.EXCLUDED, finding.evidence))
     if state.phase is not Phase.COLLECTING:  # otherwise the next plan may need their state
         workers = (worker for worker in state.unranked if worker.node == node)
         draft.kill(sorted(workers), NODE_EXCLUDED)
@@ -103,7 +111,7 @@ def acquit(
     end_trials(draft, map(draft.state[OpenTrials].suspects.get, nodes))
     lift_exclusions(draft, nodes)
     for node in sorted(nodes):
-        draft.do(ev.JudgeNode(node, NodeStanding.READMITTED, reason, is_needed))
+        draft.do(JudgeNode(node, NodeStanding.READMITTED, reason, is_needed))
 
 
 def can_do_without(state: JobState, node: str) -> bool:
@@ -149,7 +157,7 @@ def take_back_fault(draft: DecisionDraft) -> None:
 # ---------------------------------------------------------------- health checks
 
 
-def note_unhealthy(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
+def note_unhealthy(draft: DecisionDraft, event: HealthCheckFailed) -> None:
     """Exclude a slot that has failed a health check, and end the generation if the slot has a
     rank."""
     records = draft.state.records
@@ -167,7 +175,7 @@ def note_unhealthy(draft: DecisionDraft, event: ev.HealthCheckFailed) -> None:
         leave(draft, f"slot {event.slot} is excluded: {event.note}")
 
 
-def note_healthy(draft: DecisionDraft, event: ev.HealthRestored) -> None:
+def note_healthy(draft: DecisionDraft, event: HealthRestored) -> None:
     """Let the slot have a rank again, unless it was excluded for another reason."""
     if draft.state.records.defect_of(event.slot) is SlotDefect.UNHEALTHY:
         draft.set(records=draft.state.records.with_defect([event.slot], None))

@@ -25,8 +25,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import Finding, Ground, NodeStanding, Remedy
+from resilient.ext.machines.messages import (
+    Finding,
+    Ground,
+    JudgeNode,
+    MoveRanks,
+    NodeStanding,
+    Remedy,
+)
 from resilient.protocol.ranks import Ranks, describe, from_ranks
 from resilient.protocol.resume_point import newest_step, without_ranks
 from resilient_run.decisions.draft import DecisionDraft
@@ -153,7 +159,7 @@ def _renew(draft: DecisionDraft, trial: Trial) -> None:
     state = draft.state
     ranks = ranks_on(state, trial.nodes) & state.roster.alive
     draft.update(Inquiry, renewed=tuple(state.workers_of(ranks)))
-    draft.do(ev.MoveRanks(f"{in_words(state, trial)}: {trial.finding.evidence}"))
+    draft.do(MoveRanks(f"{in_words(state, trial)}: {trial.finding.evidence}"))
 
 
 def _blame_process(draft: DecisionDraft, trial: Trial) -> None:
@@ -187,7 +193,7 @@ def _to_standby_nodes(state: JobState, case: Case) -> Sequence[Trial]:
 def _name_suspect(draft: DecisionDraft, trial: Trial) -> None:
     """Tell the verdict so far. The next plan gives a suspect no rank (`JobState.barred_nodes`)."""
     verdict = NodeStanding.EXCLUDED if trial.is_proven else NodeStanding.SUSPECT
-    draft.do(*(ev.JudgeNode(node, verdict, trial.finding.evidence) for node in trial.nodes))
+    draft.do(*(JudgeNode(node, verdict, trial.finding.evidence) for node in trial.nodes))
 
 
 def _blame_node(draft: DecisionDraft, trial: Trial) -> None:
@@ -213,7 +219,7 @@ def _with_healthy_ranks(state: JobState, case: Case) -> Sequence[Trial]:
 
 def _name_moves(draft: DecisionDraft, trial: Trial) -> None:
     """Tell which ranks move. The next plan gives them their new slots (`Trial.swaps`)."""
-    draft.do(ev.MoveRanks(f"{in_words(draft.state, trial)}: {trial.finding.evidence}"))
+    draft.do(MoveRanks(f"{in_words(draft.state, trial)}: {trial.finding.evidence}"))
 
 
 def _blame_idle_sources(draft: DecisionDraft, trial: Trial) -> None:

@@ -6,7 +6,7 @@ import math
 import time
 from collections.abc import Mapping
 
-from resilient.protocol import events as ev
+from resilient.ext.machines.messages import WorkMeasured
 from resilient.protocol.activity import Activity
 from resilient.protocol.model import Worker
 from resilient_run.decisions.cluster.parts import NodePlan
@@ -30,7 +30,7 @@ class WorkMeter:
         known = self._queue_readings.items()
         self._queue_readings = {w: reading for w, reading in known if plan.rank_of(w) is not None}
 
-    def measure(self, plan: NodePlan, ranks: Mapping[int, WorkerProcess]) -> ev.WorkMeasured | None:
+    def measure(self, plan: NodePlan, ranks: Mapping[int, WorkerProcess]) -> WorkMeasured | None:
         """Read the newest steps of these living ranks, and return a report if one is due."""
         if not self._steps_read:
             return None
@@ -40,7 +40,7 @@ class WorkMeter:
                 self._summary.add(rank, steps.values())
         if not (work := self._summary.take(plan.num_nodes, time.monotonic())):
             return None
-        return ev.WorkMeasured(self._node, plan.generation, work, min(self._steps_read.values()))
+        return WorkMeasured(self._node, plan.generation, work, min(self._steps_read.values()))
 
     def work_times(
         self, process: WorkerProcess, generation: int, after: int

@@ -6,7 +6,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.ext.nan.messages import NanConfig
+
 if TYPE_CHECKING:
+    import argparse
     from collections.abc import Iterator
 
     from resilient.protocol.model import Config
@@ -36,3 +39,12 @@ def preloaded_modules(options: Options) -> Iterator[str]:
     yield "resilient.ext.nan.skipping"
     yield "resilient.ext.nan.poison"
     yield "resilient.ext.nan.skips"
+
+
+def config_extra(args: argparse.Namespace) -> NanConfig:
+    return NanConfig(
+        skips_nan=args.on_nan == "skip",
+        max_skips=args.max_skips,
+        # A roll-back skips its steps only after it has gone back.
+        skipped_steps=() if args.roll_back else args.skip_steps or (),
+    )

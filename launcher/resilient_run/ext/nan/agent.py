@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
+from resilient.ext.nan.messages import NanSettings
 from resilient.protocol.startup import WorkerSettings
 from resilient_run.agent.service import AgentService
 
 
 class NanService(AgentService):
     def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
-        return replace(settings, checks_finite=True)
+        return NanSettings.update(settings, checks_finite=True)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from resilient.protocol.anomalies import Spike, StepSpans
+from resilient.ext.nan.messages import Spike
 from resilient.protocol.model import Version
+from resilient.protocol.steps import StepSpans
 from resilient_run.decisions.state import DurablePart
 
 

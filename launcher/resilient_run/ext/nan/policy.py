@@ -15,15 +15,22 @@ from __future__ import annotations
 from functools import partial
 from typing import ClassVar
 
-from resilient.protocol import events as ev
-from resilient.protocol.anomalies import (
+from msgspec.structs import replace
+
+from resilient.ext.nan.messages import (
+    NanConfig,
+    NanInfo,
+    NanPrecautions,
     Poison,
+    SkipSteps,
     Spike,
     WrongStep,
-    joined_steps,
+    anomaly_of,
 )
+from resilient.protocol import events as ev
 from resilient.protocol.model import Fault, FaultKind, Outcome, Phase, Plan
 from resilient.protocol.ranks import from_spans, full, iterate
+from resilient.protocol.steps import joined_steps
 from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.orders import abort
@@ -46,12 +53,12 @@ from resilient_run.ext.nan.messages import NanHistory
 
 def note_anomaly(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
     """Let the job return to a checkpoint, and choose the precautions for the steps after it."""
-    state, anomaly, worker = draft.state, event.error.anomaly, event.worker
+    state, anomaly, worker = draft.state, NanInfo.of(event.error).anomaly, event.worker
     assert state.plan is not None and anomaly is not None
     if isinstance(anomaly, Spike):
         roll_backs.note_spike(draft, event, anomaly)
         return
-    if any(isinstance(fault.anomaly, Poison | WrongStep) for fault in state.recovery.faults):
+    if any(isinstance(anomaly_of(fault), Poison | WrongStep) for fault in state.recovery.faults):
         return  # many ranks report the same one
     if isinstance(anomaly, Poison):
         draft.update(NanHistory, watch_until=max(state[NanHistory].watch_until, anomaly.step))
@@ -81,20 +88,20 @@ def _devices_of(state: JobState, wrong: WrongStep) -> str:
 def skip_if_allowed(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
     """Return the verdict after the choice of the user, if a wrong step would end the job."""
     state, cause = draft.state, draft.state.root_cause
-    wrong = None if cause is None else cause.anomaly
+    wrong = None if cause is None else anomaly_of(cause)
     if verdict.outcome is not Outcome.TRAIN_FUNCTION_FAILED or verdict.repeated is None:
         return verdict
     if not isinstance(wrong, WrongStep) or wrong.is_finite:
         return verdict
     if wrong.was_skipped:
         return verdict._replace(reason=f"{verdict.reason}. It also came in a skipped step")
-    if not state.config.skips_nan:
+    if not NanConfig.of(state.config).skips_nan:
         return verdict
-    if state[NanHistory].num_skips >= state.config.max_skips:
-        limit = f"The job has reached --max-skips {state.config.max_skips}"
+    if state[NanHistory].num_skips >= (max_skips := NanConfig.of(state.config).max_skips):
+        limit = f"The job has reached --max-skips {max_skips}"
         return verdict._replace(reason=f"{verdict.reason}. {limit}")
     tell(draft, news.SymptomAvoided(verdict.repeated, "the job skips the step"))
-    effect = ev.SkipSteps(((wrong.step, wrong.step),), str(wrong))
+    effect = SkipSteps(((wrong.step, wrong.step),), str(wrong))
     skipped = joined_steps(state[NanHistory].skipped, effect.steps)
     draft.update(NanHistory, skipped=skipped)
     draft.update(NanHistory, num_skips=state[NanHistory].num_skips + 1)
@@ -137,14 +144,16 @@ class NanPolicy(Policy):
 
     def note_finding(self, draft: DecisionDraft, event: ev.WorkerFailed) -> bool:
         error = event.error
-        if error.empty_pass and roll_backs.note_empty_pass(draft, event, error.empty_pass):
+        if (empty_pass := NanInfo.of(error).empty_pass) and roll_backs.note_empty_pass(
+            draft, event, empty_pass
+        ):
             return True
-        if error.anomaly is not None:
+        if NanInfo.of(error).anomaly is not None:
             note_anomaly(draft, event)
-        return error.anomaly is not None
+        return NanInfo.of(error).anomaly is not None
 
     def diagnose(self, state: JobState, fault: Fault) -> Diagnosis | None:
-        anomaly = fault.anomaly
+        anomaly = anomaly_of(fault)
         if anomaly is None:
             return None
         if isinstance(anomaly, Spike):
@@ -157,7 +166,7 @@ class NanPolicy(Policy):
 
     def has_requested_end(self, state: JobState) -> bool:
         """`--max-skips` limits the requests for a roll-back."""
-        return state.root_cause is not None and isinstance(state.root_cause.anomaly, Spike)
+        return state.root_cause is not None and isinstance(anomaly_of(state.root_cause), Spike)
 
     def review(self, draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
         return roll_backs.review(draft, skip_if_allowed(draft, verdict))
@@ -182,15 +191,22 @@ class NanPolicy(Policy):
         spike = history.roll_back.spike if history.roll_back else None
         if spike is not None and state.resumed_from:  # more frequent copies would not have helped
             plan = with_resume_point(plan, setbacks=state.plan.resume_point.setbacks)
-        return with_precautions(
+        plan = with_resume_point(
             plan,
+            precautions=replace(
+                plan.resume_point.precautions,
+                is_at_limit=history.num_skips + bool(spike and spike.is_new)
+                >= NanConfig.of(state.config).max_skips,
+            ),
+        )
+        orders = NanPrecautions(
             watch_until=history.watch_until,
             wrong_step=history.wrong_step,
-            skipped=joined_steps(history.skipped, state.config.skipped_steps),
+            skipped=joined_steps(history.skipped, NanConfig.of(state.config).skipped_steps),
             spike=spike,
             unreachable_step=history.unreachable_step,
-            is_at_limit=history.num_skips + bool(spike and spike.is_new) >= state.config.max_skips,
         )
+        return with_precautions(plan, orders)
 
     def may_save(self, state: JobState, step: int) -> bool:
         """In a roll-back, newer checkpoints may be in the way, and the next start has an older

@@ -17,10 +17,20 @@ from functools import reduce
 
 from msgspec.structs import replace
 
+from resilient.ext.nan.messages import (
+    EmptyPass,
+    NanConfig,
+    NanInfo,
+    NanPrecautions,
+    SkipSteps,
+    Spike,
+    anomaly_of,
+)
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import EmptyPass, Spike, joined_steps
+from resilient.protocol.messages import extras
 from resilient.protocol.model import ErrorInfo, FaultKind, Outcome, Phase
 from resilient.protocol.resume_point import alone, choose_copies
+from resilient.protocol.steps import joined_steps
 from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.orders import abort
@@ -40,7 +50,7 @@ class HiddenDisk(GenerationPart, frozen=True):
 
 def note_spike(draft: DecisionDraft, event: ev.WorkerFailed, spike: Spike) -> None:
     """End the generation, because a rank asks for a roll-back."""
-    if all(fault.anomaly != spike for fault in draft.state.recovery.faults):
+    if all(anomaly_of(fault) != spike for fault in draft.state.recovery.faults):
         draft.fault(FaultKind.ANOMALY, event.worker, spike.step, error=event.error)
     if draft.state.phase in (Phase.RUNNING, Phase.RESTORING):
         abort(draft, str(spike))
@@ -50,7 +60,7 @@ def note_empty_pass(draft: DecisionDraft, event: ev.WorkerFailed, empty: EmptyPa
     """Take the error as the request for a roll-back, if this can help. Return whether it can."""
     state, step, error = draft.state, event.step, event.error
     spike = Spike(step, step - 1, (), empty.skipped, is_new=False)
-    if any(fault.anomaly == spike for fault in state.recovery.faults):
+    if any(anomaly_of(fault) == spike for fault in state.recovery.faults):
         return True
     if (step, error.type_name, error.frame) in state.errors_seen:
         return False  # it has also come when the script had made the step
@@ -60,7 +70,9 @@ def note_empty_pass(draft: DecisionDraft, event: ev.WorkerFailed, empty: EmptyPa
     if is_futile or not _is_reachable(state, spike.target, empty.oldest_on_disk):
         return False
     draft.set(errors_seen=state.errors_seen | {(step, _RETURN, str(number))})
-    note_spike(draft, replace(event, error=ErrorInfo("", "", anomaly=spike)), spike)
+    note_spike(
+        draft, replace(event, error=ErrorInfo("", "", extras=extras(NanInfo(anomaly=spike)))), spike
+    )
     return True
 
 
@@ -77,7 +89,8 @@ def _is_reachable(state: JobState, target: int, oldest_on_disk: int | None) -> b
 
 def requests(state: JobState) -> list[Spike]:
     """Return the requests for a roll-back with which the generation has ended."""
-    return [fault.anomaly for fault in state.recovery.faults if isinstance(fault.anomaly, Spike)]
+    anomalies = map(anomaly_of, state.recovery.faults)
+    return [anomaly for anomaly in anomalies if isinstance(anomaly, Spike)]
 
 
 def review(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
@@ -87,8 +100,10 @@ def review(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
     if not spikes:
         return verdict
     spike = reduce(Spike.joined, spikes)
-    if spike.is_new and state[NanHistory].num_skips >= state.config.max_skips:
-        reason = f"the job has reached --max-skips {state.config.max_skips}, and does not roll back"
+    if spike.is_new and state[NanHistory].num_skips >= (
+        max_skips := NanConfig.of(state.config).max_skips
+    ):
+        reason = f"the job has reached --max-skips {max_skips}, and does not roll back"
         return FaultVerdict(state, Outcome.TRAIN_FUNCTION_FAILED, reason)
     before = before or RollBack(spike, state.resumed_from, bool(state.persisted_step))
     draft.update(NanHistory, roll_back=replace(before, spike=spike.joined(before.spike)))
@@ -105,7 +120,7 @@ def give_up(draft: DecisionDraft, roll_back: RollBack) -> None:
     # The script will ask again when it repeats the step, and the ranks then refuse this themselves.
     unreachable_step = max(target, state[NanHistory].unreachable_step)
     draft.update(NanHistory, unreachable_step=unreachable_step)
-    if any(fault.error and fault.error.checkpoint for fault in state.recovery.faults):
+    if any(fault.error and fault.error.is_of_restore for fault in state.recovery.faults):
         draft.set(resumed_from=roll_back.resumed_from)  # the ranks have not got the older step
     draft.update(NanHistory, roll_back=None)
     draft.set(wait=None)
@@ -123,7 +138,7 @@ def hide_newer_disk(draft: DecisionDraft) -> None:
     step = generation.complete_step
     if step is None or state[NanHistory].roll_back is not None or state[HiddenDisk].is_hidden:
         return
-    if state.plan and (state.persisted_step or 0) < state.plan.resume_point.probation_end:
+    if state.plan and (state.persisted_step or 0) < state.plan.resume_point.first_public_step:
         return  # the generation has only repeated this step, and has not written it
     # If the generation has not committed a later step, the checkpoint is not from it.
     if state.persisted_step == step + 1 <= generation.step:
@@ -141,7 +156,7 @@ def end(draft: DecisionDraft, first: news.FirstStep) -> None:
     if history.roll_back is None or plan is None:
         return
     spike = history.roll_back.spike
-    if spike != plan.resume_point.precautions.spike:
+    if spike != NanPrecautions.of(plan.resume_point.precautions).spike:
         return
     skipped = joined_steps(history.skipped, spike.steps, spike.earlier)
     num_skips = history.num_skips + spike.is_new
@@ -149,4 +164,4 @@ def end(draft: DecisionDraft, first: news.FirstStep) -> None:
     if spike.is_new:  # it may have come while the job repeated later steps
         draft.set(repeated_step=0)
     if spike.steps:
-        draft.do(ev.SkipSteps(spike.steps, f"it has rolled back from step {spike.step}"))
+        draft.do(SkipSteps(spike.steps, f"it has rolled back from step {spike.step}"))

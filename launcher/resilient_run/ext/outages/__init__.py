@@ -6,8 +6,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.ext.outages.messages import OutageInfo
+from resilient.outages import outage_in_traceback
+
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
     from resilient.protocol.model import Config
     from resilient_run.decisions.policy import Policy
@@ -24,3 +27,10 @@ def create_policy(config: Config) -> Policy:
 
 def preloaded_modules(options: Options) -> Iterator[str]:
     yield "resilient.ext.outages.worker"
+
+
+def error_extra(fields: Mapping[str, object], traceback: str) -> OutageInfo:
+    """Return the outage in the error file of a worker."""
+    # The file lacks this field if torch's @record has written it.
+    outage = str(fields["outage"]) if "outage" in fields else outage_in_traceback(traceback)
+    return OutageInfo(outage)

@@ -21,16 +21,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import (
-    Fault,
-    FaultKind,
-    Finding,
-    Ground,
-    NodeStanding,
-    Remedy,
-    Status,
-)
+from resilient.ext.machines.messages import Finding, Ground, JudgeNode, NodeStanding, Remedy
+from resilient.ext.services.messages import ServiceInfo
+from resilient.protocol.model import Fault, FaultKind, Status
 from resilient.protocol.ranks import Ranks
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.orders import launch
@@ -87,7 +80,7 @@ def conclude(draft: DecisionDraft) -> None:
     them."""
     if _has_stayed(draft.state) and _outage(draft.state).has_tried_processes:
         evidence, nodes = _proof(draft.state).evidence, sorted(_failing_nodes(draft.state))
-        draft.do(*(ev.JudgeNode(node, NodeStanding.EXCLUDED, evidence) for node in nodes))
+        draft.do(*(JudgeNode(node, NodeStanding.EXCLUDED, evidence) for node in nodes))
 
 
 def end(draft: DecisionDraft) -> None:
@@ -229,7 +222,9 @@ def _failing_nodes(state: JobState) -> frozenset[str]:
 
 
 def _has_service(state: JobState) -> bool:
-    return any(fault.error and fault.error.service for fault in state.recovery.faults)
+    return any(
+        fault.error and ServiceInfo.of(fault.error).service for fault in state.recovery.faults
+    )
 
 
 def _suspects(state: JobState) -> frozenset[str]:

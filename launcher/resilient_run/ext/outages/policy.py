@@ -18,6 +18,8 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from resilient.ext.outages.messages import OutageInfo
+from resilient.ext.services.messages import ServiceInfo
 from resilient.protocol import events as ev
 from resilient.protocol.model import ErrorInfo, Fault, Outcome, Phase, Plan, Wait, WaitKind
 from resilient_run.decisions.draft import DecisionDraft
@@ -135,8 +137,12 @@ def _back_off_s(num_failures: int, max_s: float) -> float:
 
 
 def _in_words(error: ErrorInfo) -> str:
-    what = error.outage or error.type_name.removeprefix("builtins.")
-    return f"the service {error.service!r}: {what}" if error.service else what
+    what = OutageInfo.of(error).outage or error.type_name.removeprefix("builtins.")
+    return (
+        f"the service {ServiceInfo.of(error).service!r}: {what}"
+        if ServiceInfo.of(error).service
+        else what
+    )
 
 
 # ---------------------------------------------------------------- questions

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from msgspec.structs import replace
-
+from resilient.ext.rehearsal.messages import Rehearsal, RehearsalExit, RehearsalOrder
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
@@ -75,7 +74,7 @@ class RehearsalService(AgentService):
 
     def add_to_report(self, process: WorkerProcess, report: LastReport) -> LastReport:
         if isinstance(report, ev.WorkerExited) and _rehearses(process):
-            return replace(report, in_rehearsal=True)
+            return RehearsalExit.update(report, in_rehearsal=True)
         return report
 
     def on_exit(self, process: WorkerProcess, status: int) -> None:
@@ -98,7 +97,7 @@ class RehearsalService(AgentService):
             ranks, member = _member_to_play(plan, slot)
             values = environment.of_member(options, plan, ranks, member, 0)
             del values["MASTER_PORT"]  # a rehearsal must not reach the store of the ranks
-            rehearsal = wire.Rehearsal(
+            rehearsal = Rehearsal(
                 generation=plan.generation + 1,
                 rank=member.rank,
                 local_rank=member.slot.local_rank,
@@ -108,7 +107,7 @@ class RehearsalService(AgentService):
                 mesh=plan.mesh,
                 may_use_device=is_standby,
             )
-            if process.send(wire.Import((), rehearsal)):
+            if process.send(RehearsalOrder(rehearsal).into(wire.Import(()))):
                 self._told.workers.add(process.worker)
             self._has_lent_devices |= is_standby
 

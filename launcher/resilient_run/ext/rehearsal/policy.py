@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from resilient.ext.rehearsal.messages import RehearsalExit
 from resilient.protocol import events as ev
 from resilient.protocol.model import Phase
 from resilient_run.decisions.draft import DecisionDraft
@@ -14,6 +15,6 @@ class RehearsalPolicy(Policy):
     """Such an end says nothing about the machine, and the next worker does not rehearse."""
 
     def excuse_exit(self, draft: DecisionDraft, event: ev.WorkerExited, known: WorkerState) -> bool:
-        if event.in_rehearsal and draft.state.phase is Phase.RUNNING:
+        if RehearsalExit.of(event).in_rehearsal and draft.state.phase is Phase.RUNNING:
             staff(draft, event.worker.node)
-        return event.in_rehearsal
+        return RehearsalExit.of(event).in_rehearsal

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from resilient.protocol.anomalies import Recomputation, RecomputationStage
+from resilient.ext.script_checks.messages import Recomputation, RecomputationStage
 from resilient_run.decisions.state import DurablePart
 
 

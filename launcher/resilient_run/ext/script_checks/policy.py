@@ -23,10 +23,16 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from resilient.ext.script_checks.messages import (
+    Recomputation,
+    RecomputationInfo,
+    RecomputationPrecautions,
+    RecomputationStage,
+)
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import Recomputation, RecomputationStage, has_steps, joined_steps
 from resilient.protocol.model import Outcome, Plan, ResumeKind, ResumePoint
 from resilient.protocol.resume_point import alone, choose_copies
+from resilient.protocol.steps import has_steps, joined_steps
 from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job import ending
@@ -65,7 +71,10 @@ def needs_no_lost_node(state: JobState, point: ResumePoint | None) -> bool:
     ):
         return False
     assert state.plan is not None
-    has_repeated = state.plan.resume_point.precautions.running_recomputation is not None
+    has_repeated = (
+        RecomputationPrecautions.of(state.plan.resume_point.precautions).running_recomputation
+        is not None
+    )
     return state.generation.is_step_known or not has_repeated
 
 
@@ -184,14 +193,14 @@ class ScriptChecksPolicy(Policy):
 
     def note_finding(self, draft: DecisionDraft, event: ev.WorkerFailed) -> bool:
         """End the generation if its ranks have come to another stage of a recomputation."""
-        if (recomputation := event.error.recomputation) is not None:
+        if (recomputation := RecomputationInfo.of(event.error).recomputation) is not None:
             _put(draft, recomputation)
             end_without_fault(draft, str(recomputation))
         return recomputation is not None
 
     def has_requested_end(self, state: JobState) -> bool:
         assert state.plan is not None
-        planned = state.plan.resume_point.precautions.recomputation
+        planned = RecomputationPrecautions.of(state.plan.resume_point.precautions).recomputation
         return state[RecomputationState].current not in (None, planned)
 
     def review(self, draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
@@ -221,7 +230,9 @@ class ScriptChecksPolicy(Policy):
         running = draft.state[RecomputationState].running
         if running and (running.num_runs > 0 or plan.resume_point.kind is ResumeKind.INITIAL):
             plan = replace(plan, in_new_processes=True)
-        return with_precautions(plan, recomputation=draft.state[RecomputationState].current)
+        return with_precautions(
+            plan, RecomputationPrecautions(draft.state[RecomputationState].current)
+        )
 
     def may_save(self, state: JobState, step: int) -> bool:
         return not _is_refused_at_once(state, step)

@@ -7,8 +7,7 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from msgspec.structs import replace
-
+from resilient.ext.services.messages import ExcuseRanks, WaitSettings
 from resilient.ext.services.page_rows import ServiceRows
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
@@ -44,19 +43,23 @@ class ExternalServices(AgentService):
         return self._supervisor.restarts if self._supervisor else Counter()
 
     def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
-        settings = replace(settings, wait_timeout_s=self._options.config.outage_timeout_s)
+        settings = WaitSettings.update(
+            settings, wait_timeout_s=self._options.config.outage_timeout_s
+        )
         if (supervisor := self._supervisor) is None:
             return settings
-        return replace(settings, desk_path=supervisor.path, services=supervisor.settings)
+        return WaitSettings.update(
+            settings, desk_path=supervisor.path, services=supervisor.settings
+        )
 
     async def before_join(self) -> None:
         if self._supervisor is not None:
             self._supervisor.start(self._agent.run_directory)
 
     def effects(self) -> Handlers:
-        return {ev.ExcuseRanks: self._excuse}
+        return {ExcuseRanks: self._excuse}
 
-    def _excuse(self, effect: ev.ExcuseRanks) -> None:
+    def _excuse(self, effect: ExcuseRanks) -> None:
         if self._excuses is not None:
             self._excuses.excuse(effect.generation)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import inf
 
-from resilient.protocol.events import ServiceAwaited
+from resilient.ext.services.messages import ServiceAwaited
 from resilient.protocol.model import Worker
 from resilient_run.decisions.cluster.hang_detector import Detector, Pulse
 

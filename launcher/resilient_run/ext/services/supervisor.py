@@ -42,7 +42,8 @@ from typing import Any
 
 import msgspec
 
-from resilient.protocol import desk as talk
+from resilient.ext.services import desk as talk
+from resilient.ext.services.messages import ServiceSetting
 from resilient_run.ext.services.instance import InstanceHooks, InstanceLimits, ServiceInstance
 from resilient_run.ext.services.leases import Turn, Turns
 from resilient_run.ext.services.specs import InstanceSpec, ServiceFault
@@ -233,9 +234,9 @@ class ServiceSupervisor:
         return [one for service in self._services.values() for one in service.instances]
 
     @property
-    def settings(self) -> dict[str, talk.ServiceSetting]:
+    def settings(self) -> dict[str, ServiceSetting]:
         return {
-            name: talk.ServiceSetting(
+            name: ServiceSetting(
                 tuple(instance.spec.address for instance in service.instances),
                 is_listed=not service.instances[0].spec.command,
             )

@@ -10,8 +10,7 @@ import math
 import time
 from collections.abc import Callable, Mapping
 
-from resilient.protocol.activity import ServiceUse, ServiceWait
-from resilient.protocol.events import ServicesUsed
+from resilient.ext.services.messages import ServicesUsed, ServiceUse, ServiceWait
 from resilient.protocol.model import Worker
 from resilient.protocol.ranks import describe, from_ranks
 from resilient_run.decisions.cluster.parts import NodePlan

@@ -11,13 +11,21 @@ from datetime import timedelta
 from msgspec.structs import replace
 
 from resilient.errors import ConfigError
+from resilient.ext.storage.messages import (
+    CheckpointOptions,
+    LeaveRandom,
+    Persist,
+    Persisted,
+    ScanCheckpoints,
+    StorageSettings,
+)
 from resilient.ext.storage.places import place_of
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.model import (
     Outcome,
 )
-from resilient.protocol.startup import CheckpointOptions, WorkerSettings
+from resilient.protocol.startup import WorkerSettings
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentResult, AgentService, Handlers, Preparation
 from resilient_run.decisions.cluster import node_messages as nm
@@ -26,11 +34,13 @@ from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import SUCCESSFUL, exit_code
 from resilient_run.ext.storage import access
 from resilient_run.ext.storage.copies import CheckpointCopies
+from resilient_run.ext.storage.node_policy import ProbeWriters, WritersProbed
 from resilient_run.options import Options
 from resilient_run.output.journal import digest_of
 from resilient_run.report.copies import NodeCopies
 from resilient_run.report.journal import Header
 from resilient_run.threads import in_thread
+from resilient_run.workers import probe
 from resilient_run.workers.hooks import LastReport
 from resilient_run.workers.process import WorkerProcess
 
@@ -77,17 +87,23 @@ class StorageService(AgentService):
         return replace(header, checkpoints=digest_of(self._checkpoints.directory))
 
     def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
-        return replace(settings, checkpoints=self._checkpoints)
+        checkpoints = self._checkpoints
+        return StorageSettings(checkpoints).into(replace(settings, persists=checkpoints.is_regular))
 
     # ------------------------------------------------------------ orders to the workers
 
     def effects(self) -> Handlers:
         return {
-            ev.Persist: self._persist,
-            ev.ScanCheckpoints: lambda order: self._agent.processes.send(order.worker, order),
+            Persist: self._persist,
+            ProbeWriters: self._probe,
+            ScanCheckpoints: lambda order: self._agent.processes.send(order.worker, order),
         }
 
-    def _persist(self, order: ev.Persist) -> None:
+    def _probe(self, order: ProbeWriters) -> None:
+        stopped = probe.stopped_among(order.workers, self._agent.processes)
+        self._agent.pump.feed(WritersProbed(stopped))
+
+    def _persist(self, order: Persist) -> None:
         """Have a worker write a checkpoint.
 
         A rank may have died, or found the disk full, before it has written its rank-local state. So
@@ -99,10 +115,10 @@ class StorageService(AgentService):
         if (order.attempt, order.step) != self._pages_given:  # once for all writers of the node
             self._pages_given = order.attempt, order.step
             for page in memory.rank_pages.of_step(order.step):
-                send(order.worker, wire.LeaveRandom(order.step), (page.fd,))
+                send(order.worker, LeaveRandom(order.step), (page.fd,))
             for page in memory.peer_pages.of_step(order.step):
-                send(order.worker, wire.LeaveRandom(order.step, True), (page.fd,))
-            send(order.worker, wire.LeaveRandom(order.step))
+                send(order.worker, LeaveRandom(order.step, True), (page.fd,))
+            send(order.worker, LeaveRandom(order.step))
         send(order.worker, order)
 
     def on_decision(self, event: nm.NodeEvent, now_s: float) -> None:
@@ -123,7 +139,7 @@ class StorageService(AgentService):
     # ------------------------------------------------------------ what is on disk
 
     def on_message(self, process: WorkerProcess, message: wire.FromWorker) -> None:
-        if isinstance(message, ev.Persisted):
+        if isinstance(message, Persisted):
             self._agent.pump.see(message)
         elif isinstance(message, ev.WorkerReady) and self._needs_writer:
             self._needs_writer = False

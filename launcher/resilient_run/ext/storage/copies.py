@@ -18,9 +18,9 @@ import msgspec
 from msgspec.structs import replace
 
 from resilient.errors import CheckpointError, ConfigError
+from resilient.ext.storage.messages import GIVEN_UP, CheckpointOptions
 from resilient.ext.storage.places import Place, place_of
 from resilient.protocol.model import Outcome
-from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
 from resilient_run.exit_codes import CannotBegin
 from resilient_run.lifeline import Lifeline
 from resilient_run.threads import in_thread

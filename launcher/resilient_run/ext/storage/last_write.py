@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from typing import NamedTuple
 
-from resilient.protocol import events as ev
+from resilient.ext.storage.messages import Persist, Persisted
 from resilient.protocol.model import INSIDE, Outcome, StateCopy, Wait, WaitKind, Worker
 from resilient.protocol.ranks import full
 from resilient.protocol.resume_point import Choice, choose_copies
@@ -254,12 +254,12 @@ def _order_write(draft: DecisionDraft, ending: Ending, last: _LastStep) -> None:
     nodes -= {writer.node for writer in writers}
     copies |= {reader: [] for node, reader in sorted(readers.items()) if node in nodes}
     for writer, own in copies.items():
-        draft.do(ev.Persist(writer, whole.step, tuple(own), attempt))
+        draft.do(Persist(writer, whole.step, tuple(own), attempt))
     _wait_for_disk(draft, f"step {whole.step} to be on disk")
     draft.why(f"{ending.reason}; writing step {whole.step} to disk")
 
 
-def note_written(draft: DecisionDraft, event: ev.Persisted) -> None:
+def note_written(draft: DecisionDraft, event: Persisted) -> None:
     """End the attempt to write the last step, if this answer says that it is over."""
     ending, write = draft.state.ending, draft.state[LastWrite]
     if ending is None or write.publisher is None or event.attempt != write.attempt:
@@ -281,7 +281,7 @@ def note_written(draft: DecisionDraft, event: ev.Persisted) -> None:
         draft.update(LastWrite, publisher=None, shard_writers=frozenset(), is_written=True)
 
 
-def is_of_shard(state: JobState, event: ev.Persisted) -> bool:
+def is_of_shard(state: JobState, event: Persisted) -> bool:
     """Return whether this answer only says that one of the further shards is written."""
     write = state[LastWrite]
     if event.attempt != write.attempt or event.note or event.poison is not None:
@@ -289,7 +289,7 @@ def is_of_shard(state: JobState, event: ev.Persisted) -> bool:
     return write.publisher not in (None, event.worker)
 
 
-def note_shards(draft: DecisionDraft, events: Sequence[ev.Persisted]) -> None:
+def note_shards(draft: DecisionDraft, events: Sequence[Persisted]) -> None:
     """Note these answers, for which `is_of_shard` holds. The job no longer needs their workers."""
     for event in events:
         draft.see_on_disk(event.step)

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 
+from resilient.ext.storage.messages import Persist, Persisted, StorageInfo
 from resilient.protocol import events as ev
 from resilient.protocol.messages import Extra
 from resilient.protocol.model import (
@@ -27,6 +28,18 @@ from resilient_run.decisions.cluster.node_state import (
 PROBE_S, NUM_FROZEN_PROBES = 0.1, 50
 """A worker that writes the last checkpoint is probed at this interval. It is killed if more probes
 in a row than this number have found it stopped."""
+
+
+class WritersProbed(nm.PolicyEvent, frozen=True):
+    """The answer to ProbeWriters: the workers that a signal has stopped."""
+
+    stopped: tuple[Worker, ...]
+
+
+class ProbeWriters(nm.PolicyEffect, frozen=True):
+    """Find out which of these workers a signal has stopped, and answer with WritersProbed."""
+
+    workers: tuple[Worker, ...]
 
 
 class Writing(NamedTuple):
@@ -51,7 +64,7 @@ class WatchedWriters(Extra[NodeState], frozen=True):
     probe_s: float = 0.0
 
 
-def _writers_probed(state: NodeState, event: nm.WritersProbed, now_s: float) -> Result:
+def _writers_probed(state: NodeState, event: WritersProbed, now_s: float) -> Result:
     """Kill writers that stay stopped, so that another worker can write the checkpoint.
 
     The rule counts probes instead of seconds, because the agent may have been stopped together with
@@ -69,11 +82,11 @@ def _writers_probed(state: NodeState, event: nm.WritersProbed, now_s: float) -> 
 
 def _note_written(state: NodeState, event: ev.Event) -> NodeState:
     """Stop watching a writer that has answered, has ended, or has joined a generation."""
-    if not isinstance(event, (ev.Persisted, ev.WorkerExited, ev.WorkerJoined)):
+    if not isinstance(event, (Persisted, ev.WorkerExited, ev.WorkerJoined)):
         return state
     writers = dict(WatchedWriters.of(state).writers)
     writing = writers.pop(event.worker, None)
-    if writing is None or (isinstance(event, ev.Persisted) and event.attempt != writing.attempt):
+    if writing is None or (isinstance(event, Persisted) and event.attempt != writing.attempt):
         return state
     return WatchedWriters.update(state, writers=writers)
 
@@ -81,17 +94,20 @@ def _note_written(state: NodeState, event: ev.Event) -> NodeState:
 class DiskPolicy(NodePolicy):
     """Follows the newest step on disk, and watches the workers that write one."""
 
-    events: ClassVar[Mapping[type[Any], Handler]] = {nm.WritersProbed: _writers_probed}
+    events: ClassVar[Mapping[type[Any], Handler]] = {WritersProbed: _writers_probed}
 
     def note_seen(self, state: NodeState, event: ev.Event) -> NodeState:
-        if isinstance(event, ev.WorkerFailed) and event.error.checkpoint is not None:
-            state = node_rules.doubt_disk(state, event.error.checkpoint.step)
-        elif isinstance(event, ev.Persisted):
+        if (
+            isinstance(event, ev.WorkerFailed)
+            and (checkpoint := StorageInfo.of(event.error).checkpoint) is not None
+        ):
+            state = node_rules.doubt_disk(state, checkpoint.step)
+        elif isinstance(event, Persisted):
             state = node_rules.with_persisted_step(state, event.step)
         return _note_written(state, event)
 
     def note_order(self, state: NodeState, effect: ev.Effect, now_s: float) -> NodeState:
-        if not isinstance(effect, ev.Persist) or effect.worker not in state.inventory.workers:
+        if not isinstance(effect, Persist) or effect.worker not in state.inventory.workers:
             return state
         plan = state.plans.published
         has_other_writers = plan is not None and plan.world_size > 1
@@ -108,7 +124,7 @@ class DiskPolicy(NodePolicy):
         if not watched.writers or now_s < watched.probe_s:
             return None
         state = WatchedWriters.update(state, probe_s=now_s + PROBE_S)
-        return state, [nm.ProbeWriters(tuple(watched.writers))], ""
+        return state, [ProbeWriters(tuple(watched.writers))], ""
 
     def wake_times_s(self, state: NodeState) -> Sequence[float]:
         watched = WatchedWriters.of(state)

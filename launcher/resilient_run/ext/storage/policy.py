@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
+from resilient.ext.storage.messages import Persisted, StorageInfo, StoragePoint
 from resilient.protocol import events as ev
 from resilient.protocol.model import Fault, Phase, Plan, Wait
 from resilient_run.decisions import news
@@ -21,7 +22,7 @@ from resilient_run.decisions.policy import (
     Lookup,
     Policy,
     Search,
-    with_resume_point,
+    with_point_extra,
 )
 from resilient_run.decisions.state import Drain, JobState
 from resilient_run.ext.storage import last_write, scans
@@ -29,7 +30,7 @@ from resilient_run.ext.storage.messages import DamagedCheckpoints
 
 
 @AtOnce
-def _persisted(draft: DecisionDraft, events: Sequence[ev.Persisted]) -> None:
+def _persisted(draft: DecisionDraft, events: Sequence[Persisted]) -> None:
     """Handle the answers of the many writers of further shards, or any other single answer."""
     if last_write.is_of_shard(draft.state, events[0]):
         last_write.note_shards(draft, events)
@@ -46,7 +47,7 @@ class StoragePolicy(Policy):
     """The use of the disk in a recovery, and at the end of the job."""
 
     events: ClassVar = {
-        ev.Persisted: Handling(
+        Persisted: Handling(
             _persisted, (Phase.FORMING, Phase.COLLECTING), is_note=last_write.is_of_shard
         )
     }
@@ -59,7 +60,11 @@ class StoragePolicy(Policy):
     }
 
     def diagnose(self, state: JobState, fault: Fault) -> Diagnosis | None:
-        return Diagnosis() if fault.error is not None and fault.error.checkpoint else None
+        return (
+            Diagnosis()
+            if fault.error is not None and StorageInfo.of(fault.error).checkpoint
+            else None
+        )
 
     def judge(self, state: JobState) -> FaultVerdict | None:
         return scans.judge_checkpoint(state)
@@ -68,7 +73,7 @@ class StoragePolicy(Policy):
         return scans.look_up(state, search, now_s)
 
     def annotate_plan(self, draft: DecisionDraft, plan: Plan) -> Plan:
-        return with_resume_point(plan, damaged_steps=draft.state[DamagedCheckpoints].steps)
+        return with_point_extra(plan, StoragePoint(draft.state[DamagedCheckpoints].steps))
 
     def leave_by_s(self, state: JobState) -> float:
         return last_write.leave_by_s(state)

@@ -10,16 +10,9 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from resilient.ext.storage.messages import BadCheckpoint, Persisted, ScanCheckpoints, StorageInfo
 from resilient.protocol import events as ev
-from resilient.protocol.model import (
-    BadCheckpoint,
-    Outcome,
-    ResumeKind,
-    ResumePoint,
-    Wait,
-    WaitKind,
-    Worker,
-)
+from resilient.protocol.model import Outcome, ResumeKind, ResumePoint, Wait, WaitKind, Worker
 from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults.verdict import is_excused
@@ -64,7 +57,7 @@ def note_doubt(draft: DecisionDraft, doubt: news.CheckpointsInDoubt) -> None:
         draft.update(Scan, problems=())
 
 
-def note_answer(draft: DecisionDraft, event: ev.Persisted) -> None:
+def note_answer(draft: DecisionDraft, event: Persisted) -> None:
     """Note what a worker has found on disk."""
     if event.step in draft.state[DamagedCheckpoints].steps or draft.state.is_too_new(
         event.step or 0
@@ -80,8 +73,8 @@ def note_answer(draft: DecisionDraft, event: ev.Persisted) -> None:
 
 
 def note_failure(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
-    if event.error.checkpoint is not None:
-        _doubt_disk(draft, event.error.checkpoint)
+    if (checkpoint := StorageInfo.of(event.error).checkpoint) is not None:
+        _doubt_disk(draft, checkpoint)
 
 
 def _doubt_disk(draft: DecisionDraft, bad: BadCheckpoint) -> None:
@@ -109,7 +102,7 @@ def judge_checkpoint(state: JobState) -> FaultVerdict | None:
     for fault in state.recovery.faults:
         if (
             fault.error is None
-            or (bad := fault.error.checkpoint) is None
+            or (bad := StorageInfo.of(fault.error).checkpoint) is None
             or is_excused(state, fault)
         ):
             continue
@@ -118,7 +111,9 @@ def judge_checkpoint(state: JobState) -> FaultVerdict | None:
             return FaultVerdict(state, None, f"continuing after: {bad.problem}")
         if key in state.errors_seen:
             failed = (
-                other for other in state.recovery.faults if other.error and other.error.checkpoint
+                other
+                for other in state.recovery.faults
+                if other.error and StorageInfo.of(other.error).checkpoint
             )
             return FaultVerdict(
                 state,
@@ -169,7 +164,7 @@ def look_up(state: JobState, search: Search, now_s: float) -> Lookup:
 def _begin_scan(draft: DecisionDraft, scanner: Worker) -> None:
     draft.update(Scan, worker=scanner, is_needed=True)
     draft.do(
-        ev.ScanCheckpoints(scanner, draft.state[DamagedCheckpoints].steps, draft.state.return_step)
+        ScanCheckpoints(scanner, draft.state[DamagedCheckpoints].steps, draft.state.return_step)
     )
 
 
@@ -245,7 +240,7 @@ def _scan_later(draft: DecisionDraft) -> None:
 def _loss(state: JobState) -> Ending | None:
     """Return the end of a job without a resume point, if its checkpoints are the reason."""
     for fault in state.recovery.faults:
-        bad = fault.error.checkpoint if fault.error else None
+        bad = StorageInfo.of(fault.error).checkpoint if fault.error else None
         if bad is not None and bad.step not in state[DamagedCheckpoints].steps:
             return Ending(Outcome.UNREADABLE, _unreadable_text(bad.problem))
     if state[DamagedCheckpoints].steps:

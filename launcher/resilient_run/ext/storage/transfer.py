@@ -22,10 +22,10 @@ from resilient.ext.storage import checkpoint_catalog, checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import Folder, FolderStatus, checkpoints_in
 from resilient.ext.storage.checkpoint_files import INDEX, check_files, compare, measure, reading
 from resilient.ext.storage.checkpoint_folder import NewFolder
+from resilient.ext.storage.messages import GIVEN_UP, CheckpointOptions
 from resilient.ext.storage.places import DiskPlace, Place, place_of
 from resilient.ext.storage.places.place import try_out
 from resilient.outages import outage_of
-from resilient.protocol.startup import GIVEN_UP, CheckpointOptions
 from resilient.protocol.wire import FROZEN
 from resilient.stderr import one_line
 from resilient_run.ext.storage.access import locked

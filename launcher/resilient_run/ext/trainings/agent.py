@@ -14,15 +14,18 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from resilient.ext.trainings.messages import (
+    NextJob,
+    NextTraining,
+    Training,
+    TrainingAsked,
+    TrainingConfig,
+    TrainingSettings,
+)
 from resilient.protocol import events as ev
 from resilient.protocol import wire
-from resilient.protocol.model import (
-    Outcome,
-    Status,
-    Training,
-    Worker,
-    WorkerReport,
-)
+from resilient.protocol.messages import extras
+from resilient.protocol.model import Outcome, Status, Worker, WorkerReport
 from resilient.protocol.startup import WorkerSettings
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentResult, AgentService, Handlers
@@ -57,9 +60,9 @@ class Inheritance:
 class TrainingService(AgentService):
     def __init__(self, options: Options, agent: AgentContext) -> None:
         self._options, self._agent = options, agent
-        self._training = options.config.training
+        self._training = TrainingConfig.of(options.config).training
         self._inherited = agent.host.keep(Inheritance, Inheritance)
-        self._asked: dict[Worker, ev.TrainingAsked] = {}  # the requests for a later training
+        self._asked: dict[Worker, TrainingAsked] = {}  # the requests for a later training
         agent.host.goes_on = False
 
     # ------------------------------------------------------------ from the last training
@@ -91,17 +94,17 @@ class TrainingService(AgentService):
         number = await asyncio.wrap_future(in_thread(self._inherited.current_training))
         if number and number != self._training.number and self._inherited.is_first:
             reason = "this node has found an older training"
-            self._agent.pump.end_with(nm.End(reason, None, next_training=Training(number)))
+            self._agent.pump.end_with(nm.End(reason, None, extras=(NextJob(Training(number)),)))
 
     def start(self) -> None:
         """Tell the workers of the previous training to begin this one."""
         for process in self._agent.processes.values():
-            process.send(wire.NextTraining(self._agent.starter.settings()))
+            process.send(NextTraining(self._agent.starter.settings()))
 
     # ------------------------------------------------------------ to the next training
 
     def on_message(self, process: WorkerProcess, message: wire.FromWorker) -> None:
-        if isinstance(message, ev.TrainingAsked):
+        if isinstance(message, TrainingAsked):
             if message.number > self._training.number:
                 self._asked[process.worker] = message
             self._agent.pump.see(message)
@@ -122,7 +125,7 @@ class TrainingService(AgentService):
 
     def stop(self) -> None:
         agent, end = self._agent, self._agent.pump.end
-        if end is not None and end.next_training is not None:
+        if end is not None and NextJob.among(end.extras).next_training is not None:
             agent.host.goes_on = True
             for worker in self._asked:
                 agent.processes[worker].outlives_job = True
@@ -136,7 +139,7 @@ class TrainingService(AgentService):
         if self._agent.host.goes_on:
             result = self._go_on_if_possible(result)
         # With --adapt, the processes keep their groups, so their first store stays open.
-        following = result.end.next_training
+        following = NextJob.among(result.end.extras).next_training
         if not (self._options.adapt and following is not None and following.nodes):
             self._inherited.stores.close()
         elif not self._training.nodes:
@@ -157,16 +160,17 @@ class TrainingService(AgentService):
             return result
         agent.say(f"this node does not begin the next training, because {why}")
         agent.host.goes_on = False
-        return result._replace(end=replace(result.end, next_training=None))
+        return result._replace(
+            end=replace(result.end, extras=extras(*result.end.extras, NextJob()))
+        )
 
     def add_to_header(self, header: Header) -> Header:
         run_id = self._options.run_id
         return replace(header, job=run_id and digest_of(f"{run_id}/{self._training.number}"))
 
     def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
-        return replace(
-            settings,
-            training=self._training.number,
+        return TrainingSettings.update(
+            replace(settings, job_number=self._training.number),
             results_directory=self._options.results_directory,
             results_copy=self._options.results_copy,
         )

@@ -18,8 +18,9 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from resilient.ext.trainings.messages import NextJob, Training, TrainingAsked, TrainingConfig
 from resilient.protocol import events as ev
-from resilient.protocol.model import Outcome, Phase, Plan, Training, Worker
+from resilient.protocol.model import Outcome, Phase, Plan, Worker
 from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.job.ending import end
@@ -36,40 +37,42 @@ class Sequel(TermPart, frozen=True):
         next_training: the job that follows this one, as far as this is decided.
     """
 
-    behind: Mapping[Worker, ev.TrainingAsked] = {}
+    behind: Mapping[Worker, TrainingAsked] = {}
     next_training: Training | None = None
 
 
-def handle_request(draft: DecisionDraft, event: ev.TrainingAsked) -> None:
+def handle_request(draft: DecisionDraft, event: TrainingAsked) -> None:
     state, plan = draft.state, draft.state.plan
     if state.worker(event.worker) is None:
         return
     has_rank = draft.member(event.worker) is not None
-    if event.number < state.config.training.number:
+    if event.number < TrainingConfig.of(state.config).training.number:
         draft.update(Sequel, behind={**state[Sequel].behind, event.worker: event})
         if has_rank and state.phase is Phase.RESTORING:
             abort(draft, f"a new process lacks the result of training {event.number}")
     elif has_rank and state.phase is Phase.CLOSED and plan is not None:
         draft.drop([event.worker])
         if state[Sequel].next_training is None:
-            num_returns = 0 if state.has_trained else state.config.training.num_returns
+            num_returns = (
+                0 if state.has_trained else TrainingConfig.of(state.config).training.num_returns
+            )
             nodes = tuple(node for node in plan.nodes if node in state.nodes)
             draft.update(Sequel, next_training=Training(event.number, nodes, num_returns))
             draft.why(f"the script goes on with training {event.number}")
 
 
-def asked_in(state: JobState, plan: Plan) -> ev.TrainingAsked | None:
+def asked_in(state: JobState, plan: Plan) -> TrainingAsked | None:
     """Return the request of the member of this plan that is furthest behind, if one is."""
     behind = state[Sequel].behind
     asked = (behind[worker] for worker in behind if plan.rank_of(worker) is not None)
     return min(asked, key=lambda request: request.number, default=None)
 
 
-def go_back(draft: DecisionDraft, asked: ev.TrainingAsked) -> None:
+def go_back(draft: DecisionDraft, asked: TrainingAsked) -> None:
     """End the job, and let the script start again unless this would lose or repeat its work."""
     state, config = draft.state, draft.state.config
     reason = f"a new process lacks the result of training {asked.number}, because {asked.why}"
-    num_returns = 0 if state.has_trained else config.training.num_returns + 1
+    num_returns = 0 if state.has_trained else TrainingConfig.of(config).training.num_returns + 1
     if not config.persists:
         end(draft, Outcome.UNRECOVERABLE, f"{reason}. --checkpoint-dir would have saved the job")
     elif num_returns > config.max_generations_without_progress:
@@ -86,16 +89,19 @@ def repeat_the_rest(draft: DecisionDraft, failed: news.ScriptFailed) -> None:
     any case, because it is seldom the fault of the script."""
     state, config = draft.state, draft.state.config
     cause = failed.cause
-    number = 1 + (0 if state.has_trained else config.training.num_returns)
+    number = 1 + (0 if state.has_trained else TrainingConfig.of(config).training.num_returns)
     limit = max(config.max_restarts, cause.status is not None and cause.status < 0)
     if state.outcome is Outcome.DONE and state.managed and config.persists and number <= limit:
-        draft.update(Sequel, next_training=Training(config.training.number, num_returns=number))
+        draft.update(
+            Sequel,
+            next_training=Training(TrainingConfig.of(config).training.number, num_returns=number),
+        )
         draft.set_ending(reason=f"rank {cause.rank} has failed after the training")
 
 
 def _why_unfinished(state: JobState) -> str:
     """Return why a script that ends with this job has not succeeded, or ""."""
-    training = state.config.training
+    training = TrainingConfig.of(state.config).training
     if training.unfinished <= (training.number if state.managed else 0):
         return ""
     return (
@@ -108,11 +114,11 @@ def _why_unfinished(state: JobState) -> str:
 class TrainingsPolicy(Policy):
     """The choice of the job that follows this one."""
 
-    events: ClassVar = {ev.TrainingAsked: Handling(handle_request)}
+    events: ClassVar = {TrainingAsked: Handling(handle_request)}
     observers: ClassVar = {news.ScriptFailed: repeat_the_rest}
 
     def expected_nodes(self, state: JobState) -> Sequence[str]:
-        return state.config.training.nodes
+        return TrainingConfig.of(state.config).training.nodes
 
     def before_plan(self, draft: DecisionDraft, plan: Plan) -> bool:
         if asked := asked_in(draft.state, plan):
@@ -122,15 +128,19 @@ class TrainingsPolicy(Policy):
     def annotate_finish(self, state: JobState, finish: ev.Finish) -> ev.Finish:
         following, ending = state[Sequel].next_training, state.ending
         assert ending is not None
-        if following is None or following.number <= state.config.training.number:
+        if following is None or following.number <= TrainingConfig.of(state.config).training.number:
             if finish.outcome is Outcome.DONE and (why := _why_unfinished(state)):
                 finish = replace(finish, outcome=Outcome.UNRECOVERABLE, reason=why)
-            return finish if state.drain else replace(finish, next_training=following)
+            return finish if state.drain else _followed_by(finish, following)
         # The scripts belong to the next job by now, so the loss of their nodes is its business.
         finish = replace(finish, outcome=ending.outcome, reason=ending.reason)
         if ending.outcome is not Outcome.DONE:
             return finish
         if state.drain is None:
-            return replace(finish, next_training=following)
+            return _followed_by(finish, following)
         reason = f"{state.drain.reason} between two trainings"
         return replace(finish, outcome=Outcome.DRAINED, reason=reason)
+
+
+def _followed_by(finish: ev.Finish, following: Training | None) -> ev.Finish:
+    return NextJob(following).into(replace(finish, goes_on=following is not None))

@@ -21,9 +21,15 @@ from dataclasses import replace
 from msgspec import structs
 
 from resilient.errors import ConfigError
+from resilient.ext.nan.messages import NanConfig
 from resilient.ext.storage.places import Place, place_of
-from resilient.protocol.model import Training
-from resilient.protocol.startup import FINISHED, place_of_training
+from resilient.ext.trainings.messages import (
+    FINISHED,
+    NextJob,
+    Training,
+    TrainingConfig,
+    place_of_training,
+)
 from resilient.stderr import write
 from resilient_run.agent.host import AgentHost
 from resilient_run.agent.service import AgentResult
@@ -50,14 +56,15 @@ def run(
         write(f"resilient-run: training {training.number} continues; those before it have finished")
     while True:
         result = run_job(_options_of(training, options, changed, inherited.is_first), host)
-        if result.end.next_training is None:
+        following = NextJob.among(result.end.extras).next_training
+        if following is None:
             return result
         for signum in options.signals:
             if signal.getsignal(signum) is not signal.SIG_IGN:
                 signal.signal(signum, lambda signum, _: inherited.signals.append(signum))
         for signum in signal.SIGUSR1, signal.SIGUSR2:
             signal.signal(signum, lambda *_: None)
-        training, inherited.is_first = result.end.next_training, False
+        training, inherited.is_first = following, False
         if options.checkpoint_dir:
             with suppress(OSError):  # the directory shows that this training has begun
                 _place_of(options.checkpoint_dir, training.number).make()
@@ -77,7 +84,7 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
     with _using_directory(options):
         training = structs.replace(training, unfinished=_unfinished(options.checkpoint_dir, number))
         has_sequel = _has_begun(options.checkpoint_dir, number + 1)
-    config = structs.replace(options.config, training=training)
+    config = TrainingConfig.update(options.config, training=training)
     if number > 1:
         # A spare would run the code between the trainings again, and repeat what it writes.
         config = structs.replace(config, num_spares=0)
@@ -94,7 +101,7 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
         )
     if number != changed or has_sequel:
         options = replace(options, resume_from=0, roll_back=0, skip_steps=())
-        config = structs.replace(config, skipped_steps=())
+        config = NanConfig.update(config, skipped_steps=())
     copy_to = options.checkpoint_copy_to
     results = options.checkpoint_dir or (scratch and os.path.join(scratch, "results"))
     return replace(

@@ -7,15 +7,15 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from msgspec.structs import replace
-
+from resilient.ext.updates.messages import CODE_VERSION, CodeSettings, RunsCode
 from resilient.ext.updates.shelf import Shelf
 from resilient.protocol import events as ev
 from resilient.protocol import wire
+from resilient.protocol.messages import extras
 from resilient.protocol.model import (
     Worker,
 )
-from resilient.protocol.startup import CODE_VERSION, WorkerSettings
+from resilient.protocol.startup import WorkerSettings
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.control import CommandHandler, ControlReply, DrainCommand, Respond
 from resilient_run.agent.service import AgentService, Handlers
@@ -23,7 +23,7 @@ from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.parts import PlanPart
 from resilient_run.ext.updates import code_versions
 from resilient_run.ext.updates.command import UpdateCommand
-from resilient_run.ext.updates.node_policy import KnownCode
+from resilient_run.ext.updates.node_policy import FollowUpdate, KnownCode
 from resilient_run.options import Options
 from resilient_run.report.text import update_text
 from resilient_run.workers.starter import failed_start
@@ -58,10 +58,10 @@ class UpdateService(AgentService):
     # ------------------------------------------------------------ code versions
 
     def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
-        return replace(settings, shelf_paths=self._kept.shelf.paths)
+        return CodeSettings.update(settings, shelf_paths=self._kept.shelf.paths)
 
     def add_to_environment(self, order: ev.StartWorker, values: dict[str, str | None]) -> None:
-        digest = order.code or self._kept.digest
+        digest = RunsCode.of(order).code or self._kept.digest
         values[CODE_VERSION] = digest or None
         self._code.prepare(digest)
 
@@ -71,18 +71,20 @@ class UpdateService(AgentService):
 
     def on_effect(self, effect: object) -> None:
         if isinstance(effect, nm.EnterGeneration):  # ranks may continue in new processes
-            asyncio.get_running_loop().call_soon(self._code.prepare, effect.plan.code)
+            asyncio.get_running_loop().call_soon(
+                self._code.prepare, RunsCode.among(effect.plan.extras).code
+            )
 
     def add_to_start(self, start: wire.Start) -> wire.Start:
         assert self._agent.pool.plan is not None
-        return replace(start, code=self._agent.pool.plan.code)
+        return RunsCode.update(start, code=RunsCode.among(self._agent.pool.plan.extras).code)
 
     def questions(self) -> Mapping[str, Callable[..., Awaitable[object]]]:
         return {code_versions.QUESTION: self._code.answer}
 
     async def close(self) -> None:
         if (published := self._agent.state.plans.published) is not None:
-            self._kept.digest = published.code
+            self._kept.digest = RunsCode.among(published.extras).code
 
     # ------------------------------------------------------------ updates
 
@@ -111,7 +113,7 @@ class UpdateService(AgentService):
             respond(ControlReply("a node with ranks leaves only after the probation of the update"))
 
     def effects(self) -> Handlers:
-        return {nm.FollowUpdate: lambda effect: self._updates().follow(effect)}
+        return {FollowUpdate: lambda effect: self._updates().follow(effect)}
 
     async def _try_code(self, digest: str) -> ev.WorkerExited | None:
         """Run a spare with this code version, of which the job hears nothing. Return None if it
@@ -128,7 +130,7 @@ class UpdateService(AgentService):
                 result.set_result(message if isinstance(message, ev.WorkerExited) else None)
 
         try:
-            order = ev.StartWorker(worker, None, starter.restart_count, digest)
+            order = ev.StartWorker(worker, None, starter.restart_count, extras(RunsCode(digest)))
             starter.fork(order, None).listener = listen
         except OSError as error:
             return failed_start(worker, error)

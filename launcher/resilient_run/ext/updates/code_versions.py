@@ -26,6 +26,7 @@ import msgspec
 from resilient.errors import ConfigError
 from resilient.ext.updates import shelf as tables
 from resilient.ext.updates import version as versions
+from resilient.ext.updates.messages import RunsCode, UpdatePoint
 from resilient.ext.updates.shelf import GENERATED, IMPORTED, SOURCES, VERSIONS, Shelf, source_key
 from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_file, version_on
 from resilient_run.agent.network import OtherAgents
@@ -88,8 +89,8 @@ class CodeVersions:
         """Get the version of a published plan. Leave the job if this is impossible."""
         self._plan = plan
         self._has_had_ranks |= plan.own is not None
-        if plan.code:
-            self._once(self._follow, plan.code)
+        if code := RunsCode.among(plan.extras).code:
+            self._once(self._follow, code)
 
     def prepare(self, digest: str) -> None:
         """Get the version of a new process, or let this process know why it cannot be had."""
@@ -147,7 +148,7 @@ class CodeVersions:
         return self._tasks[key]
 
     def _is_current(self, digest: str) -> bool:
-        return self._plan is not None and self._plan.code == digest
+        return self._plan is not None and RunsCode.among(self._plan.extras).code == digest
 
     async def _follow(self, digest: str) -> None:
         while (why := await self.obtain(digest)) == _NO_ANSWER and self._is_current(digest):
@@ -169,7 +170,10 @@ class CodeVersions:
 
     async def _prepare(self, digest: str) -> None:
         if (why := await self.obtain(digest)) and not self._is_current(digest):
-            is_probation = self._plan is not None and self._plan.resume_point.probation is not None
+            is_probation = (
+                self._plan is not None
+                and UpdatePoint.of(self._plan.resume_point).probation is not None
+            )
             if is_probation and not self._has_had_ranks and why not in (_NO_ANSWER, _NOWHERE):
                 # It lacks the code to which the job may return. Its machine is not to blame.
                 self._leave(f"this node does not join the job: {why}")

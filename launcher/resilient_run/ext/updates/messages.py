@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
-from resilient.protocol.model import Update
+from resilient.ext.updates.messages import AnnounceUpdate, Update
+from resilient.protocol.messages import Extra
+from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.state import DurablePart
 
 
@@ -22,3 +24,13 @@ class CodeHistory(DurablePart, frozen=True):
     newest: Update | None = None
     obtained: Mapping[str, tuple[int, int, str]] = {}
     updated_step: int = 0
+
+    @property
+    def announcements(self) -> Sequence[AnnounceUpdate]:
+        return [AnnounceUpdate(self.newest)] if self.newest else []
+
+
+class AnnouncedUpdates(Extra[FailoverInputs], frozen=True):
+    """The revisions of updates that older leaders have announced, in order."""
+
+    announced: tuple[Update, ...] = ()

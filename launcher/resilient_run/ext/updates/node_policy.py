@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
+from resilient.ext.updates.messages import AnnounceUpdate, RunsCode, Update
 from resilient.protocol import events as ev
 from resilient.protocol.messages import Extra
-from resilient.protocol.model import (
-    Update,
-)
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_policy import (
     NodePolicy,
@@ -18,6 +14,16 @@ from resilient_run.decisions.cluster.node_state import (
     NodeState,
 )
 from resilient_run.decisions.cluster.parts import OrderPart, PlanPart
+
+
+class FollowUpdate(nm.PolicyEffect, frozen=True):
+    """Tell a waiting command this revision of an update.
+
+    obtains: also get its code, and answer with the event CodeObtained.
+    """
+
+    update: Update
+    obtains: bool
 
 
 class KnownCode(Extra[NodeState], frozen=True):
@@ -37,11 +43,11 @@ class CodePolicy(NodePolicy):
 
     def note_seen(self, state: NodeState, event: ev.Event) -> NodeState:
         if isinstance(event, ev.WorkerReady) and not KnownCode.of(state).code:
-            return KnownCode.update(state, code=event.code)
+            return KnownCode.update(state, code=RunsCode.of(event).code)
         return state
 
     def add_to_inventory(self, state: NodeState, joined: ev.NodeJoined) -> ev.NodeJoined:
-        return replace(joined, code=KnownCode.of(state).code)
+        return RunsCode(KnownCode.of(state).code).into(joined)
 
     def after_event(self, state: NodeState, event: nm.NodeEvent, now_s: float) -> Result | None:
         """Note each new revision of an update. Each incarnation reports once that it has the
@@ -49,9 +55,9 @@ class CodePolicy(NodePolicy):
         known = KnownCode.of(state).newest
         match event:
             case nm.Changed(OrderPart(effects=orders) | PlanPart(announcements=orders)):
-                found = [order.update for order in orders if isinstance(order, ev.AnnounceUpdate)]
+                found = [order.update for order in orders if isinstance(order, AnnounceUpdate)]
             case nm.Registered() if known is not None:
-                return state, [nm.FollowUpdate(known, not known.is_over)], ""
+                return state, [FollowUpdate(known, not known.is_over)], ""
             case _:
                 return None
         effects: list[nm.NodeEffect] = []
@@ -59,6 +65,6 @@ class CodePolicy(NodePolicy):
             if known is None or known.revision < update.revision:
                 is_new = known is None or known.token != update.token
                 is_member = state.lease.incarnation is not None
-                effects.append(nm.FollowUpdate(update, is_new and is_member and not update.is_over))
+                effects.append(FollowUpdate(update, is_new and is_member and not update.is_over))
                 state, known = KnownCode.update(state, newest=update), update
         return state, effects, ""

@@ -36,12 +36,22 @@ both read it there, so they cannot disagree about the result.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import reduce
 from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
+from resilient.ext.updates.messages import (
+    AnnounceUpdate,
+    CodeObtained,
+    Probation,
+    RunsCode,
+    Update,
+    UpdatePoint,
+    UpdateRequested,
+    UpdateStage,
+)
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
     SIGKILL_STATUS,
@@ -51,10 +61,7 @@ from resilient.protocol.model import (
     Harm,
     Phase,
     Plan,
-    Probation,
     ResumeKind,
-    Update,
-    UpdateStage,
     Wait,
     WaitKind,
 )
@@ -73,7 +80,7 @@ from resilient_run.decisions.policy import (
     with_resume_point,
 )
 from resilient_run.decisions.state import GenerationPart, JobState, TermPart
-from resilient_run.ext.updates.messages import CodeHistory
+from resilient_run.ext.updates.messages import AnnouncedUpdates, CodeHistory
 
 MAX_ATTEMPTS = 3
 """The largest number of attempts of one update. An update can also cause a SIGKILL, for example
@@ -110,8 +117,8 @@ class FreeSize(GenerationPart, frozen=True):
 def _note_code(draft: DecisionDraft, event: ev.NodeJoined | ev.WorkerReady) -> None:
     """Note the code version that a node has taken, unless the job has chosen one."""
     node = event.node if isinstance(event, ev.NodeJoined) else event.worker.node
-    if event.code and not draft.state[CodeHistory].code:
-        draft.put_entry(CodeChoice, "first_code", node, event.code)
+    if (code := RunsCode.of(event).code) and not draft.state[CodeHistory].code:
+        draft.put_entry(CodeChoice, "first_code", node, code)
 
 
 def _chosen_code(state: JobState, plan: Plan) -> str:
@@ -130,9 +137,13 @@ def _chosen_code(state: JobState, plan: Plan) -> str:
 def probation_of(state: JobState) -> Probation | None:
     """Return the probation of the plan, unless its code has passed it."""
     plan = state.plan
-    if plan is None or plan.resume_point.probation is None or plan.code == state[CodeHistory].code:
+    if (
+        plan is None
+        or UpdatePoint.of(plan.resume_point).probation is None
+        or RunsCode.of(plan).code == state[CodeHistory].code
+    ):
         return None
-    return plan.resume_point.probation
+    return UpdatePoint.of(plan.resume_point).probation
 
 
 def _with_standing(state: JobState) -> JobState:
@@ -158,7 +169,7 @@ def _revision(state: JobState) -> int:
 
 
 def _inherit(draft: DecisionDraft, inputs: FailoverInputs) -> None:
-    draft.state = reduce(adopt, inputs.announced, _with_standing(draft.state))
+    draft.state = reduce(adopt, AnnouncedUpdates.of(inputs).announced, _with_standing(draft.state))
 
 
 def adopt(state: JobState, update: Update) -> JobState:
@@ -174,7 +185,7 @@ def adopt(state: JobState, update: Update) -> JobState:
 
 def announce(draft: DecisionDraft, update: Update) -> None:
     draft.state = adopt(draft.state, update)
-    draft.do(ev.AnnounceUpdate(update))
+    draft.do(AnnounceUpdate(update))
 
 
 def _moved(state: JobState, stage: UpdateStage, **changes: Any) -> Update:
@@ -196,7 +207,7 @@ def _is_in(state: JobState, *stages: UpdateStage) -> bool:
 # ---------------------------------------------------------------- before the switch
 
 
-def handle_request(draft: DecisionDraft, event: ev.UpdateRequested) -> None:
+def handle_request(draft: DecisionDraft, event: UpdateRequested) -> None:
     """Begin an update. It replaces one that still waits.
 
     The request counts only if its node knew the newest revision. So a request that comes late or
@@ -213,7 +224,7 @@ def handle_request(draft: DecisionDraft, event: ev.UpdateRequested) -> None:
     announce(draft, replace(update, stage=stage, revision=revision))
 
 
-def note_obtained(draft: DecisionDraft, event: ev.CodeObtained) -> None:
+def note_obtained(draft: DecisionDraft, event: CodeObtained) -> None:
     """Note whether a node has the new code. This matters only when the node has ranks."""
     state, update = draft.state, draft.state[CodeHistory].newest
     if update is not None and not update.is_over and update.token == event.token:
@@ -257,7 +268,7 @@ def advance(draft: DecisionDraft) -> None:
         _advance_waiting(draft, state.plan, update)
     if (probation := probation_of(state)) is not None:
         _advance_probation(draft, state.plan, probation)
-    elif state.plan.resume_point.only_keeps:
+    elif UpdatePoint.of(state.plan.resume_point).only_keeps:
         _advance_keeping(draft)
     elif _is_pause_due(draft.state):
         pause(draft, "the training pauses for the update")
@@ -339,7 +350,7 @@ def limit_generation(draft: DecisionDraft) -> None:
     if (probation := probation_of(state)) is not None:
         text = f"the new code to reach step {probation.end_step}"
         draft.set(wait=Wait(WaitKind.PROBATION, text, _end_by_s(state)))
-    elif state.plan is not None and state.plan.resume_point.only_keeps:
+    elif state.plan is not None and UpdatePoint.of(state.plan.resume_point).only_keeps:
         text = "the ranks to keep the state for the update"
         draft.set(wait=Wait(WaitKind.RESTORE, text, _end_by_s(state)))
 
@@ -367,7 +378,7 @@ def conclude(draft: DecisionDraft) -> bool:
     state = draft.state
     assert state.plan is not None
     if (probation := probation_of(state)) is None:
-        return state.plan.resume_point.only_keeps and _conclude_keeping(draft)
+        return UpdatePoint.of(state.plan.resume_point).only_keeps and _conclude_keeping(draft)
     # Ranks that are all cut off may have passed the probation. The next resume point shows this.
     if _is_in(state, UpdateStage.SWITCHING) and state.generation.is_step_known:
         _judge(draft)
@@ -443,8 +454,14 @@ def adapt(state: JobState, plan: Plan) -> tuple[Plan, Update | None]:
     if _is_in(state, UpdateStage.READY, UpdateStage.SWITCHING):
         plan, change = _next_stage(state, plan)
     after, point = state if change is None else adopt(state, change), plan.resume_point
-    if point.probation is not None or 0 < point.step <= after[CodeHistory].updated_step:
-        plan = replace(plan, resume_point=replace(point, is_start=True, follows_update=True))
+    if (
+        UpdatePoint.of(point).probation is not None
+        or 0 < point.step <= after[CodeHistory].updated_step
+    ):
+        plan = replace(
+            plan,
+            resume_point=UpdatePoint.update(replace(point, is_start=True), follows_update=True),
+        )
     return plan, change
 
 
@@ -452,11 +469,13 @@ def _next_stage(state: JobState, plan: Plan) -> tuple[Plan, Update | None]:
     update, last, point = _newest(state), state.plan, plan.resume_point
     assert last is not None
     num_attempts, faults = update.num_attempts, state.recovery.faults
-    was_keeping = last.resume_point.only_keeps and update.stage is UpdateStage.SWITCHING
+    was_keeping = (
+        UpdatePoint.of(last.resume_point).only_keeps and update.stage is UpdateStage.SWITCHING
+    )
     if (probation := probation_of(state)) is not None:
         may_be_written = point.kind is ResumeKind.MEMORY or not state.generation.is_step_known
         if point.step >= probation.end_step and may_be_written:
-            return replace(plan, code=update.code), _moved(state, UpdateStage.DONE)
+            return RunsCode.update(plan, code=update.code), _moved(state, UpdateStage.DONE)
         num_attempts += state.rereading_way <= last.resume_point.precautions.way
     elif was_keeping:
         num_attempts += bool(faults)
@@ -467,7 +486,7 @@ def _next_stage(state: JobState, plan: Plan) -> tuple[Plan, Update | None]:
     if not point.step or _obstacle(state, plan):
         return plan, _waiting(state, plan, num_attempts)
     if faults or not was_keeping or (plan.runs, plan.mesh) != (last.runs, last.mesh):
-        keeping = replace(plan, resume_point=replace(point, only_keeps=True))
+        keeping = replace(plan, resume_point=UpdatePoint.update(point, only_keeps=True))
         changes = {"step": point.step, "num_attempts": num_attempts}
         return keeping, _moved(state, UpdateStage.SWITCHING, **changes)
     if not _is_kept(state, plan):
@@ -489,8 +508,10 @@ def _with_probation(plan: Plan, update: Update) -> Plan:
     probation = Probation(point.step + update.num_steps, plan.parallel)
     # A request for a roll-back ends the probation, and must leave no file for the old code.
     precautions = replace(point.precautions, is_at_limit=True)
-    point = replace(point, probation=probation, precautions=precautions)
-    return replace(plan, resume_point=point, code=update.code, in_new_processes=True)
+    point = UpdatePoint.update(replace(point, precautions=precautions), probation=probation)
+    return RunsCode.update(
+        replace(plan, resume_point=point, in_new_processes=True), code=update.code
+    )
 
 
 def _note_plan(draft: DecisionDraft, published: news.PlanPublished) -> None:
@@ -506,8 +527,8 @@ class UpdatesPolicy(Policy):
     """The choice of the job's code version, and its updates."""
 
     events: ClassVar = {
-        ev.UpdateRequested: Handling(handle_request, set(Phase) - {Phase.FORMING, Phase.CLOSED}),
-        ev.CodeObtained: Handling(note_obtained, is_fact=True),
+        UpdateRequested: Handling(handle_request, set(Phase) - {Phase.FORMING, Phase.CLOSED}),
+        CodeObtained: Handling(note_obtained, is_fact=True),
     }
     observers: ClassVar = {
         ev.NodeJoined: _note_code,
@@ -524,8 +545,12 @@ class UpdatesPolicy(Policy):
     def after_transitions(self, draft: DecisionDraft) -> None:
         limit_generation(draft)
 
+    def inherit(self, announcements: Sequence[ev.Effect]) -> AnnouncedUpdates:
+        orders = (order for order in announcements if isinstance(order, AnnounceUpdate))
+        return AnnouncedUpdates(tuple(order.update for order in orders))
+
     def annotate_start(self, state: JobState, order: ev.StartWorker) -> ev.StartWorker:
-        return replace(order, code=state[CodeHistory].code)
+        return RunsCode.update(order, code=state[CodeHistory].code)
 
     def withholds_steps(self, state: JobState) -> bool:
         return state.is_provisional
@@ -536,9 +561,11 @@ class UpdatesPolicy(Policy):
     def annotate_plan(self, draft: DecisionDraft, plan: Plan) -> Plan:
         assert draft.state.plan is not None
         last, code = draft.state.plan.resume_point, _chosen_code(draft.state, plan)
-        if last.probation is not None:  # more frequent copies would not shorten this return
+        if (
+            UpdatePoint.of(last).probation is not None
+        ):  # more frequent copies would not shorten this return
             plan = with_resume_point(plan, setbacks=last.setbacks)
         draft.update(CodeHistory, code=code)
-        plan, change = adapt(draft.state, replace(plan, code=code))
+        plan, change = adapt(draft.state, RunsCode.update(plan, code=code))
         draft.update(CodeChoice, first_code={}, change=change)
         return plan

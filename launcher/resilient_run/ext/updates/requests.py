@@ -14,15 +14,21 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from resilient.errors import ConfigError
+from resilient.ext.updates.messages import (
+    CodeObtained,
+    RunsCode,
+    Update,
+    UpdateRequested,
+    UpdateStage,
+)
 from resilient.protocol import events as ev
-from resilient.protocol.model import NEEDS_RANK, Update, UpdateStage
+from resilient.protocol.model import NEEDS_RANK
 from resilient_run.agent.control import REPEAT_S, UNKNOWN, ControlReply, Respond
-from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.draft import describe_status
 from resilient_run.ext.updates.code_versions import CodeVersions
 from resilient_run.ext.updates.command import UpdateCommand
-from resilient_run.ext.updates.node_policy import KnownCode
+from resilient_run.ext.updates.node_policy import FollowUpdate, KnownCode
 from resilient_run.options import Options
 from resilient_run.report.text import error_message, update_text
 from resilient_run.waits import within
@@ -78,15 +84,19 @@ class UpdateRequests:
     def _check_job(self) -> str:
         """Return the code version of the job. Raise ConfigError if it cannot be updated now."""
         plan, known = self._state().plans.published, KnownCode.of(self._state()).newest
-        if plan is None or not plan.code:
+        if plan is None or not RunsCode.among(plan.extras).code:
             raise ConfigError("no train function runs, and a restart would lose the script's steps")
         if self._options.verify_every:
             raise ConfigError("with --verify-every, only a verified step may become a checkpoint")
         if known is not None and known.stage is UpdateStage.SWITCHING:
             raise ConfigError(f"{update_text(known)}. Try again when it is over")
-        if known is not None and known.stage is UpdateStage.FAILED and known.code == plan.code:
+        if (
+            known is not None
+            and known.stage is UpdateStage.FAILED
+            and known.code == RunsCode.among(plan.extras).code
+        ):
             raise ConfigError("it is returning from a failed update. Try again when it trains")
-        return plan.code
+        return RunsCode.among(plan.extras).code
 
     async def _take_code(self, command: UpdateCommand, respond: Respond) -> str:
         """Return the version on disk. Raise ConfigError unless a spare can run it."""
@@ -119,12 +129,12 @@ class UpdateRequests:
         while update.token in self._clients:
             known = KnownCode.of(self._state()).newest
             if self._revision == update.revision:
-                self._ask(ev.UpdateRequested(update))
+                self._ask(UpdateRequested(update))
             elif known is not None and known.token != update.token:
                 self._end(update.token, f"another update has come: {update_text(known)}", UNKNOWN)
             await asyncio.sleep(REPEAT_S)
 
-    def follow(self, effect: nm.FollowUpdate) -> None:
+    def follow(self, effect: FollowUpdate) -> None:
         """Carry out the effect. The reply leaves at once, because the job may end next."""
         update = effect.update
         if effect.obtains:
@@ -144,7 +154,7 @@ class UpdateRequests:
             problem = (
                 f"its disk or its peers have not answered in {update.timeout_s:g} s (--timeout)"
             )
-        self._ask(ev.CodeObtained(self._node, update.token, problem))
+        self._ask(CodeObtained(self._node, update.token, problem))
 
     def end_with_job(self) -> None:
         for token in list(self._clients):

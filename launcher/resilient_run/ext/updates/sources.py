@@ -6,6 +6,7 @@ import os
 
 from resilient.ext.updates import loading
 from resilient.ext.updates.loading import CODE
+from resilient.ext.updates.messages import CODE_VERSION, CodeSettings
 from resilient.protocol import startup
 from resilient_run.zygote.sources import SourceProvider
 
@@ -17,8 +18,8 @@ class PinnedSources(SourceProvider):
     def begin(self, base: str, module: str) -> bool:
         """Wait for the code version."""
         paths, digest = (
-            startup.read_settings().shelf_paths,
-            os.environ.get(startup.CODE_VERSION, ""),
+            CodeSettings.of(startup.read_settings()).shelf_paths,
+            os.environ.get(CODE_VERSION, ""),
         )
         if not paths or not os.path.exists(paths[0]):  # PYTHON_EXEC may hide the agent
             return True

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
+from resilient.ext.verify.messages import VerifySettings
 from resilient.protocol.startup import WorkerSettings
 from resilient_run.agent.service import AgentService
 
@@ -13,4 +12,4 @@ class VerifyService(AgentService):
         self._every = every
 
     def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
-        return replace(settings, verify_every=self._every)
+        return VerifySettings.update(settings, verify_every=self._every)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from resilient.protocol.anomalies import FirstResult, Partners
-from resilient.protocol.model import Mismatch
+from resilient.ext.verify.messages import FirstResult, Mismatch, Partners
 from resilient_run.decisions.state import DurablePart
 
 

@@ -14,8 +14,16 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from resilient.ext.nan.messages import NanInfo, Poison, Spike, WrongStep, anomaly_of
+from resilient.ext.verify.messages import (
+    FirstResult,
+    NextRun,
+    Partners,
+    VerifyInfo,
+    VerifyPoint,
+    VerifyPrecautions,
+)
 from resilient.protocol import events as ev
-from resilient.protocol.anomalies import FirstResult, NextRun, Partners, Poison, Spike, WrongStep
 from resilient.protocol.model import Fault, FaultKind, Outcome, Phase, Plan, Version
 from resilient_run.decisions import news
 from resilient_run.decisions.draft import DecisionDraft
@@ -27,8 +35,8 @@ from resilient_run.decisions.policy import (
     FaultVerdict,
     Policy,
     tell,
+    with_point_extra,
     with_precautions,
-    with_resume_point,
 )
 from resilient_run.decisions.records import SlotDefect
 from resilient_run.decisions.state import JobState
@@ -43,7 +51,7 @@ def _discard_state(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
     The gradients of these ranks have reached all other ranks, and any variable of the script may
     depend on them. So all ranks get new processes, which continue from a checkpoint.
     """
-    state, mismatch = draft.state, event.error.mismatch
+    state, mismatch = draft.state, VerifyInfo.of(event.error).mismatch
     assert state.plan is not None and mismatch is not None
     if any(fault.kind is FaultKind.CORRUPTED for fault in state.recovery.faults):
         return  # every rank reports the same mismatch
@@ -76,7 +84,9 @@ def _end_check(draft: DecisionDraft) -> None:
 
 
 def _note_anomaly(draft: DecisionDraft, anomaly: Poison | WrongStep) -> None:
-    if any(isinstance(fault.anomaly, Poison | WrongStep) for fault in draft.state.recovery.faults):
+    if any(
+        isinstance(anomaly_of(fault), Poison | WrongStep) for fault in draft.state.recovery.faults
+    ):
         return  # many ranks report the same one
     _end_check(draft)
     if isinstance(anomaly, WrongStep):
@@ -106,7 +116,7 @@ def _review_check(draft: DecisionDraft, verdict: FaultVerdict) -> None:
         return
     if verdict.outcome is Outcome.DRAINED and first.is_disputed:
         draft.keep_only_checkpoints()  # no later start could find out whether the steps are right
-    is_same_run = first == state.plan.resume_point.precautions.first_result
+    is_same_run = first == VerifyPrecautions.of(state.plan.resume_point.precautions).first_result
     if state.root_cause is not None and is_same_run and first.then is not NextRun.LAST:
         # The inputs of another rank may be the cause, and must not end the job.
         problem = f"a fault has interrupted the check of step {first.step}"
@@ -129,7 +139,7 @@ def _is_of_script(state: JobState, verdict: FaultVerdict) -> bool:
 def _review_outvoted(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
     """Let the job go on if a difference between the devices belongs to the script."""
     state, cause = draft.state, draft.state.root_cause
-    wrong = None if cause is None else cause.anomaly
+    wrong = None if cause is None else anomaly_of(cause)
     if verdict.outcome is not Outcome.TRAIN_FUNCTION_FAILED or verdict.repeated is None:
         return verdict
     if not (isinstance(wrong, WrongStep) and wrong.is_outvoted and _is_of_script(state, verdict)):
@@ -150,33 +160,33 @@ class VerifyPolicy(Policy):
 
     def note_finding(self, draft: DecisionDraft, event: ev.WorkerFailed) -> bool:
         error = event.error
-        if error.mismatch is not None:
+        if VerifyInfo.of(error).mismatch is not None:
             _discard_state(draft, event)
             return True
-        if error.first_result is not None:
-            _note_first_result(draft, error.first_result)
+        if (first_result := VerifyInfo.of(error).first_result) is not None:
+            _note_first_result(draft, first_result)
             return True
         # Others answer the following findings. But the job goes back, which ends the check.
         if error.lost_records is not None:
             draft.update(VerifyHistory, first_result=None)
-        elif isinstance(error.anomaly, Poison | WrongStep):
-            _note_anomaly(draft, error.anomaly)
+        elif isinstance((anomaly := NanInfo.of(error).anomaly), Poison | WrongStep):
+            _note_anomaly(draft, anomaly)
         return False
 
     def diagnose(self, state: JobState, fault: Fault) -> Diagnosis | None:
         """The slots of the wrong ranks are excluded, so the next generation may succeed."""
-        mismatch = fault.error.mismatch if fault.error else None
+        mismatch = VerifyInfo.of(fault.error).mismatch if fault.error else None
         return None if mismatch is None else Diagnosis(is_cured=bool(mismatch.wrong_ranks))
 
     def has_requested_end(self, state: JobState) -> bool:
         """The second run of a step is the attempt."""
         assert state.plan is not None
-        planned = state.plan.resume_point.precautions.first_result
+        planned = VerifyPrecautions.of(state.plan.resume_point.precautions).first_result
         return state[VerifyHistory].first_result not in (None, planned)
 
     def review(self, draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdict:
         _review_check(draft, verdict)
-        if any(isinstance(fault.anomaly, Spike) for fault in draft.state.recovery.faults):
+        if any(isinstance(anomaly_of(fault), Spike) for fault in draft.state.recovery.faults):
             draft.update(VerifyHistory, first_result=None)
         return _review_outvoted(draft, verdict)
 
@@ -187,10 +197,10 @@ class VerifyPolicy(Policy):
             if [member.slot for member in plan.members] != [member.slot for member in last.members]:
                 mismatch = replace(mismatch, checksums=())  # they would accuse the wrong slots
             draft.update(VerifyHistory, mismatch=mismatch)
-            plan = with_resume_point(plan, mismatch=mismatch)
-        return with_precautions(
-            plan,
+            plan = with_point_extra(plan, VerifyPoint(mismatch))
+        orders = VerifyPrecautions(
             first_result=history.first_result,
             verifies_at_once=history.verifies_at_once,
             partners=history.partners,
         )
+        return with_precautions(plan, orders)

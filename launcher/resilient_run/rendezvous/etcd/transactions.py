@@ -374,7 +374,7 @@ class Transactions:
     def _ending(self, record: Closed, deadline_s: float) -> list[etcd.Op]:
         """Return the further operations that end the job."""
         also: list[etcd.Op] = [etcd.Delete(self._keys.leader)]  # this ends the wait of campaigns
-        if self._remember_s and record.outcome is Outcome.DONE and not record.next_training:
+        if self._remember_s and record.outcome is Outcome.DONE and not record.goes_on:
             kept = self._client.grant(self._remember_s, timeout_s=left_s(deadline_s))
             also.append(etcd.Put(self._keys.done, b"", kept))
         return also

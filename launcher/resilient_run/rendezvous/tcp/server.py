@@ -204,7 +204,7 @@ class Server:
                 f"{hello.ttl_s:g} s on this node. Give all nodes the same --rdzv-conf lease"
             )
         closed = self.store.closed
-        if closed and closed.next_training and hello.session not in self._sessions:
+        if closed and closed.goes_on and hello.session not in self._sessions:
             return None
         self.store.agree(hello.spec)
         session = self._sessions.setdefault(hello.session, _Session())

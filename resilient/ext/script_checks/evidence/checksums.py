@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from resilient.protocol.anomalies import Checksums
+from resilient.ext.script_checks.messages import Checksums
 from resilient.state.committed_step.live import LiveState
 from resilient.state.encoding import decode, encode
 from resilient.state.fingerprint import checksums_of, digest_of

@@ -17,7 +17,7 @@ from contextlib import suppress
 
 import msgspec
 
-from resilient.protocol.anomalies import Suspicion
+from resilient.protocol.model import Suspicion
 
 _PREFIX = ".suspicions-"
 

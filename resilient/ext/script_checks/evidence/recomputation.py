@@ -39,20 +39,27 @@ from torch.optim import Optimizer
 
 from resilient.checks import suspicions
 from resilient.errors import ConfigError
+from resilient.ext.inject.check_records import SUSPICIONS, read_suspicions, read_trial
 from resilient.ext.nan.skips import SkippedSteps
 from resilient.ext.script_checks.evidence import checksums, files
 from resilient.ext.script_checks.evidence.files import StoredSuspicions
 from resilient.ext.script_checks.evidence.history import TrainingHistory
+from resilient.ext.script_checks.messages import (
+    Checksums,
+    Recomputation,
+    RecomputationPrecautions,
+    RecomputationStage,
+)
+from resilient.ext.storage.messages import StorageSettings
 from resilient.ext.updates.loading import CODE
+from resilient.ext.updates.messages import UpdatePoint
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
 from resilient.loop.extension import CallExtension, Objects
 from resilient.notices import warn
 from resilient.patches import around, patch
 from resilient.protocol import startup
-from resilient.protocol.anomalies import Checksums, Recomputation, RecomputationStage, Suspicion
-from resilient.protocol.check_records import SUSPICIONS, read_suspicions, read_trial
-from resilient.protocol.model import ResumeKind
+from resilient.protocol.model import ResumeKind, Suspicion
 from resilient.setup import repeated_saves
 from resilient.state.encoding import decode, encode
 from resilient.state.gather import gather_merged
@@ -110,10 +117,14 @@ class Evidence(CallExtension):
         self._live = self._protected.live
         self._records = self._protected.records
         self._section_commit = self._protected.sections
-        self._order = self._point.precautions.recomputation
-        self._running = self._point.precautions.running_recomputation  # until its conclusion
+        self._order = RecomputationPrecautions.of(self._point.precautions).recomputation
+        self._running = RecomputationPrecautions.of(
+            self._point.precautions
+        ).running_recomputation  # until its conclusion
         self._is_on = (
-            context.client.has_agent and read_trial() is None and not self._point.only_keeps
+            context.client.has_agent
+            and read_trial() is None
+            and not UpdatePoint.of(self._point).only_keeps
         )
         self.history = TrainingHistory(place)
         # The suspicions from the leader, from other ranks and from other code versions.
@@ -188,11 +199,11 @@ class Evidence(CallExtension):
             self._earlier += read_suspicions(path)
         if (
             self._place.rank
-            or context.settings.checkpoints is None
+            or (checkpoints := StorageSettings.of(context.settings).checkpoints) is None
             or point.kind is not ResumeKind.DISK
         ):
             return []
-        stored = files.read_stored(context.settings.checkpoints.directory)
+        stored = files.read_stored(checkpoints.directory)
         of_earlier_code = (entry for entry in stored if entry.code == earlier_code)
         self._earlier += [one for entry in of_earlier_code for one in entry.suspicions]
         stored = [entry for entry in stored if entry.code == CODE.digest]
@@ -217,14 +228,18 @@ class Evidence(CallExtension):
         """Return the request to compute the restored step again. Collective."""
         from resilient.ext.storage.checkpoint_catalog import steps_in
 
-        point, place, options = self._point, self._place, self._context.settings.checkpoints
+        point, place, options = (
+            self._point,
+            self._place,
+            StorageSettings.of(self._context.settings).checkpoints,
+        )
         values, group = checksums.read(self._protected.live), self._protected.peers()
         names = checksums.names_of_all(values, group)
         sums = checksums.of_all(values, names, place.rank, group)
         on_disk = steps_in(options.directory) if options and not place.rank else []
         return Recomputation(
-            RecomputationStage.REQUESTED,
             point.step,
+            RecomputationStage.REQUESTED,
             known.suspicions[:MAX_IN_PLAN],
             num_sections=self._records.num_sections,
             checksums=tuple(pair for pair in sums if pair[0] not in self.history.clocks),
@@ -266,7 +281,7 @@ class Evidence(CallExtension):
     def _note_late(self, suspicion: Suspicion) -> None:
         """Let this rank leave before its first vote, so that the next generation can decide."""
         if not self._context.client.is_aborted(self._place.generation):
-            late = Recomputation(RecomputationStage.SUSPECTED, self._point.step, (suspicion,))
+            late = Recomputation(self._point.step, RecomputationStage.SUSPECTED, (suspicion,))
             self._steps.finding = self._steps.finding or late
 
     def _store_in_background(self) -> None:
@@ -430,7 +445,7 @@ class Evidence(CallExtension):
         kept = "With --checkpoint-dir, the corrected script could have continued from this step"
         if running.is_saved:
             kept = f"The corrected script will continue from the checkpoint of step {running.step}"
-        elif self._context.settings.checkpoints is not None:
+        elif StorageSettings.of(self._context.settings).checkpoints is not None:
             kept = f"Step {running.step} could not be written to disk"
         text = (
             f"the training depends on a value that a recovery does not restore. {reason}. "
@@ -473,18 +488,18 @@ def _path_of(context: ProcessContext, code: str) -> str:
     """Return the file of this node with the suspicions of a code version, or ""."""
     if context.client.has_agent and (trial := read_trial()) is not None:
         return f"{trial.directory}/{SUSPICIONS}"
-    training = startup.read_settings().training
+    training = startup.read_settings().job_number
     return context.node_directory and files.path_on_node(context.node_directory, training, code)
 
 
 def _store(context: ProcessContext, content: StoredSuspicions) -> None:
     if (
-        context.settings.checkpoints is not None
+        (checkpoints := StorageSettings.of(context.settings).checkpoints) is not None
         and context.client.may_persist
         and content.suspicions
     ):
         with suppress(OSError):  # the write of the checkpoint has failed, too, and has said so
-            files.store(context.settings.checkpoints.directory, content)
+            files.store(checkpoints.directory, content)
 
 
 def keep_for_next_start(context: ProcessContext) -> None:
@@ -498,5 +513,5 @@ def keep_for_next_start(context: ProcessContext) -> None:
 def end_training(context: ProcessContext, rank: int) -> None:
     """Forget the suspicions, because the training has finished."""
     suspicions.clear()
-    if context.settings.checkpoints is not None and rank == 0:
-        files.remove_stored(context.settings.checkpoints.directory)
+    if (checkpoints := StorageSettings.of(context.settings).checkpoints) is not None and rank == 0:
+        files.remove_stored(checkpoints.directory)

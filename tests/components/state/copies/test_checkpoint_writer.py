@@ -37,8 +37,8 @@ from resilient.ext.storage import (
 )
 from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name, record_name
 from resilient.ext.storage.checkpoint_folder import NewFolder
+from resilient.ext.storage.messages import Persist
 from resilient.ext.storage.places import place_of
-from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.wire import SELF

@@ -16,8 +16,8 @@ from torch import nn
 
 from resilient.ext.storage import checkpoint_reader
 from resilient.ext.storage.checkpoint_files import DiskRequest
+from resilient.ext.storage.messages import Persist
 from resilient.ext.storage.state import DiskSaver
-from resilient.protocol.events import Persist
 from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.wire import SELF

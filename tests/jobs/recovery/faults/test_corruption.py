@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from resilient.ext.verify.messages import VerifyPrecautions
 from resilient.protocol.model import Plan
 from resilient.state.fingerprint import checksums_of
 from tests.jobs.recovery.harness import EXACT, Run, assert_same_state, launched
@@ -20,7 +21,7 @@ DDP_SCRIPT = Path(__file__).parents[1] / "ddp_script.py"
 
 
 def first_result(plan: Plan) -> object:
-    return plan.resume_point.precautions.first_result
+    return VerifyPrecautions.of(plan.resume_point.precautions).first_result
 
 
 def generations(run: Run) -> list[tuple[int, list[int]]]:

@@ -8,8 +8,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from resilient.protocol.events import RunNodeTest
-from resilient.protocol.model import LinkResult, NodeResult
+from resilient.ext.machines.messages import LinkResult, NodeResult, RunNodeTest
 from resilient_run.ext.machines.node_test import judge, rounds
 
 

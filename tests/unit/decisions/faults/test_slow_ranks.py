@@ -8,14 +8,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from resilient.protocol.events import WorkMeasured
+from resilient.ext.machines.messages import Remedy, WorkMeasured
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import (
     Config,
     Member,
     Phase,
     Plan,
-    Remedy,
     ResumeKind,
     ResumePoint,
     Slot,

@@ -9,7 +9,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from resilient.protocol import events as ev
+from resilient.ext.machines.messages import (
+    Delay,
+    LinksDoubted,
+    MachineConfig,
+    PaceChanged,
+    WorkMeasured,
+)
+from resilient.protocol.messages import extras
 from resilient.protocol.model import (
     Config,
     Member,
@@ -23,7 +30,7 @@ from resilient.protocol.model import (
 )
 from resilient_run.decisions.state import GenerationState, JobState
 from resilient_run.ext.machines.slow_ranks import SlowRanks, WorkSummary, WorkTimes, compare
-from resilient_run.ext.machines.slowdowns import Delay, PaceWatch, watch
+from resilient_run.ext.machines.slowdowns import PaceWatch, watch
 
 BUSY = Path(__file__).with_name("testdata") / "busy_machine.csv"  # see test_slow_ranks.py
 ENTRY_S = 10.0
@@ -36,7 +43,7 @@ class Job:
         self.ranks, self.pace = SlowRanks(replaces=replaces), PaceWatch()
         self.now_s, self.step, self.generation = 100.0, 0, -1
         self.lines: list[tuple[int, str]] = []
-        self.events: list[tuple[int, ev.PaceChanged | ev.LinksDoubted]] = []
+        self.events: list[tuple[int, PaceChanged | LinksDoubted]] = []
         self.enter(num_nodes)
 
     def enter(self, num_nodes: int) -> None:
@@ -45,7 +52,7 @@ class Job:
         members = [Member(rank, Slot(n, 0), Worker(n, rank)) for rank, n in enumerate(names)]
         plan = Plan(self.generation, runs_of(members), ("", 0), ResumePoint(ResumeKind.INITIAL, 0))
         self.state = JobState(
-            Config(node_test_timeout_s=60),
+            Config(extras=extras(MachineConfig(node_test_timeout_s=60))),
             phase=Phase.RUNNING,
             plan=plan,
             generation=GenerationState(entry_s=ENTRY_S),
@@ -76,7 +83,7 @@ class Job:
                 wait_s = longest_s - times_s[rank] + link_s
                 summary.add(rank, [WorkTimes(data_s, times_s[rank], wait_s, num_samples, queued_s)])
                 if works := summary.take(len(ranks), self.now_s):
-                    measured = ev.WorkMeasured(f"n{rank}", self.generation, works, self.step)
+                    measured = WorkMeasured(f"n{rank}", self.generation, works, self.step)
                     self.ranks = self.ranks.with_summary(measured)
             if self.ranks.unread or (self.pace.due_s or self.now_s + 1) <= self.now_s:
                 self._look()
@@ -86,11 +93,11 @@ class Job:
         self.pace, news = watch(self.pace, self.ranks, self.state, self.now_s)
         self.lines += [(self.step, news.line)] * bool(news.line)
         self.events += [(self.step, event) for event in news.events]
-        if any(isinstance(event, ev.LinksDoubted) and event.evidence for event in news.events):
+        if any(isinstance(event, LinksDoubted) and event.evidence for event in news.events):
             self.state = replace(self.state, generation=GenerationState(pause_reason="a test"))
 
     def steps_of_doubts(self, *, has_stayed: bool = False) -> list[int]:
-        doubts = (pair for pair in self.events if isinstance(pair[1], ev.LinksDoubted))
+        doubts = (pair for pair in self.events if isinstance(pair[1], LinksDoubted))
         return [step for step, doubt in doubts if doubt.has_stayed == has_stayed]
 
 

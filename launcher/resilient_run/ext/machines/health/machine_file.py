@@ -28,8 +28,13 @@ from msgspec.structs import replace
 
 from resilient import migration
 from resilient.errors import ConfigError
-from resilient.protocol import events as ev
-from resilient.protocol.model import Machine
+from resilient.ext.machines.messages import (
+    ClearMachine,
+    CountFault,
+    ListMachine,
+    Machine,
+    MachineChange,
+)
 from resilient.stderr import one_line, say
 from resilient_run import values
 from resilient_run.ext.machines.health.host_lists import NAME, names_in
@@ -99,7 +104,7 @@ def listed(path: str) -> list[str]:
         raise ConfigError(f"the machine file {path} cannot be read: {error.strerror}") from None
 
 
-def update(path: str, changes: Iterable[ev.MachineChange]) -> None:
+def update(path: str, changes: Iterable[MachineChange]) -> None:
     """Apply these changes to what the file has now. This waits while another job writes it.
 
     Raises:
@@ -145,7 +150,7 @@ def _locked(path: str) -> Iterator[tuple[str, int]]:
                 return
 
 
-def _apply(records: Records, change: ev.MachineChange) -> None:
+def _apply(records: Records, change: MachineChange) -> None:
     spelled = _speller(records)
 
     def add(name: str, num_faults: int = 0, usual_faults: float = 0.0, **listing: object) -> None:
@@ -162,14 +167,14 @@ def _apply(records: Records, change: ev.MachineChange) -> None:
             records[name] = new, day if old.evidence and usual_faults else date.today()
 
     match change:
-        case ev.ListMachine(name, evidence, needs_repair):
+        case ListMachine(name, evidence, needs_repair):
             add(name, evidence=_shortened(evidence), needs_repair=needs_repair)
-        case ev.ClearMachine(name, with_faults):
+        case ClearMachine(name, with_faults):
             name = spelled(name)
             machine, day = records.pop(name, (Machine(name), date.today()))
             if (machine.num_faults or machine.usual_faults) and not with_faults:
                 records[name] = replace(machine, evidence="", needs_repair=False), day
-        case ev.CountFault(name, others, number):
+        case CountFault(name, others, number):
             add(name, num_faults=number)
             for other in others:
                 add(other, usual_faults=number / len(others))

@@ -25,6 +25,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from resilient.ext.machines.messages import (
+    HealthCheckFailed,
+    HealthNoted,
+    HealthRestored,
+    NodeTested,
+)
 from resilient.protocol import events as ev
 from resilient.protocol.model import Slot
 from resilient_run.ext.machines.health import custom_checks
@@ -98,7 +104,7 @@ class Health:
         self._noted: dict[tuple[str, int | None], HealthVerdict] = {}
         self._without_result: set[str] = set()  # the checks for which this was said
         self._has_begun = False
-        self._held: list[ev.HealthNoted] = []  # notes from before the start
+        self._held: list[HealthNoted] = []  # notes from before the start
         self._tasks: list[asyncio.Task[None]] = []
         self._is_idle, self._variables = is_idle, variables
         self._budgeted_bytes, self._step = budgeted_bytes, step
@@ -138,7 +144,7 @@ class Health:
         self._has_begun = True
         for slot, standing in self._standings.items():
             if slot is not None and standing.is_out:
-                self._see(ev.HealthCheckFailed(Slot(self._node, slot), standing.reason))
+                self._see(HealthCheckFailed(Slot(self._node, slot), standing.reason))
         held, self._held = self._held, []
         for event in held:
             self._see(event)
@@ -221,7 +227,7 @@ class Health:
 
     # ------------------------------------------------------------ links
 
-    def with_links(self, answer: ev.NodeTested) -> ev.NodeTested:
+    def with_links(self, answer: NodeTested) -> NodeTested:
         """Return the answer to a node test, with a bad link as its problem."""
         problem = answer.result.problem or self._link_problem
         result = msgspec.structs.replace(answer.result, problem=problem)
@@ -260,9 +266,9 @@ class Health:
                 if now.is_out:
                     self._drain(now.reason)
             elif now.is_out:
-                self._see(ev.HealthCheckFailed(Slot(self._node, slot), now.reason))
+                self._see(HealthCheckFailed(Slot(self._node, slot), now.reason))
             else:
-                self._see(ev.HealthRestored(Slot(self._node, slot)))
+                self._see(HealthRestored(Slot(self._node, slot)))
 
     def _note(self, checks: Sequence[Check]) -> None:
         """Report new findings, each of them once, to the user and to the journal."""
@@ -273,7 +279,7 @@ class Health:
             key = check.name, check.slot
             if check.verdict in _LOGGED and self._noted.get(key) is not check.verdict:
                 self._say(f"{check.verdict.value}: {text_of(check)}")
-                note = ev.HealthNoted(
+                note = HealthNoted(
                     self._node, check.name, check.verdict.value, text_of(check), check.slot
                 )
                 if self._has_begun:

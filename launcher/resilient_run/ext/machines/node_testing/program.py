@@ -39,11 +39,12 @@ from msgspec.structs import replace
 from resilient.devices import groups, nccl
 from resilient.devices.device import harm_of
 from resilient.devices.timeouts import OF_THE_RUNTIME
+from resilient.ext.machines.messages import LinkResult, NodeResult
 from resilient.process_title import set_process_title
-from resilient.protocol import node_test as messages
-from resilient.protocol.model import Harm, LinkResult, NodeResult
+from resilient.protocol.model import Harm
 from resilient.stderr import one_line, write
 from resilient_run.ext.machines.node_test import SLOW_S
+from resilient_run.ext.machines.node_testing import handover as messages
 from resilient_run.ext.machines.node_testing import workloads
 
 TITLE = "node test"
@@ -87,7 +88,7 @@ class _Place(NamedTuple):
 
 
 def main(channel_fd: int) -> None:
-    """Run the test that arrives at this socket. See protocol/node_test.py."""
+    """Run the test that arrives at this socket. See ext/machines/node_testing/handover.py."""
     set_process_title(TITLE)
     with socket.socket(fileno=channel_fd) as channel:
         if data := channel.recv(messages.MAX_BYTES):

@@ -17,9 +17,10 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from resilient.ext.machines.messages import NodeResult, NodeTested, RunNodeTest
 from resilient.protocol import events as ev
-from resilient.protocol import node_test as messages
-from resilient.protocol.model import NodeResult, Slot
+from resilient.protocol.model import Slot
+from resilient_run.ext.machines.node_testing import handover as messages
 from resilient_run.ext.machines.node_testing.variables import of_tester
 from resilient_run.options import Options
 from resilient_run.workers.process import ZygoteChannel
@@ -74,7 +75,7 @@ class NodeTests:
         return self._test is not None
 
     def begin(
-        self, order: ev.RunNodeTest, unfit: Container[Slot], of_script: Mapping[str, str]
+        self, order: RunNodeTest, unfit: Container[Slot], of_script: Mapping[str, str]
     ) -> None:
         """Begin a test, and give up the one that runs.
 
@@ -97,7 +98,7 @@ class NodeTests:
             )
             channel.setblocking(False)
         except OSError as error:
-            self._see(ev.NodeTested(options.node, order.number, NodeResult(note=str(error))))
+            self._see(NodeTested(options.node, order.number, NodeResult(note=str(error))))
             return
         timer = loop.call_later(order.timeout_s, self._answer, "it has not ended in time")
         self._test = _RunningTest(part, channel, timer, NodeResult())
@@ -149,4 +150,4 @@ class NodeTests:
         is_linked = any(not link.problem for link in result.links)
         has_passed = is_linked and not result.problem and not result.has_untested_devices
         self.summary = f"{'and has' if has_passed else 'but has not'} passed the node test"
-        self._see(ev.NodeTested(self._options.node, test.part.number, result))
+        self._see(NodeTested(self._options.node, test.part.number, result))

@@ -86,15 +86,3 @@ class TurnJudged(Struct, frozen=True, tag=True):
 
 ToDesk = AskTurn | BeginChange | VersionLoaded | TurnWithdrawn | TurnEnded
 FromDesk = TurnGiven | TurnRefused | TurnJudged
-
-
-class ServiceSetting(Struct, frozen=True):
-    """Tells a worker where the instances of a service of `--service` listen.
-
-    Attributes:
-        addresses: of all instances, such as "http://127.0.0.1:8000".
-        is_listed: a scheduler runs the instances, so the desk cannot see each restart.
-    """
-
-    addresses: tuple[str, ...]
-    is_listed: bool

@@ -11,12 +11,9 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from resilient.protocol.events import RunNodeTest
-from resilient.protocol.model import NodeResult
+from resilient.ext.machines.messages import NodeResult, RunNodeTest
 
 MAX_BYTES = 200_000
-NETWORK_PREFIXES = ("NCCL_", "TORCH_NCCL_", "GLOO_", "FI_", "UCX_")
-"""The beginnings of the environment variables that decide how collectives use the network."""
 
 
 class NodeTestPart(msgspec.Struct, frozen=True):

@@ -15,9 +15,9 @@ from pathlib import Path
 
 import msgspec
 
-from resilient.protocol.anomalies import Suspicion
+from resilient.ext.inject import CHECK_VARIABLE
+from resilient.protocol.model import Suspicion
 
-VARIABLE = "RESILIENT_CHECK"
 """The environment variable in which the ranks get their `TrialRun`, as JSON."""
 
 CUT = "cut"
@@ -57,7 +57,7 @@ class TrialRun(msgspec.Struct, frozen=True):
 
 def read_trial() -> TrialRun | None:
     """Return the order of `resilient check`, if this command has started the process."""
-    text = os.environ.get(VARIABLE)
+    text = os.environ.get(CHECK_VARIABLE)
     return msgspec.json.decode(text, type=TrialRun) if text else None
 
 

@@ -1,0 +1,16 @@
+"""The faults that the agent leaves to a rank."""
+
+from __future__ import annotations
+
+from resilient.protocol.messages import Extra
+from resilient.protocol.wire import Start
+
+
+class InjectStart(Extra[Start], frozen=True):
+    """The orders of `--inject` for one generation.
+
+    Attributes:
+        injections: the faults to inject that are still to happen (`--inject`).
+    """
+
+    injections: tuple[str, ...] = ()

@@ -1,0 +1,231 @@
+"""The messages about checkpoints on a disk or in a bucket."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+from msgspec import Struct
+
+from resilient.errors import CheckpointUnreadable
+from resilient.protocol.events import (
+    WorkerOrder,
+)
+from resilient.protocol.messages import Event, Extra, FromAgent, FromWorker
+from resilient.protocol.model import (
+    ErrorExtra,
+    PointExtra,
+    RankFinding,
+    StateCopy,
+    Worker,
+)
+from resilient.protocol.startup import WorkerSettings
+from resilient.protocol.steps import (
+    StepSpans,
+)
+
+if TYPE_CHECKING:
+    from resilient.ext.storage.places import Place
+
+
+GIVEN_UP = ".given-up-after"
+"""A file in the checkpoint directory with the step to which a roll-back has returned. It exists
+until the bucket has given up its newer checkpoints, too."""
+
+
+RESUMED_FROM = ".resumed-from"
+"""A file in the checkpoint directory that names the command which has gone back to an older
+checkpoint. A scheduler repeats this command after a stop, and the job must not go back again."""
+
+
+class CheckpointOptions(msgspec.Struct, frozen=True):
+    """Options for checkpoints on disk.
+
+    Attributes:
+        directory: an absolute path or a URL.
+        every: number of steps between two checkpoints. 0: steps do not decide.
+        every_s: the time between two checkpoints. 0: time does not decide. None: the time follows
+            from their cost.
+        keep, keep_every: which checkpoints stay, see `checkpoint_retention.prune`.
+        resume_from: the step of `--resume-from`, or 0.
+        command: identifies the script, its arguments and how far it goes back.
+        roll_back, skip_steps: the number of `--roll-back` or 0, and the steps that it is to skip.
+        has_bucket: the agent copies the checkpoints to object storage.
+        has_sequel: a later training has begun, so this one runs only for its result.
+    """
+
+    directory: str
+    every: int
+    keep: int = 2
+    keep_every: int = 0
+    resume_from: int = 0
+    command: str = ""
+    roll_back: int = 0
+    skip_steps: StepSpans = ()
+    has_bucket: bool = False
+    has_sequel: bool = False
+    every_s: float | None = 0.0
+
+    @property
+    def is_regular(self) -> bool:
+        """Whether the job also writes checkpoints without a request of the agent."""
+        return self.every > 0 or self.every_s != 0
+
+    def newest_regular(self, step: int) -> int:
+        """Return the newest step up to this one that is written for its number, or 0."""
+        every = self.every or self.keep_every
+        return every and step - step % every
+
+    @property
+    def place(self) -> Place:
+        from resilient.ext.storage.places import place_of  # every job imports this module
+
+        return place_of(self.directory)
+
+    def chosen_step(self) -> int:
+        """Return the step to which the job still has to go back, or 0."""
+        return self.resume_from if self.must_go_back() else 0
+
+    @property
+    def goes_back(self) -> bool:
+        return bool(self.resume_from or self.roll_back)
+
+    def must_go_back(self) -> bool:
+        """Return whether `--resume-from` or `--roll-back` has yet to take effect.
+
+        Raises:
+            CheckpointUnreadable: the storage has failed.
+        """
+        try:
+            return self.goes_back and self.place.read(RESUMED_FROM) != self.command.encode()
+        except FileNotFoundError:
+            return True
+        except OSError as error:
+            problem = f"{self.place / RESUMED_FROM} cannot be read ({error.strerror})"
+            raise CheckpointUnreadable(problem) from None
+
+    def note_going_back(self) -> None:
+        """Keep the same command from going back again. Raises OSError."""
+        self.place.put(RESUMED_FROM, self.command.encode())
+
+
+def checkpoint_name(step: int) -> str:
+    """Return the name of a checkpoint's directory. Workers create it, and the agent prints it."""
+    return f"step-{step:08d}"
+
+
+class BadCheckpoint(Struct, frozen=True):
+    """A checkpoint on disk from which a rank could not continue.
+
+    Attributes:
+        problem: one sentence for people.
+        is_damaged: its files are wrong. Otherwise the storage has failed, and they may be intact.
+    """
+
+    step: int
+    problem: str
+    is_damaged: bool
+
+
+class BadCopy(RankFinding, frozen=True, tag="Poison"):
+    """A copy of the state that must not be written, because this tensor is not finite.
+
+    Attributes:
+        step: the number of steps that this state includes.
+    """
+
+    tensor: str
+
+    def __str__(self) -> str:
+        return f"{self.tensor} is not finite"
+
+
+class Persisted(Event, FromWorker, frozen=True):
+    """The answer to Persist and to ScanCheckpoints.
+
+    Attributes:
+        step: the newest step that is complete on disk. None if there is none, or if the worker has
+            not written the first shard.
+        note: why the write or the look has failed; "" if it has not.
+        attempt: the value in the Persist that this event answers; 0 after ScanCheckpoints.
+        poison: the write has failed because of this, so no further attempt with this copy helps.
+        outage: the look has failed because of this; see `ErrorInfo`.
+    """
+
+    worker: Worker
+    step: int | None
+    note: str = ""
+    attempt: int = 0
+    poison: BadCopy | None = None
+    outage: str = ""
+
+
+class Persist(WorkerOrder, FromAgent, frozen=True):
+    """Let this worker write its copy of a step to the checkpoint directory, and answer with
+    Persisted.
+
+    Attributes:
+        copies: one copy for each shard that the worker writes, all of the same version. Without
+            any, it only writes the small state of the ranks of its node.
+        attempt: only shards of the same attempt are combined into a checkpoint.
+    """
+
+    step: int
+    copies: tuple[StateCopy, ...]
+    attempt: int = 0
+
+    @property
+    def shards(self) -> tuple[int, ...]:
+        return tuple(label.shard for label in self.copies)
+
+
+class ScanCheckpoints(WorkerOrder, FromAgent, frozen=True):
+    """Let this waiting worker find the newest step that is complete on disk, and answer with
+    Persisted. The checkpoints of the damaged steps do not count, nor those after `last_step`."""
+
+    damaged_steps: tuple[int, ...] = ()
+    last_step: int | None = None
+
+
+class LeaveRandom(FromAgent, frozen=True):
+    """Write the small state of a rank, which may not have done so itself.
+
+    It becomes a part of the checkpoint for which `Persist` follows. The progress page of
+    the rank is attached, as with `Start`. Without a page, write all records of this step that the
+    store of the node has.
+
+    is_peer_page: its peer page is attached instead, which may lack the newest record.
+    """
+
+    step: int
+    is_peer_page: bool = False
+
+
+class StorageInfo(ErrorExtra, frozen=True):
+    """The part of an error that concerns the checkpoints.
+
+    Attributes:
+        checkpoint: the error came from this checkpoint, and not from the script.
+    """
+
+    checkpoint: BadCheckpoint | None = None
+
+    @property
+    def is_of_restore(self) -> bool:
+        return self.checkpoint is not None
+
+
+class StoragePoint(PointExtra, frozen=True):
+    """The checkpoints that a generation must avoid.
+
+    Attributes:
+        damaged_steps: newer checkpoints on disk that cannot be used.
+    """
+
+    damaged_steps: tuple[int, ...] = ()
+
+
+class StorageSettings(Extra[WorkerSettings], frozen=True):
+    """The options of the checkpoints, if the job has a directory for them."""
+
+    checkpoints: CheckpointOptions | None = None
