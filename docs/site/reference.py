@@ -60,7 +60,7 @@ API = (
     ("resilient/ext/services/versions.py", "Versions", "resilient.Versions"),
     ("resilient/ext/services/versions.py", "WeightVersion", "resilient.WeightVersion"),
     ("resilient/ext/services/orders.py", "Service", "resilient.Service"),
-    ("resilient/ext/diloco/rounds.py", "DiLoCo", "resilient.DiLoCo"),
+    ("resilient/ext/diloco/options.py", "DiLoCo", "resilient.DiLoCo"),
     ("launcher/resilient_run/commands/launch/local.py", "launch", "resilient.launch"),
     (
         "launcher/resilient_run/commands/launch/on_ray.py",

@@ -26,7 +26,7 @@ from resilient.extensions import ByType
 from resilient.loop.call import TrainCall
 from resilient.process import failure, run
 from resilient.process.script import children, preamble
-from resilient.process.training import Training
+from resilient.process.training import TrainingSpec
 from resilient.protocol import startup
 from resilient.protocol.mesh.axes import MeshFunction, list_meshes
 from resilient.protocol.mesh.parallel import Parallel
@@ -188,7 +188,7 @@ class _ScriptCall:
             training = self._describe()
         except ConfigError as mistake:
             # Raise it in a generation, so that the agent prints it once for all ranks.
-            run_job(Training(functools.partial(run.raise_at, mistake, caller)))
+            run_job(TrainingSpec(functools.partial(run.raise_at, mistake, caller)))
             raise
         if refusal is not None:  # the other ranks may enter the generation with the train function
             refuse = functools.partial(run.raise_at, refusal, caller, is_on_all=False)
@@ -201,14 +201,14 @@ class _ScriptCall:
                 del worker
                 heap.return_freed_memory()
 
-    def _describe(self) -> Training:
+    def _describe(self) -> TrainingSpec:
         """Return the training that the script asks for, or raise ConfigError."""
         options = self._options
         meshes = _meshes_of(options.parallel, options.mesh, options.data_axes)
         _check_options(options.exact, meshes, options.init_process_group)
         _check_diloco(options.diloco, options.exact, meshes, options.init_process_group)
         _check_arguments(self._fn, self._args, self._kwargs)
-        return Training(
+        return TrainingSpec(
             self._call,
             init_process_group=options.init_process_group,
             derived_random=options.exact,

@@ -11,14 +11,14 @@ from resilient.errors import ConfigError, DeviceFault
 from resilient.loop.call import TrainCall
 from resilient.loop.context import NoAgent, ProcessContext
 from resilient.notices import warn
-from resilient.process.training import Training, new_state
+from resilient.process.training import TrainingSpec, new_state
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.mesh.layout import MeshLayout, choose
 from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import ResumeKind, ResumePoint
 
 
-def run(training: Training) -> None:
+def run(training: TrainingSpec) -> None:
     """Run the train function with the rank that torchrun has given, or as the only rank."""
     parallel = training.parallel
     rank = int(os.environ.get("RANK", "0"))

@@ -19,7 +19,7 @@ from resilient.process.agent_client import AgentClient
 from resilient.process.extension import WorkerExtension
 from resilient.process.process import Process
 from resilient.process.script import preamble
-from resilient.process.training import Training
+from resilient.process.training import TrainingSpec
 from resilient.protocol import startup, wire
 from resilient.protocol.page import Page
 from resilient.setup import profilers
@@ -52,7 +52,7 @@ class Caller:
         has_entered: a call has come to `job.protect`, or only an abort prevented this.
     """
 
-    def __init__(self, process: Process, training: Training) -> None:
+    def __init__(self, process: Process, training: TrainingSpec) -> None:
         self._client, self._function = process.client, training.function
         self._calls_once = startup.read_settings().new_processes
         self.initial_globals: InitialGlobals | None = None

@@ -38,7 +38,7 @@ from resilient.protocol.peer_page import RecordSender
 from resilient.torch_private import lazy_gloo
 
 
-class Generation:
+class RankGeneration:
     """The steps with which a worker carries out one order to enter a generation.
 
     Args:

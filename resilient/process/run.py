@@ -15,25 +15,27 @@ from resilient.devices import groups
 from resilient.errors import ConfigError
 from resilient.loop.call import TrainCall
 from resilient.loop.epochs import AlreadyReturned
-from resilient.process import alone, exits, failure, worker
+from resilient.process import exits, failure, worker
 from resilient.process.caller import FailedPreamble
 from resilient.process.extension import WorkerExtension
 from resilient.process.process import connect
 from resilient.process.script import preamble
-from resilient.process.training import Training
-from resilient.process.worker import Worker
+from resilient.process.training import TrainingSpec
+from resilient.process.worker import WorkerLoop
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import startup
 from resilient.protocol.activity import Activity
 
 
-def run(training: Training) -> Worker | None:
+def run(training: TrainingSpec) -> WorkerLoop | None:
     """Run the train function until the job ends, or only once if there is no agent.
 
     Returns:
         The worker, if there is an agent.
     """
     if (process := connect()) is None:
+        from resilient.process import alone
+
         alone.run(training)
         return None
     if worker.running() is not None and startup.read_settings().adapts:
@@ -48,7 +50,7 @@ def run(training: Training) -> Worker | None:
         )
     if process.has_finished:
         raise ConfigError("a train function is called after the job has finished: call only one")
-    new_worker = Worker(process, training)
+    new_worker = WorkerLoop(process, training)
     new_worker.run()
     return new_worker
 
@@ -125,7 +127,7 @@ def wait_for_rank() -> None:
     """
     process = connect()
     assert process is not None
-    client, waiting = process.client, Worker(process, Training())
+    client, waiting = process.client, WorkerLoop(process, TrainingSpec())
     waiting.open(reports=True)
     start, predecessor = waiting.wait_for_start()
     client.put_back(start, predecessor)
@@ -144,13 +146,13 @@ def wait_for_rank() -> None:
 def outlast_preamble(error: Exception) -> None:
     """Keep the state of the last process, although the preamble of this one has failed.
 
-    It ends like `Worker.run`, unless a further process takes over.
+    It ends like `WorkerLoop.run`, unless a further process takes over.
     """
     preamble.end()
     process = connect()
     assert process is not None
     process.is_ready = True
     try:
-        Worker(process, Training(), FailedPreamble(process.client, error)).run()
+        WorkerLoop(process, TrainingSpec(), FailedPreamble(process.client, error)).run()
     finally:
         failure.strip_own_frames(error)

@@ -24,7 +24,7 @@ from resilient.stderr import say
 
 
 @dataclass(frozen=True)
-class Training:
+class TrainingSpec:
     """One call of a function with `@resilient.train` by the script.
 
     Attributes:
@@ -45,7 +45,7 @@ class Training:
     script: tuple[Callable[..., Any], dict[str, Any]] | None = None
 
 
-def new_context(training: Training, client: AgentClient) -> ProcessContext:
+def new_context(training: TrainingSpec, client: AgentClient) -> ProcessContext:
     """Create everything that a worker keeps for the length of this training."""
     settings = startup.read_settings()
     return ProcessContext(
@@ -62,7 +62,7 @@ def new_context(training: Training, client: AgentClient) -> ProcessContext:
     )
 
 
-def new_state(page: Page, training: Training, client: AgentClient | None = None) -> Protected:
+def new_state(page: Page, training: TrainingSpec, client: AgentClient | None = None) -> Protected:
     """Create the object that holds the training state of this process."""
     settings, checkpoints = startup.read_settings(), None
     if client is not None and settings.memory_path:

@@ -1,8 +1,8 @@
 """The training thread of a process that has an agent. It carries out the agent's orders.
 
 A worker process lives longer than a generation, and keeps its imports, its data and its state. Only
-the call of the train function and the process groups end with the generation. `Worker._enter` runs
-one generation.
+the call of the train function and the process groups end with the generation. `WorkerLoop._enter`
+runs one generation.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientErr
 from resilient.process import exits, failure, idle_rank_transfer, new_process
 from resilient.process.caller import Admission, Caller
 from resilient.process.extension import WorkerExtension
-from resilient.process.generation import Generation, connect_to_store, leave_groups
+from resilient.process.generation import RankGeneration, connect_to_store, leave_groups
 from resilient.process.process import Process
 from resilient.process.rank_device import RankDevice
-from resilient.process.training import Training, new_context
+from resilient.process.training import TrainingSpec, new_context
 from resilient.process.watcher import Watcher
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
@@ -36,7 +36,7 @@ from resilient.stderr import say, say_directly
 from resilient.torch_private import gloo
 
 
-class Worker:
+class WorkerLoop:
     """One training in a process that has an agent.
 
     Args:
@@ -48,12 +48,12 @@ class Worker:
     """
 
     def __init__(
-        self, process: Process, training: Training, admission: Admission | None = None
+        self, process: Process, training: TrainingSpec, admission: Admission | None = None
     ) -> None:
         self.process, self._client, self.training = process, process.client, training
         self.caller = Caller(process, training)
         self._admission = admission or self.caller
-        self.generation: Generation | None = None
+        self.generation: RankGeneration | None = None
         self.rank = -1
         # The error that the train function has raised in the newest generation, unless an abort or
         # a failed collective has caused it.
@@ -168,7 +168,7 @@ class Worker:
         self._admission.renew_if_needed(context, start, predecessor)
         leave_groups()  # they still exist if the last call has returned
         # The script may go on to another job within its call, which replaces this attribute.
-        self.generation = Generation(self.process, context, start, predecessor)
+        self.generation = RankGeneration(self.process, context, start, predecessor)
         self.generation.enter()
         try:
             self._admission.check(start)
@@ -251,10 +251,10 @@ class Worker:
         sys.exit(order.exit_code)
 
 
-_running: Worker | None = None
+_running: WorkerLoop | None = None
 
 
-def running() -> Worker | None:
+def running() -> WorkerLoop | None:
     """Return the worker of the training in progress. After an exception, that training stays so."""
     return _running
 

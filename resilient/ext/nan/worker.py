@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from resilient.ext.nan import roll_backs
 from resilient.ext.nan.messages import NanInfo
 from resilient.ext.storage.messages import StorageSettings
 from resilient.process.extension import Failure, WorkerExtension
@@ -13,6 +12,8 @@ class NanWorker(WorkerExtension):
     def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
         call, context = failed.call, self.context
         if isinstance(failed.error, NameError) and call and call.steps.follows_empty_pass:
+            from resilient.ext.nan import roll_backs
+
             empty = roll_backs.describe_empty_pass(
                 context.protected, StorageSettings.of(context.settings).checkpoints
             )

@@ -1,23 +1,27 @@
-"""Reads and writes the files in the folder `results` of a training."""
+"""Reads and writes the files in the folder `results` of a training.
+
+A single training without checkpoints has no such file, so the storage is imported only for one.
+"""
 
 from __future__ import annotations
 
 import functools
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 import numpy
 import torch
 
-from resilient import migration
 from resilient.errors import ConfigError
-from resilient.ext.storage.places import Place, place_of
 from resilient.ext.trainings.messages import TrainingSettings, place_of_training
 from resilient.protocol import startup
 from resilient.setup.holders import MISSING
 from resilient.state import encoding
+
+if TYPE_CHECKING:
+    from resilient.ext.storage.places import Place
 
 MAX_BYTES = 16 << 20
 """The limit for a return value. Each rank keeps a copy of it, even if no training follows."""
@@ -30,12 +34,20 @@ _PLAIN = bool, int, float, str
 Content = TypeVar("Content", bound=msgspec.Struct)
 
 
+def has_directory() -> bool:
+    """Return whether the job has a place for the results of its trainings."""
+    settings = startup.read_settings()
+    return bool(TrainingSettings.of(settings).results_directory)
+
+
 def places_of(number: int, *, with_copy: bool = False) -> list[Place]:
     """Return the directory of a training.
 
     Args:
         with_copy: add its place in `--checkpoint-copy-to`, if there is one.
     """
+    from resilient.ext.storage.places import place_of
+
     settings = startup.read_settings()
     if not TrainingSettings.of(settings).results_directory:
         raise FileNotFoundError("the job has no temporary directory")
@@ -51,6 +63,8 @@ def places_of(number: int, *, with_copy: bool = False) -> list[Place]:
 
 def store(number: int, name: str, content: msgspec.Struct, *, with_copy: bool = False) -> None:
     """Write a file of a training. Raises OSError."""
+    from resilient import migration
+
     data = encoding.encode(migration.with_version(content))
     for place in places_of(number, with_copy=with_copy):
         place.put(f"{RESULTS}/{name}", data)
@@ -58,6 +72,8 @@ def store(number: int, name: str, content: msgspec.Struct, *, with_copy: bool = 
 
 def load(number: int, name: str, kind: type[Content], *, with_copy: bool = False) -> Content:
     """Read a file of a training. Raises OSError, CheckpointCorrupt or UnsupportedFormat."""
+    from resilient import migration
+
     path, (own, *copies) = f"{RESULTS}/{name}", places_of(number, with_copy=with_copy)
     data = (copies[0] if copies and not own.has(path) else own).read(path)
     content: Content = encoding.decode(

@@ -24,11 +24,11 @@ from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
 from resilient.process import exits, run, worker
 from resilient.process.agent_client import AgentClient
-from resilient.process.generation import Generation
+from resilient.process.generation import RankGeneration
 from resilient.process.process import Process, connect, is_before_training
 from resilient.process.script import preamble
-from resilient.process.training import Training
-from resilient.process.worker import Worker
+from resilient.process.training import TrainingSpec
+from resilient.process.worker import WorkerLoop
 from resilient.protocol import startup, wire
 from resilient.protocol.page import Page
 
@@ -73,10 +73,10 @@ class TrainingSequence:
         preamble.end()
         process = connect()
         assert process is not None
-        Worker(process, Training(), _WithoutResult(process.client, result)).run()
+        WorkerLoop(process, TrainingSpec(), _WithoutResult(process.client, result)).run()
         sys.exit(0)  # the job has finished without this process
 
-    def run(self, training: Training) -> Worker | None:
+    def run(self, training: TrainingSpec) -> WorkerLoop | None:
         """Run a training like `run.run`, in a job of its own if it is not the first one."""
         if (process := connect()) is not None and _is_between_trainings():
             self._wait_for_next_job(process)
@@ -93,7 +93,7 @@ class TrainingSequence:
         early.compare(value)
         return value
 
-    def end(self, value: Any, finished: Worker) -> Any:
+    def end(self, value: Any, finished: WorkerLoop) -> Any:
         """Note the result of the training that has just returned, and return it for the script."""
         return self.trainings.end(value, finished.context.step, finished.caller.initial_globals)
 
@@ -140,7 +140,7 @@ class TrainingSequence:
             raise refusal
         return call
 
-    def _enter_next_job(self, running: Worker) -> TrainCall:
+    def _enter_next_job(self, running: WorkerLoop) -> TrainCall:
         """Return the call of the next job's first generation."""
         assert running.generation is not None
         process, last = running.process, running.generation.start
@@ -148,7 +148,7 @@ class TrainingSequence:
         running.create_state()
         running.open(reports=True)
         start, _ = running.wait_for_start()
-        running.generation = Generation(process, running.context, start, None)
+        running.generation = RankGeneration(process, running.context, start, None)
         if (start.rank, start.world_size) != (last.rank, last.world_size):
             running.caller.renew_if_needed(running.context, start, None)  # it will lack a result
         running.generation.enter()
@@ -171,7 +171,7 @@ def _is_between_trainings() -> bool:
     return process.has_finished and worker.running() is None
 
 
-def _finish_early(running: Worker) -> None:
+def _finish_early(running: WorkerLoop) -> None:
     """Finish the job in progress within its call."""
     assert running.generation is not None
     running.context.client.is_interruptible = False

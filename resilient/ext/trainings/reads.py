@@ -46,17 +46,22 @@ class ReadsBetween:
             is_repeated: another training has followed this one, in an earlier process.
         """
         self._number, self._is_repeated, self._contents = number, is_repeated, {}
-        with suppress(OSError):  # no later process could get past this training
-            (place,) = files.places_of(number)
-            if is_repeated:
-                self._next_began_s = place.status(f"{files.RESULTS}/rank-0").written_unix_s
-                with suppress(OSError, CheckpointCorrupt):
-                    self._contents = decode(place.read(_NAME), dict[bytes, bytes])
-            elif os.environ.get("RANK") != "0":
+        if is_repeated:
+            try:
+                self._load()
+            except OSError:  # no later process could get past this training
                 return
-            read = around(self._read_again if is_repeated else self._read_first)
-            patch(builtins, "open", read, until=self._patches)
-            patch(io, "open", read, until=self._patches)
+        elif os.environ.get("RANK") != "0" or not files.has_directory():
+            return
+        read = around(self._read_again if is_repeated else self._read_first)
+        patch(builtins, "open", read, until=self._patches)
+        patch(io, "open", read, until=self._patches)
+
+    def _load(self) -> None:
+        (place,) = files.places_of(self._number)
+        self._next_began_s = place.status(f"{files.RESULTS}/rank-0").written_unix_s
+        with suppress(OSError, CheckpointCorrupt):
+            self._contents = decode(place.read(_NAME), dict[bytes, bytes])
 
     def end(self) -> None:
         """Store what was read for the first time, because another training follows."""
