@@ -178,7 +178,7 @@ from resilient.protocol.ranks import from_ranks, from_spans, iterate, spans
 from resilient.protocol.steps import describe_steps
 from resilient_run.decisions.job import coordinator
 from resilient_run.decisions.state import JobState
-from resilient_run.ext.machines.inquiry import NodeTests
+from resilient_run.ext.machines.inquiry import TestedNodes
 from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.ext.updates.messages import CodeHistory
 from tests.support.configs import CONFIG_EXTRAS, with_options
@@ -605,14 +605,14 @@ def _in_memory(line: Line, state: JobState) -> ev.Event:
 
 
 def _tested(line: Line, state: JobState) -> ev.Event:
-    assert state[NodeTests].test is not None
+    assert state[TestedNodes].test is not None
     node, *partners = line.words
     links = (
         LinkResult(word.lstrip("!~"), "no route" * (word[0] == "!"), 1.0 + (word[0] == "~"))
         for word in partners
     )
     result = NodeResult(tuple(links), line.options.get("device", ""))
-    return NodeTested(node, state[NodeTests].test.number, result)
+    return NodeTested(node, state[TestedNodes].test.number, result)
 
 
 def _node_left(line: Line, state: JobState) -> ev.Event:

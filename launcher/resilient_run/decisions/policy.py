@@ -153,7 +153,7 @@ class Search(NamedTuple):
     has_waited: bool
 
 
-class Lookup(NamedTuple):
+class SearchResult(NamedTuple):
     """The answer of a policy that keeps checkpoints outside of the memory of the nodes.
 
     Attributes:
@@ -297,7 +297,7 @@ class Policy:
         """Return what a job that is not about to stop does in place of its next attempt."""
         return None
 
-    def look_up(self, state: JobState, search: Search, now_s: float) -> Lookup | None:
+    def look_up(self, state: JobState, search: Search, now_s: float) -> SearchResult | None:
         """Return what the job must do to find a checkpoint outside of the memory of its nodes."""
         return None
 

@@ -36,7 +36,7 @@ from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.state import JobState
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.ext.machines.slowness import SlownessAnalysis, slow_ranks_of
-from resilient_run.ext.storage.scans import Scan
+from resilient_run.ext.storage.scans import DiskScan
 
 NUM_SLOTS, NUM_STANDBY, RACK_NODES = 8, 20, 18
 COPY_EVERY = 10
@@ -279,7 +279,7 @@ class LargeJob:
                 left = ev.WorkerInterrupted(member.worker, plan.generation, self.step, live)
                 reports[node].append(report(member, live) if report else left)
         self._report(reports)
-        if (scanner := self.job[Scan].worker) is not None:
+        if (scanner := self.job[DiskScan].worker) is not None:
             self._report_each([Persisted(scanner, None)])
 
     # ------------------------------------------------------------ the rendezvous

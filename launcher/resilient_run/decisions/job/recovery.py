@@ -90,8 +90,8 @@ from resilient_run.decisions.members.standby import slots_of
 from resilient_run.decisions.policy import (
     Act,
     BeginAgain,
-    Lookup,
     Search,
+    SearchResult,
     first_answer,
     policies,
     tell,
@@ -254,12 +254,11 @@ def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
     if is_leaving and not state.plan.nodes & (state.nodes.keys() - state.records.leaving):
         yield _stop(state, now_s)
         return
-    actions = (policy.delay_attempt(state, now_s) for policy in policies(state))
-    action: Wait | Act | None = first_answer(actions)
-    if action is not None:
-        yield action
-    else:
-        yield from _get_members(state, now_s)
+    for policy in policies(state):
+        if (action := policy.delay_attempt(state, now_s)) is not None:
+            yield action
+            return
+    yield from _get_members(state, now_s)
 
 
 def _can_do_without_late(state: JobState) -> bool:
@@ -386,19 +385,19 @@ def _get_state(state: JobState, now_s: float, chosen: Membership, by_s: float) -
     is_settled = not (wait or for_orphans)
     has_waited = state.waits_for(*FOR_CUT_OFF) and is_settled
     search = Search(chosen, found, by_s, is_settled=is_settled, has_waited=has_waited)
-    lookups = (policy.look_up(state, search, now_s) for policy in policies(state))
-    lookup = first_answer(lookups) or Lookup()
-    if lookup.act is not None:
-        yield lookup.act
-        if lookup.act.asks_again:
+    results = (policy.look_up(state, search, now_s) for policy in policies(state))
+    result = first_answer(results) or SearchResult()
+    if result.act is not None:
+        yield result.act
+        if result.act.asks_again:
             return
-    wait = lookup.wait or wait
+    wait = result.wait or wait
     if wait is None and (actions := list(_get_readers(state, now_s, chosen, found, by_s))):
         yield from actions
         return
-    may_appear = wait is not None or lookup.may_appear
-    if (found.resume_point is None or lookup.failure) and not may_appear:
-        if (action := lookup.failure or _without_resume_point(state, found, lookup)) is not None:
+    may_appear = wait is not None or result.may_appear
+    if (found.resume_point is None or result.failure) and not may_appear:
+        if (action := result.failure or _without_resume_point(state, found, result)) is not None:
             yield action
             return
         found = found._replace(resume_point=ResumePoint(ResumeKind.INITIAL, 0))
@@ -485,22 +484,21 @@ def _for_lost_nodes(state: JobState, now_s: float, found: Found, by_s: float) ->
     return waits.for_newer_step(state, now_s, step, state.cut_off_s + timeout_s)
 
 
-def _without_resume_point(state: JobState, found: Found, lookup: Lookup) -> Action | None:
+def _without_resume_point(state: JobState, found: Found, result: SearchResult) -> Action | None:
     """Return what a job does that has nothing to continue from. None: it begins again."""
     # A node that leaves may still be there with a copy, even if it was released: the order may be
     # on its way, or lost with its leader.
     if holders := frozenset(filter(state.may_hold, state.records.leaving)):
         return KeepNodes(holders)
     installed = policies(state)
-    answers = (policy.without_resume_point(state) for policy in installed)
-    answer: Act | BeginAgain | None = first_answer(answers)
-    if answer is not None:
-        return None if isinstance(answer, BeginAgain) else answer
+    for policy in installed:
+        if (answer := policy.without_resume_point(state)) is not None:
+            return None if isinstance(answer, BeginAgain) else answer
     may_begin_again = _has_had_no_copy(state) or completion.has_only_unfinished(state)
     if not any(policy.trusts_old_steps(state) for policy in installed):
         may_begin_again |= _has_no_good_step(state)
     may_begin_again |= state.has_own_checkpoints and not state.doubts_disk
-    return None if may_begin_again else lookup.loss or _without_state(state, found.held)
+    return None if may_begin_again else result.loss or _without_state(state, found.held)
 
 
 def _has_no_good_step(state: JobState) -> bool:

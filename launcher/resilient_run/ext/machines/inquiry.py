@@ -29,7 +29,7 @@ class NodeTest(Struct, frozen=True):
     results: Mapping[str, NodeResult] | None = {}
 
 
-class NodeTests(GenerationPart, frozen=True):
+class TestedNodes(GenerationPart, frozen=True):
     """The node tests since the last plan.
 
     Attributes:

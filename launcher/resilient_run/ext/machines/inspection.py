@@ -22,7 +22,7 @@ from resilient_run.decisions.members.next_members import next_step
 from resilient_run.decisions.members.standby import usable_nodes
 from resilient_run.decisions.state import JobState
 from resilient_run.ext.machines import node_test, slow_links
-from resilient_run.ext.machines.inquiry import Inquiry, NodeTest, NodeTests
+from resilient_run.ext.machines.inquiry import Inquiry, NodeTest, TestedNodes
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials
 from resilient_run.ext.machines.standing import (
     can_do_without,
@@ -66,7 +66,7 @@ def begin_with_newcomers(draft: DecisionDraft, plan: Plan) -> bool:
     they waited. Return whether the job waits."""
     state, last = draft.state, draft.state.plan
     assert last is not None
-    tested, test = set(state[NodeTests].tested), state[NodeTests].test
+    tested, test = set(state[TestedNodes].tested), state[TestedNodes].test
     if state.footprint.has_device and test is not None and test.is_of_standby:
         # A node that was lost or excluded may have failed on a link that only devices use.
         tested -= state.records.where(lambda record: record.num_losses)
@@ -79,7 +79,7 @@ def begin_with_newcomers(draft: DecisionDraft, plan: Plan) -> bool:
 
 def watch_standby(draft: DecisionDraft) -> Wait | None:
     """Test the nodes without ranks while the job trains. Return the wait for the next test."""
-    plan, config, test = draft.state.plan, draft.state.config, draft.state[NodeTests].test
+    plan, config, test = draft.state.plan, draft.state.config, draft.state[TestedNodes].test
     assert plan is not None
     if not MachineConfig.of(config).node_test_timeout_s or len(draft.state.nodes) <= plan.num_nodes:
         return None
@@ -95,7 +95,11 @@ def watch_standby(draft: DecisionDraft) -> Wait | None:
     waiting = waiting & {*usable_nodes(state), *_failed_in_a_test(state)}
     if not waiting or not state.generation.stepped:
         return None
-    if test and draft.now_s < test.began_s + every_s and waiting <= state[NodeTests].tested.keys():
+    if (
+        test
+        and draft.now_s < test.began_s + every_s
+        and waiting <= state[TestedNodes].tested.keys()
+    ):
         return Wait(WaitKind.NEXT_TEST, "the next node test", test.began_s + every_s)
     busy = _partners(state, plan.nodes, len(waiting & state[NodeEvidence].exclusions.keys()))
     has_begun = _begin_test(draft, [*busy, *sorted(waiting)], busy)
@@ -104,10 +108,10 @@ def watch_standby(draft: DecisionDraft) -> Wait | None:
 
 def is_testing_newcomers(state: JobState) -> bool:
     """Return whether a node without ranks is in its first test."""
-    test = state[NodeTests].test
+    test = state[TestedNodes].test
     if test is None or test.results is None or state.plan is None:
         return False
-    return bool(test.nodes - state.plan.nodes - state[NodeTests].tested.keys())
+    return bool(test.nodes - state.plan.nodes - state[TestedNodes].tested.keys())
 
 
 def _partners(state: JobState, nodes: Iterable[str], num_guests: int = 0) -> list[str]:
@@ -138,7 +142,7 @@ def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] =
     Args:
         busy: see `events.RunNodeTest`. If there are none, the job waits for the test.
     """
-    state, config, last = draft.state, draft.state.config, draft.state[NodeTests].test
+    state, config, last = draft.state, draft.state.config, draft.state[TestedNodes].test
     assert state.plan is not None
     timeout_s, store = (
         MachineConfig.of(config).node_test_timeout_s,
@@ -153,7 +157,9 @@ def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] =
     # A new leader does not know the tests of the old one, but its clock has another value.
     number = max(last.number + 1 if last else 0, int(1000 * abs(draft.now_s)))
     order = RunNodeTest(number, rounds, store, timeout_s, tuple(busy))
-    draft.update(NodeTests, test=NodeTest(number, frozenset(order.nodes), draft.now_s, bool(busy)))
+    draft.update(
+        TestedNodes, test=NodeTest(number, frozenset(order.nodes), draft.now_s, bool(busy))
+    )
     draft.do(order)
     draft.why(f"testing {len(order.nodes)} nodes")
     if not busy:  # the nodes answer within their own limit, unless they are lost
@@ -163,26 +169,26 @@ def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] =
 
 def note_results(draft: DecisionDraft, events: Sequence[NodeTested]) -> None:
     """Keep the answers of the nodes until all have answered."""
-    test = draft.state[NodeTests].test
+    test = draft.state[TestedNodes].test
     if test is None or test.results is None:
         return
     answers = (event for event in events if event.number == test.number)
     if new := {answer.node: answer.result for answer in answers if answer.node in test.nodes}:
-        draft.update(NodeTests, test=replace(test, results={**test.results, **new}))
+        draft.update(TestedNodes, test=replace(test, results={**test.results, **new}))
 
 
 def forget_test(draft: DecisionDraft, left: ev.NodeLeft) -> None:
     """Forget what is known of a node that has left. Another machine may return under its name."""
     node = left.node
-    test, tested = draft.state[NodeTests].test, draft.state[NodeTests].tested
-    draft.update(NodeTests, tested=without(tested, [node]))
+    test, tested = draft.state[TestedNodes].test, draft.state[TestedNodes].tested
+    draft.update(TestedNodes, tested=without(tested, [node]))
     if test is not None and test.results is not None:
         results = without(test.results, [node])
-        draft.update(NodeTests, test=replace(test, nodes=test.nodes - {node}, results=results))
+        draft.update(TestedNodes, test=replace(test, nodes=test.nodes - {node}, results=results))
 
 
 def _has_answers(state: JobState) -> bool:
-    test = state[NodeTests].test
+    test = state[TestedNodes].test
     assert test is not None and test.results is not None
     return test.results.keys() >= test.nodes
 
@@ -193,13 +199,15 @@ def _judge(draft: DecisionDraft, *, is_short: bool = False) -> node_test.NodeFin
     Args:
         is_short: the job lacks nodes, so it also takes those back that have failed in the training.
     """
-    state, test = draft.state, draft.state[NodeTests].test
+    state, test = draft.state, draft.state[TestedNodes].test
     assert state.plan is not None and test is not None and test.results is not None
     excluded = state[NodeEvidence].exclusions
     found = node_test.judge(test.results, excluded)
     tested = {node: node in found.good for node in sorted(test.nodes - state.plan.nodes)}
     draft.update(
-        NodeTests, test=replace(test, results=None), tested={**state[NodeTests].tested, **tested}
+        TestedNodes,
+        test=replace(test, results=None),
+        tested={**state[TestedNodes].tested, **tested},
     )
     back = found.good.intersection(excluded if is_short else _failed_in_a_test(state))
     readmit(draft, back, "it has passed the node test")
@@ -224,7 +232,7 @@ def _conclude_about_standby(draft: DecisionDraft) -> None:
 
 def _conclude(draft: DecisionDraft) -> bool:
     """Exclude the bad nodes after a test of all nodes. Return whether the job waits."""
-    test, is_search = draft.state[NodeTests].test, draft.state[Inquiry].link_search is not None
+    test, is_search = draft.state[TestedNodes].test, draft.state[Inquiry].link_search is not None
     assert test is not None and test.results is not None
     found = _judge(draft, is_short=next_step(draft.state) is None)
     # A device that computes wrongly is worse than any slow link.

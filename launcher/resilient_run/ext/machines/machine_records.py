@@ -96,7 +96,9 @@ def _listed(state: JobState) -> list[str]:
 
 def needed(state: JobState) -> frozenset[str]:
     """Return the listed nodes that a job with too few nodes or ranks takes next."""
-    return frozenset(_listed(state)[: max(state.config.min_nodes - len(usable_nodes(state)), 1)])
+    if not (listed := _listed(state)):
+        return frozenset()
+    return frozenset(listed[: max(state.config.min_nodes - len(usable_nodes(state)), 1)])
 
 
 # ---------------------------------------------------------------- what this job finds

@@ -53,7 +53,7 @@ from resilient_run.ext.machines import (
     standing,
     trials,
 )
-from resilient_run.ext.machines.inquiry import Forgiven, Inquiry, NodeTests
+from resilient_run.ext.machines.inquiry import Forgiven, Inquiry, TestedNodes
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials, Trial
 
 
@@ -167,7 +167,7 @@ class MachinesPolicy(Policy):
             None: "ready, but not tested yet",
             True: "ready, and has passed the node test",
             False: "ready, but the node test showed nothing",
-        }[state[NodeTests].tested.get(node)]
+        }[state[TestedNodes].tested.get(node)]
 
     def find_nodes(self, state: JobState, *, is_last_chance: bool) -> Act | None:
         """The job waits for no other nodes while it has no proof against its own ones."""

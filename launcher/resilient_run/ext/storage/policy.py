@@ -19,9 +19,9 @@ from resilient_run.decisions.policy import (
     Diagnosis,
     FaultVerdict,
     Handling,
-    Lookup,
     Policy,
     Search,
+    SearchResult,
     with_point_extra,
 )
 from resilient_run.decisions.state import Drain, JobState
@@ -69,7 +69,7 @@ class StoragePolicy(Policy):
     def judge(self, state: JobState) -> FaultVerdict | None:
         return scans.judge_checkpoint(state)
 
-    def look_up(self, state: JobState, search: Search, now_s: float) -> Lookup:
+    def look_up(self, state: JobState, search: Search, now_s: float) -> SearchResult:
         return scans.look_up(state, search, now_s)
 
     def annotate_plan(self, draft: DecisionDraft, plan: Plan) -> Plan:

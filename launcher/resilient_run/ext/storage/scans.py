@@ -20,14 +20,14 @@ from resilient_run.decisions.job.late_workers import worker_timeout_s
 from resilient_run.decisions.members.membership import Membership
 from resilient_run.decisions.members.next_members import Found
 from resilient_run.decisions.news import Repetition
-from resilient_run.decisions.policy import Act, FaultVerdict, Lookup, Search, policies
+from resilient_run.decisions.policy import Act, FaultVerdict, Search, SearchResult, policies
 from resilient_run.decisions.state import Ending, JobState, RecoveryPart
 from resilient_run.ext.storage.messages import DamagedCheckpoints
 
 MAX_FAILED_SCANS = 2
 
 
-class Scan(RecoveryPart, frozen=True):
+class DiskScan(RecoveryPart, frozen=True):
     """The search for the newest checkpoint in one recovery.
 
     Attributes:
@@ -50,11 +50,11 @@ class Scan(RecoveryPart, frozen=True):
 
 def note_doubt(draft: DecisionDraft, doubt: news.CheckpointsInDoubt) -> None:
     """Let a worker look at the disk before the job relies on what it knows."""
-    draft.update(Scan, is_needed=True)
+    draft.update(DiskScan, is_needed=True)
     if doubt.voids_search:
-        draft.update(Scan, worker=None)
+        draft.update(DiskScan, worker=None)
     if doubt.voids_failures:
-        draft.update(Scan, problems=())
+        draft.update(DiskScan, problems=())
 
 
 def note_answer(draft: DecisionDraft, event: Persisted) -> None:
@@ -64,12 +64,12 @@ def note_answer(draft: DecisionDraft, event: Persisted) -> None:
     ):
         return  # this look began before the damage was found, or before the job went back
     draft.see_on_disk(event.step)
-    scan = draft.state[Scan]
+    scan = draft.state[DiskScan]
     if scan.worker == event.worker and event.note:
         outage = (event.worker.node, event.outage) if event.outage else None
-        draft.update(Scan, worker=None, problems=(*scan.problems, event.note), outage=outage)
+        draft.update(DiskScan, worker=None, problems=(*scan.problems, event.note), outage=outage)
     elif scan.worker == event.worker:
-        draft.update(Scan, worker=None, is_needed=False, is_done=True)
+        draft.update(DiskScan, worker=None, is_needed=False, is_done=True)
 
 
 def note_failure(draft: DecisionDraft, event: ev.WorkerFailed) -> None:
@@ -85,7 +85,7 @@ def _doubt_disk(draft: DecisionDraft, bad: BadCheckpoint) -> None:
             steps=tuple(sorted({*draft.state[DamagedCheckpoints].steps, bad.step})),
         )
     draft.doubt_disk(bad.step)
-    draft.update(Scan, is_needed=True)
+    draft.update(DiskScan, is_needed=True)
 
 
 def note_first_step(draft: DecisionDraft, first: news.FirstStep) -> None:
@@ -138,31 +138,31 @@ def _unreadable_text(problem: str) -> str:
 # ---------------------------------------------------------------- the resume point
 
 
-def look_up(state: JobState, search: Search, now_s: float) -> Lookup:
+def look_up(state: JobState, search: Search, now_s: float) -> SearchResult:
     """Return what the job must do to find its newest checkpoint on disk."""
     point = search.found.resume_point
     if search.is_settled and _may_be_rewritten(state, search.found):
-        return Lookup(Act(_forget_damage))
-    lookup = Lookup(may_appear=bool(search.chosen.waiting), loss=_loss(state))
+        return SearchResult(Act(_forget_damage))
+    result = SearchResult(may_appear=bool(search.chosen.waiting), loss=_loss(state))
     if not _needs_scan(state, point, search.has_waited):
-        return lookup
+        return result
     is_blind = _may_discard(state, point)
     if is_blind:
-        lookup = lookup._replace(failure=_without_scan(state))
+        result = result._replace(failure=_without_scan(state))
     if (scanner := _scanner(state, search.chosen)) is None:
-        return lookup
-    is_new, by_s = scanner != state[Scan].worker, search.by_s
+        return result
+    is_new, by_s = scanner != state[DiskScan].worker, search.by_s
     if now_s >= by_s:
         if not (is_blind and is_new):
-            return lookup
+            return result
         by_s = now_s + worker_timeout_s(state)  # the job would end without this late answer
     act = Act(partial(_begin_scan, scanner=scanner), asks_again=False) if is_new else None
     wait = Wait(WaitKind.SCAN, "a worker to find the latest checkpoint on disk", by_s)
-    return lookup._replace(act=act, wait=wait)
+    return result._replace(act=act, wait=wait)
 
 
 def _begin_scan(draft: DecisionDraft, scanner: Worker) -> None:
-    draft.update(Scan, worker=scanner, is_needed=True)
+    draft.update(DiskScan, worker=scanner, is_needed=True)
     draft.do(
         ScanCheckpoints(scanner, draft.state[DamagedCheckpoints].steps, draft.state.return_step)
     )
@@ -180,7 +180,7 @@ def _may_be_rewritten(state: JobState, found: Found) -> bool:
 
 def _forget_damage(draft: DecisionDraft) -> None:
     draft.update(DamagedCheckpoints, steps=())
-    draft.update(Scan, is_needed=True, worker=None)
+    draft.update(DiskScan, is_needed=True, worker=None)
 
 
 def _needs_scan(state: JobState, resume_point: ResumePoint | None, has_waited: bool) -> bool:
@@ -192,7 +192,7 @@ def _needs_scan(state: JobState, resume_point: ResumePoint | None, has_waited: b
         has_waited: the wait for nodes that are cut off has just ended. They may have completed a
             checkpoint during this wait, so an earlier search does not count.
     """
-    scan = state[Scan]
+    scan = state[DiskScan]
     is_doubted = state.doubts_disk and not scan.is_done
     may_be_newer = scan.is_needed or has_waited or is_doubted
     if resume_point is None:
@@ -209,7 +209,7 @@ def _may_discard(state: JobState, resume_point: ResumePoint | None) -> bool:
 
 def _scanner(state: JobState, chosen: Membership) -> Worker | None:
     """Return the worker that looks at the disk; None if none is ready, or if the storage fails."""
-    scan = state[Scan]
+    scan = state[DiskScan]
     if len(scan.problems) >= MAX_FAILED_SCANS:
         return None
     if scan.worker is not None and state.worker(scan.worker) is not None:
@@ -220,7 +220,7 @@ def _scanner(state: JobState, chosen: Membership) -> Worker | None:
 
 def _without_scan(state: JobState) -> Act | Ending:
     """Return what a job does if no worker could tell which checkpoints the disk has."""
-    scan = state[Scan]
+    scan = state[DiskScan]
     if scan.outage is not None:
         return Act(_scan_later)
     problem = scan.problems[-1] if scan.problems else "no worker has answered in time"
@@ -230,11 +230,11 @@ def _without_scan(state: JobState) -> Act | Ending:
 
 def _scan_later(draft: DecisionDraft) -> None:
     """Look at the disk again after an outage, if a policy lets the job wait for its end."""
-    outage = draft.state[Scan].outage
+    outage = draft.state[DiskScan].outage
     assert outage is not None
-    draft.update(Scan, outage=None)
+    draft.update(DiskScan, outage=None)
     if any(policy.retry_later(draft, *outage) for policy in policies(draft.state)):
-        draft.update(Scan, problems=())
+        draft.update(DiskScan, problems=())
 
 
 def _loss(state: JobState) -> Ending | None:
