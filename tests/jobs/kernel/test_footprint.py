@@ -23,6 +23,33 @@ MAX_SHARE = 2 / 3
 ON_BY_DEFAULT = {"arena", "machines", "nan", "outages", "script_checks", "trainings", "updates"}
 """All other extensions are off unless an option or a call of the script asks for them."""
 
+NEEDED_WHILE_OFF = {
+    # A factory recognizes its argument of `@resilient.train` by this type.
+    "resilient.ext.diloco.options",
+    # Only an order turns these on, which may come at any time.
+    "resilient.ext.inject.worker",
+    "resilient.ext.rehearsal.worker",
+    # A script may call `job.wait` without any option.
+    "resilient.ext.services.worker",
+    "resilient_run.ext.services.agent",
+    "resilient_run.ext.services.excuses",
+    "resilient_run.ext.services.policy",
+    "resilient_run.ext.services.usage",
+    # The leader must understand a node that has the option, although its own node has not.
+    "resilient_run.ext.rehearsal.policy",
+    "resilient_run.ext.verify.policy",
+    # The extension `trainings` keeps the result of a training in a temporary directory.
+    "resilient.ext.storage.names",
+    "resilient.ext.storage.places",
+    "resilient.ext.storage.places.disk",
+    "resilient.ext.storage.places.place",
+    # This is an entry point, which torch loads in each process.
+    "resilient_run.rendezvous.etcd",
+    "resilient_run.rendezvous.etcd.torchrun",
+}
+"""The only modules of an unused part that a job may load, besides the factories of an extension and
+its messages. None of them may set a patch."""
+
 LOADERS = {
     "indexed": ("resilient.data.indexed",),
     "stream": ("resilient.data.streams",),
@@ -77,21 +104,24 @@ def other_loaders(kind: str) -> list[str]:
     return [place for other, places in LOADERS.items() if other != kind for place in places]
 
 
-def test_a_plain_job_loads_only_what_it_uses(tmp_path):
-    plain = footprint_of("indexed", tmp_path)
-    files, off = product(), extensions_that_are_off()
-    unused = [*off, *other_loaders("indexed"), *LOADER_OPTIONS, *ADAPTERS, *BACK_ENDS]
-    assert off and set(unused) <= files.keys()
-    assert {"resilient_run.commands.run", *LOADERS["indexed"]} <= plain.imported
+@pytest.fixture(scope="module")
+def plain(tmp_path_factory) -> Footprint:
+    footprint = footprint_of("indexed", tmp_path_factory.mktemp("plain"))
+    assert {"resilient_run.commands.run", *LOADERS["indexed"]} <= footprint.imported
+    return footprint
 
-    # The factories of an extension say that it is off, and all processes know all messages.
-    needed = {*off, *(f"{package}.messages" for package in off)}
-    # torch loads the entry points of all its back ends.
-    needed |= {"resilient_run.rendezvous.etcd", "resilient_run.rendezvous.etcd.torchrun"}
+
+def test_a_plain_job_loads_and_patches_nothing_that_it_does_not_use(plain):
+    off = extensions_that_are_off()
+    unused = [*off, *other_loaders("indexed"), *LOADER_OPTIONS, *ADAPTERS, *BACK_ENDS]
+    assert off and {*unused, *NEEDED_WHILE_OFF} <= product().keys()
+    needed = {*NEEDED_WHILE_OFF, *off, *(f"{package}.messages" for package in off)}
     assert within(plain.imported - needed, unused) == []
     assert plain.patching and within(plain.patching, unused) == []
 
-    lines = {module: len(path.read_text().splitlines()) for module, path in files.items()}
+
+def test_a_plain_job_loads_at_most_two_thirds_of_the_lines(plain):
+    lines = {module: len(path.read_text().splitlines()) for module, path in product().items()}
     assert sum(lines[module] for module in plain.imported) / sum(lines.values()) <= MAX_SHARE
 
 

@@ -15,7 +15,7 @@ import hashlib
 import os
 import signal
 from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 
 from msgspec import structs
@@ -33,8 +33,6 @@ from resilient.ext.trainings.messages import (
 from resilient.stderr import write
 from resilient_run.agent.host import AgentHost
 from resilient_run.agent.service import AgentResult
-from resilient_run.ext.storage.access import naming_errors
-from resilient_run.ext.storage.copies import LAST_UPLOAD_S
 from resilient_run.ext.trainings.agent import Inheritance
 from resilient_run.options import Options
 
@@ -92,6 +90,8 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
         if rendezvous.backend == "etcd3":  # nobody serves it, so a late node could open an old one
             rendezvous = replace(rendezvous, run_id=f"{rendezvous.run_id}-training-{number}")
     if not is_first and options.checkpoint_copy_to:  # a node may still upload the last checkpoint
+        from resilient_run.ext.storage.copies import LAST_UPLOAD_S
+
         timeout_s = rendezvous.connect_timeout_s + LAST_UPLOAD_S
         rendezvous = replace(rendezvous, connect_timeout_s=timeout_s)
         config = structs.replace(
@@ -131,6 +131,10 @@ def _place_of(directory: str, number: int) -> Place:
 
 
 def _using_directory(options: Options) -> AbstractContextManager[None]:
+    if not options.checkpoint_dir:
+        return nullcontext()
+    from resilient_run.ext.storage.access import naming_errors
+
     return naming_errors(options.checkpoint_dir, has_peers=options.rendezvous.has_peers)
 
 

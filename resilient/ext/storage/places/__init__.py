@@ -5,11 +5,10 @@ from __future__ import annotations
 
 import os
 
-from resilient.ext.storage.places.bucket import BucketPlace
 from resilient.ext.storage.places.disk import DiskPlace
 from resilient.ext.storage.places.place import Place
 
-__all__ = ["BucketPlace", "DiskPlace", "Location", "Place", "is_url", "place_of"]
+__all__ = ["DiskPlace", "Location", "Place", "is_url", "place_of"]
 
 Location = str | os.PathLike[str] | Place
 """A path, a URL of fsspec, or a place."""
@@ -24,4 +23,8 @@ def place_of(location: Location) -> Place:
     if isinstance(location, Place):
         return location
     text = os.fspath(location).removeprefix("file://")
-    return BucketPlace(text.rstrip("/")) if is_url(text) else DiskPlace(os.path.abspath(text))
+    if not is_url(text):
+        return DiskPlace(os.path.abspath(text))
+    from resilient.ext.storage.places.bucket import BucketPlace
+
+    return BucketPlace(text.rstrip("/"))
