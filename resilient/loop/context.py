@@ -20,6 +20,7 @@ from resilient.loop.metrics import MetricsLog
 from resilient.protocol import wire
 from resilient.protocol.mesh.axes import Axes
 from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.messages import AnyNotice
 from resilient.protocol.page import Page
 from resilient.protocol.startup import WorkerSettings
 from resilient.setup.build import BuildCache
@@ -32,14 +33,12 @@ class AgentConnection(Protocol):
     """The methods of `AgentClient` that a `Job` uses. `NoAgent` has them, too.
 
     Attributes:
-        may_persist: whether checkpoints may be written now.
         has_stop_notice, deferred_exit, paused_generation, pauses_after_commit, is_interruptible:
             see `AgentClient`.
         is_unfit: see `wire.Pause`.
     """
 
     page: Page
-    may_persist: bool
     has_stop_notice: bool
     deferred_exit: SystemExit | None
     paused_generation: int
@@ -57,6 +56,7 @@ class AgentConnection(Protocol):
     def abort(self, generation: int) -> None: ...
     def is_aborted(self, generation: int) -> bool: ...
     def has_order(self) -> bool: ...
+    def notice(self, kind: type[AnyNotice]) -> AnyNotice: ...
     def wait_abort(self, generation: int, timeout_s: float) -> bool: ...
     def call_at_abort(self, call: Callable[[], None] | None) -> None: ...
 
@@ -66,7 +66,6 @@ class NoAgent:
 
     def __init__(self) -> None:
         self.page = Page.create("alone")
-        self.may_persist = True
         self.has_handled_signal = False
         self.has_stop_notice = self.is_interruptible = self.ends_at_abort = False
         self.deferred_exit: SystemExit | None = None
@@ -87,6 +86,9 @@ class NoAgent:
 
     def is_aborted(self, generation: int) -> bool:
         return False
+
+    def notice(self, kind: type[AnyNotice]) -> AnyNotice:
+        return kind()
 
     def has_order(self) -> bool:
         return False

@@ -33,6 +33,7 @@ from resilient.devices import nccl
 from resilient.errors import Interrupted
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
+from resilient.protocol.messages import AnyNotice, Notice
 from resilient.protocol.model import DEVICE_LOST_EXIT_CODE
 from resilient.protocol.page import Page
 from resilient.stderr import say_directly
@@ -74,7 +75,6 @@ class AgentClient:
 
     Attributes:
         page: the progress page of the process.
-        may_persist: the agent allows checkpoints now.
         has_stop_notice: the node was asked to stop, and waits for the script.
         deferred_exit: what a signal handler of the script has raised; see `defer_exits`.
         paused_generation: the newest generation for which `wire.Pause` has come, or -1.
@@ -110,7 +110,7 @@ class AgentClient:
         self._num_rounds = 0  # rounds of severing in this generation
         self._may_make_groups = False
         self._aborted_gloo = gloo.Aborted()
-        self.may_persist = True
+        self._notices: dict[type[Notice], Notice] = {}
         self.has_stop_notice = False
         self.deferred_exit: SystemExit | None = None
         self._defers_exits = self._has_called_handler = False
@@ -161,7 +161,7 @@ class AgentClient:
         """Prepare for the next job, whose generations begin at 0. Call this after `stop`."""
         self._aborted = self.paused_generation = -1
         self.has_stop_notice = self.is_unfit = self.pauses_after_commit = False
-        self.may_persist = True
+        self._notices.clear()
         self._lent.clear()
 
     # ------------------------------------------------------------ the training thread
@@ -191,6 +191,11 @@ class AgentClient:
     def has_order(self) -> bool:
         """Return whether an order is waiting. `Import` does not count, because it is not urgent."""
         return any(not isinstance(order, wire.Import) for order, _ in self._orders.copy())
+
+    def notice(self, kind: type[AnyNotice]) -> AnyNotice:
+        """Return the newest notice of this class, or one with the defaults."""
+        newest = self._notices.get(kind)
+        return newest if isinstance(newest, kind) else kind()
 
     def take_lent_records(self) -> list[tuple[int, bytes]]:
         """Return the records that the agent has lent since the last call, each after its step."""
@@ -471,8 +476,8 @@ class AgentClient:
                 self.abort(message.generation)
             self.is_unfit, self.paused_generation = message.is_unfit, message.generation
             return
-        if isinstance(message, wire.MayPersist):
-            self.may_persist = message.allowed
+        if isinstance(message, Notice):
+            self._notices[type(message)] = message
             return
         if isinstance(message, wire.StopNotice):
             self.has_stop_notice = True

@@ -75,6 +75,14 @@ class FromAgent(Message, frozen=True):
     """A message that an agent may send to a worker. It may be an `Effect`, too."""
 
 
+class Notice(FromAgent, frozen=True):
+    """A fact that holds until the next message of its class, or until the job ends. Unlike an
+    order, it reaches a worker also while that trains. Each field needs a default."""
+
+
+AnyNotice = TypeVar("AnyNotice", bound=Notice)
+
+
 class HasExtras(Protocol):
     """A frozen struct to which extensions may add fields."""
 

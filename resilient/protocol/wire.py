@@ -205,13 +205,6 @@ class StopNotice(FromAgent, frozen=True):
     signum: int
 
 
-class MayPersist(FromAgent, frozen=True):
-    """Allow or forbid checkpoints. They are forbidden while the lease of the node may have
-    ended."""
-
-    allowed: bool
-
-
 class Import(FromAgent, frozen=True):
     """Import these modules while you wait, because the train function needs them."""
 

@@ -33,6 +33,7 @@ from resilient import imports, notices
 from resilient.checks import suspicions
 from resilient.devices import nccl
 from resilient.ext.arena.node_arenas import NodeArenas
+from resilient.ext.storage.messages import MayPersist
 from resilient.ext.trainings.jobs import SEQUENCE
 from resilient.ext.trainings.sequence import Trainings
 from resilient.process import worker
@@ -246,7 +247,7 @@ class Lives:
             self._is_dead = True
             self._copies.held.clear()
             suspicions.clear()  # so that it passes on nothing of what it finds from now on
-            self._clients[0].may_persist = False
+            self._clients[0]._notices[MayPersist] = MayPersist(allowed=False)
             self._leave_arenas()
             raise Death
         if answer == WAIT:

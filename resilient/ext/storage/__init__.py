@@ -28,11 +28,11 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...] | None:
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:
-    if StorageSettings.of(context.settings).checkpoints is None:
+    if (options := StorageSettings.of(context.settings).checkpoints) is None:
         return None
     from resilient.ext.storage.worker import StorageWorker
 
-    return StorageWorker(context)
+    return StorageWorker(context, options)
 
 
 def state_extension(protected: Protected, settings: WorkerSettings) -> tuple[StateExtension, ...]:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import time
 
 from resilient.devices.generation import GenerationContext
-from resilient.ext.storage.messages import StorageSettings
+from resilient.ext.storage.messages import MayPersist, StorageSettings
 from resilient.ext.storage.state import WRITE_TIMEOUT_S, DiskSaver, DiskSurvey
 from resilient.loop.between_steps.monitors import DurableCopies
 from resilient.loop.context import ProcessContext
@@ -175,7 +175,7 @@ class DiskTrigger(DurableCopies):
         if not self._protected.may_publish(step):
             return
         options, self._written_step, began_ns = self._options, step, time.monotonic_ns()
-        if options is not None and self._context.client.may_persist:
+        if options is not None and self._context.client.notice(MayPersist).allowed:
             self._protected.extensions[DiskSaver].persist(
                 step,
                 keep=options.keep,

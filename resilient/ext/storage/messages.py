@@ -11,7 +11,7 @@ from resilient.errors import CheckpointUnreadable
 from resilient.protocol.events import (
     WorkerOrder,
 )
-from resilient.protocol.messages import Event, Extra, FromAgent, FromWorker
+from resilient.protocol.messages import Event, Extra, FromAgent, FromWorker, Notice
 from resilient.protocol.model import (
     ErrorExtra,
     PointExtra,
@@ -199,6 +199,12 @@ class LeaveRandom(FromAgent, frozen=True):
 
     step: int
     is_peer_page: bool = False
+
+
+class MayPersist(Notice, frozen=True):
+    """Allow or forbid checkpoints. They are forbidden while the node's lease may have ended."""
+
+    allowed: bool = True
 
 
 class StorageInfo(ErrorExtra, frozen=True):

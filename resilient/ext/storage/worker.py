@@ -14,14 +14,15 @@ from resilient.ext.storage.checkpoint_reader import step_to_resume
 from resilient.ext.storage.messages import (
     BadCheckpoint,
     BadCopy,
+    CheckpointOptions,
     LeaveRandom,
     Persist,
     Persisted,
     ScanCheckpoints,
     StorageInfo,
-    StorageSettings,
 )
 from resilient.ext.storage.state import DiskSaver
+from resilient.loop.context import ProcessContext
 from resilient.outages import outage_of
 from resilient.process import failure
 from resilient.process.agent_client import Order
@@ -38,10 +39,13 @@ WRITER_WAIT_S = 30.0
 
 
 class StorageWorker(WorkerExtension):
+    def __init__(self, context: ProcessContext, checkpoints: CheckpointOptions) -> None:
+        super().__init__(context)
+        self._checkpoints = checkpoints
+
     def open(self) -> None:
-        if StorageSettings.of(self.context.settings).checkpoints is not None:
-            with suppress(CheckpointError):  # rank 0 reports it if the job is to begin at step 0
-                self._find_checkpoint()
+        with suppress(CheckpointError):  # rank 0 reports it if the job is to begin at step 0
+            self._find_checkpoint()
 
     def describe_worker(self, report: ev.WorkerReady) -> ev.WorkerReady:
         return replace(report, persisted_step=self._persisted_step())
@@ -56,16 +60,9 @@ class StorageWorker(WorkerExtension):
 
     def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
         """Check that the job may begin, or complete a checkpoint that a dead rank has left."""
-        checkpoints, point = (
-            StorageSettings.of(self.context.settings).checkpoints,
-            start.resume_point,
-        )
-        if checkpoints is None:
-            return
+        checkpoints, point = self._checkpoints, start.resume_point
         self.context.protected.extensions[DiskSaver].start_id = start.seed
-        if (
-            point.precautions.goes_back
-        ):  # no checkpoint may appear after the newer ones are set aside
+        if point.precautions.goes_back:  # no checkpoint may appear after the newer ones are gone
             self.context.protected.wait_for_writer()
         if (self._persisted_step() or 0) > point.step:  # the job has given that checkpoint up
             self.context.page.set_persisted(-1)
@@ -92,12 +89,8 @@ class StorageWorker(WorkerExtension):
         )
 
     def close(self, rank: int, *, has_finished: bool) -> None:
-        if (
-            has_finished
-            and (checkpoints := StorageSettings.of(self.context.settings).checkpoints) is not None
-            and rank == 0
-        ):
-            starts.finish(checkpoints, self.context.step)
+        if has_finished and rank == 0:
+            starts.finish(self._checkpoints, self.context.step)
 
     def _find_checkpoint(
         self, damaged_steps: tuple[int, ...] = (), last_step: int | None = None
@@ -108,10 +101,7 @@ class StorageWorker(WorkerExtension):
         Raises:
             CheckpointUnreadable: the directory cannot be read.
         """
-        checkpoints = StorageSettings.of(self.context.settings).checkpoints
-        step = (
-            None if checkpoints is None else step_to_resume(checkpoints, damaged_steps, last_step)
-        )
+        step = step_to_resume(self._checkpoints, damaged_steps, last_step)
         if step is not None:
             self.context.page.set_persisted(step)
         return step
@@ -146,27 +136,24 @@ class StorageWorker(WorkerExtension):
         Args:
             replaces: see `write_record`.
         """
-        if (checkpoints := StorageSettings.of(self.context.settings).checkpoints) is None:
-            return
         by_rank: dict[int, list[bytes]] = {}
         for record in records:
             by_rank.setdefault(record_of(record).rank, []).append(record)
         with suppress(OSError):  # the write of the checkpoint fails, too, and says so
             for rank, of_rank in by_rank.items():
                 for num_sections, record in by_sections(of_rank).items():
-                    arguments = checkpoints.directory, step, rank, record, num_sections
-                    checkpoint_writer.write_record(*arguments, replaces=replaces)
+                    checkpoint_writer.write_record(
+                        self._checkpoints.directory,
+                        step,
+                        rank,
+                        record,
+                        num_sections,
+                        replaces=replaces,
+                    )
 
     def _persist(self, order: Persist) -> None:
         """Write a checkpoint, or this worker's shard of it."""
-        client, checkpoints = (
-            self.context.client,
-            StorageSettings.of(self.context.settings).checkpoints,
-        )
-        if checkpoints is None:
-            note = "the job has no checkpoint directory"
-            client.send(Persisted(wire.SELF, None, note, order.attempt))
-            return
+        client, checkpoints = self.context.client, self._checkpoints
         if client.has_order():  # the leader has already given up this attempt
             return
         if not order.shards:  # the orders before this one have done the work

@@ -23,7 +23,13 @@ from resilient.ext.machines.messages import (
 )
 from resilient.ext.nan.messages import Poison, SkipSteps
 from resilient.ext.services.messages import ExcuseRanks
-from resilient.ext.storage.messages import LeaveRandom, Persist, Persisted, ScanCheckpoints
+from resilient.ext.storage.messages import (
+    LeaveRandom,
+    MayPersist,
+    Persist,
+    Persisted,
+    ScanCheckpoints,
+)
 from resilient.ext.trainings.messages import NextTraining, TrainingAsked
 from resilient.ext.updates.messages import AnnounceUpdate, Update
 from resilient.protocol import events as ev
@@ -94,7 +100,7 @@ FROM_AGENT: list[wire.Message] = [
     Persist(wire.SELF, 40, (StateCopy(40),)),
     ScanCheckpoints(wire.SELF),
     wire.FindCollective(),
-    wire.MayPersist(False),
+    MayPersist(False),
     wire.StopNotice(15),
     wire.Import(("transformers",)),
     wire.ReturnFromMain(),

@@ -14,6 +14,7 @@ from resilient.errors import ConfigError
 from resilient.ext.storage.messages import (
     CheckpointOptions,
     LeaveRandom,
+    MayPersist,
     Persist,
     Persisted,
     ScanCheckpoints,
@@ -130,7 +131,7 @@ class StorageService(AgentService):
         ):
             self._may_persist = allowed
             for process in self._agent.processes.values():
-                process.send(wire.MayPersist(allowed))
+                process.send(MayPersist(allowed))
 
     def on_effect(self, effect: object) -> None:
         if isinstance(effect, nm.LimitCheckpoints):

@@ -50,7 +50,7 @@ from resilient.ext.script_checks.messages import (
     RecomputationPrecautions,
     RecomputationStage,
 )
-from resilient.ext.storage.messages import StorageSettings
+from resilient.ext.storage.messages import MayPersist, StorageSettings
 from resilient.ext.updates.loading import CODE
 from resilient.ext.updates.messages import UpdatePoint
 from resilient.loop.call import TrainCall
@@ -495,7 +495,7 @@ def _path_of(context: ProcessContext, code: str) -> str:
 def _store(context: ProcessContext, content: StoredSuspicions) -> None:
     if (
         (checkpoints := StorageSettings.of(context.settings).checkpoints) is not None
-        and context.client.may_persist
+        and context.client.notice(MayPersist).allowed
         and content.suspicions
     ):
         with suppress(OSError):  # the write of the checkpoint has failed, too, and has said so
