@@ -6,7 +6,7 @@ training, and also counts for a later fault in which no rank survives to look at
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 
 from resilient.protocol.model import Suspicion
 
@@ -15,6 +15,9 @@ found: dict[str, Suspicion] = {}
 
 handled: set[str] = set()
 """The arguments of `job.mark_handled` in this process."""
+
+reviewer: Callable[[Suspicion], None] | None = None
+"""Gets each new suspicion, and answers for it. If it is set, a recovery need not settle any."""
 
 _listeners: dict[str, Callable[[Suspicion], None]] = {}
 
@@ -35,6 +38,8 @@ def suspect(name: str, why: str, advice: str) -> None:
     suspicion = found[name] = Suspicion(name, why, advice)
     for listener in list(_listeners.values()):
         listener(suspicion)
+    if reviewer is not None:
+        reviewer(suspicion)
 
 
 def listen(purpose: str, listener: Callable[[Suspicion], None] | None) -> None:
@@ -48,27 +53,6 @@ def listen(purpose: str, listener: Callable[[Suspicion], None] | None) -> None:
 def is_covered(name: str, names: Collection[str]) -> bool:
     """Return whether one of these names is that of the value, or of an object that contains it."""
     return any(name == other or name.startswith((f"{other}.", f"{other}[")) for other in names)
-
-
-def without(suspicions: Iterable[Suspicion], names: Collection[str]) -> tuple[Suspicion, ...]:
-    """Return one suspicion for each value that these names do not cover, sorted by name."""
-    by_name = {
-        suspicion.name: suspicion
-        for suspicion in sorted(suspicions)
-        if not is_covered(suspicion.name, names)
-    }
-    return tuple(by_name.values())
-
-
-def describe(suspicions: Iterable[Suspicion]) -> list[str]:
-    """Return a text for each reason, with the names of its values."""
-    names: dict[tuple[str, str], list[str]] = {}
-    for name, why, advice in suspicions:
-        names.setdefault((why, advice.rstrip(".")), []).append(name)
-    return [
-        f"{', '.join(values)}: {why}." + (advice and f" {advice}.")
-        for (why, advice), values in names.items()
-    ]
 
 
 def clear() -> None:

@@ -28,9 +28,9 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
     if (worker := call.context.extensions.get(InjectWorker)) is None:
         return ()
     if worker.injector is not None and worker.injector.points:
-        from resilient.ext.inject.call import InjectedFaults
+        from resilient.ext.inject.call import InjectionPoints
 
-        parts.append(InjectedFaults(call, worker.injector))
+        parts.append(InjectionPoints(call, worker.injector))
     if worker.trial is not None:
         from resilient.ext.inject.recording import RecordedCall  # it imports torch's slow compiler
 

@@ -14,7 +14,7 @@ from resilient.loop.extension import CallExtension, Objects
 from resilient.torch_private.closures import before_update
 
 
-class InjectedFaults(CallExtension):
+class InjectionPoints(CallExtension):
     """Shows the injector the points that one call of the train function reaches."""
 
     def __init__(self, call: TrainCall, injector: Injector) -> None:

@@ -181,6 +181,12 @@ def read_recording(*directories: Path) -> Recording:
     return Recording(list(headings.values()), in_order, is_cut, paths, suspicions)
 
 
+def note_suspicion(trial: TrialRun, suspicion: Suspicion) -> None:
+    """Add a suspicion to those of a run, unless the disk is full."""
+    with suppress(OSError), open(Path(trial.directory, SUSPICIONS), "ab", buffering=0) as file:
+        file.write(msgspec.json.encode(suspicion) + b"\n")
+
+
 def read_suspicions(path: str | Path) -> list[Suspicion]:
     """Return the suspicions in a file with one on each line. A killed rank may leave half a
     line."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
-from resilient.ext.inject.check_records import TRIAL_SEED, read_trial
+from resilient.checks import suspicions
+from resilient.ext.inject.check_records import TRIAL_SEED, note_suspicion, read_trial
 from resilient.ext.inject.messages import InjectStart
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
@@ -41,6 +43,8 @@ class InjectWorker(WorkerExtension):
             )
 
     def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
+        if self.trial is not None:
+            suspicions.reviewer = partial(note_suspicion, self.trial)
         if self.trial is not None and self.trial.is_seeded:
             self.context.first_call.seed = TRIAL_SEED
 

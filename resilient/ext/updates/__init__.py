@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
-    from resilient.ext.updates.call import CodeOfCall, KeepForUpdate, Probation
+    from resilient.ext.updates.call import CodeOfCall, KeepForUpdate, ProbationSteps
 
     point = call.generation_context.resume_point
     parts: list[CallExtension] = [CodeOfCall()]
     if UpdatePoint.of(point).only_keeps:
         parts.append(KeepForUpdate(call))
     if UpdatePoint.of(point).probation is not None:
-        parts.append(Probation(call))
+        parts.append(ProbationSteps(call))
     return tuple(parts)
 
 

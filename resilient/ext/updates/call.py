@@ -45,7 +45,7 @@ class KeepForUpdate(CallExtension):
         steps.check()
 
 
-class Probation(CallExtension):
+class ProbationSteps(CallExtension):
     """The first steps of new code, of which nothing leaves the process."""
 
     def __init__(self, call: TrainCall) -> None:
@@ -78,4 +78,6 @@ class Probation(CallExtension):
         self._hooks.close()
 
 
-never_compile(Probation._after_optimizer, with_callees=True)  # `optimizer.step` may be compiled
+never_compile(
+    ProbationSteps._after_optimizer, with_callees=True
+)  # `optimizer.step` may be compiled

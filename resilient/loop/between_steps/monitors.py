@@ -29,7 +29,7 @@ class DurableCopies:
         """Write the committed step before the training goes on. Collective."""
 
 
-class CopySchedule(Protocol):
+class CopyChooser(Protocol):
     """Takes over the choice of the steps that are copied.
 
     Attributes:
@@ -54,7 +54,7 @@ class Monitors(StepHooks):
         self, context: ProcessContext, generation_context: GenerationContext, steps: Steps
     ) -> None:
         self.durable = DurableCopies()
-        self.schedule: CopySchedule | None = None
+        self.schedule: CopyChooser | None = None
         self.needed_step: int | None = None
         self._context, self._generation_context, self._steps = context, generation_context, steps
         self._protected = context.protected

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 
 from resilient.errors import Interrupted
-from resilient.ext.inject.call import InjectedFaults
+from resilient.ext.inject.call import InjectionPoints
 from resilient.ext.inject.injector import Injector
 from resilient.protocol.model import Rereading, ResumeKind, ResumePoint
 from resilient.state.snapshot import MAX_DOUBLED_BYTES
@@ -200,7 +200,7 @@ def test_nothing_provisional_leaves_the_process(way):
     with process.train(Training()):
         call, injector = process.job._call, Injector(None)
         injector.arm(("raise:rank=0,step=4",), rank=0, generation=0)
-        call.extensions.add(InjectedFaults(call, injector))
+        call.extensions.add(InjectionPoints(call, injector))
         process.make_step(is_good=False)
         process.steps.end_step()
         with pytest.raises(Interrupted):

@@ -22,10 +22,10 @@ from subprocess import DEVNULL
 
 import msgspec
 
-from resilient.checks.suspicions import describe, without
 from resilient.errors import ConfigError
 from resilient.ext.inject import CHECK_VARIABLE
 from resilient.ext.inject.check_records import Recording, Role, TrialRun, read_recording
+from resilient.ext.script_checks.evidence.lists import describe, without
 from resilient.protocol.model import Suspicion
 from resilient.stderr import printable
 from resilient_run.commands.adapt.launchers import launcher_of

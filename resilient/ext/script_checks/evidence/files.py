@@ -43,6 +43,17 @@ def append(path: str, suspicion: Suspicion) -> None:
         file.write(msgspec.json.encode(suspicion) + b"\n")
 
 
+def read(path: str) -> list[Suspicion]:
+    """Return the suspicions in a file with one on each line. A killed rank may leave half a
+    line."""
+    found = []
+    with suppress(OSError), open(path, "rb") as file:
+        for line in file:
+            with suppress(msgspec.MsgspecError):
+                found.append(msgspec.json.decode(line, type=Suspicion))
+    return found
+
+
 def path_on_node(directory: str, training: int, code: str) -> str:
     return os.path.join(directory, f"suspicions-{training}-{code}.jsonl")
 

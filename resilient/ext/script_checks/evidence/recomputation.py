@@ -39,9 +39,8 @@ from torch.optim import Optimizer
 
 from resilient.checks import suspicions
 from resilient.errors import ConfigError
-from resilient.ext.inject.check_records import SUSPICIONS, read_suspicions, read_trial
 from resilient.ext.nan.skips import SkippedSteps
-from resilient.ext.script_checks.evidence import checksums, files
+from resilient.ext.script_checks.evidence import checksums, files, lists
 from resilient.ext.script_checks.evidence.files import StoredSuspicions
 from resilient.ext.script_checks.evidence.history import TrainingHistory
 from resilient.ext.script_checks.messages import (
@@ -93,7 +92,7 @@ def _joined(messages: Collection[bytes]) -> _Knowledge:
     parts = [decode(data, _Knowledge) for data in messages]
     handled = sorted({name for part in parts for name in part.handled})
     return _Knowledge(
-        suspicions.without((one for part in parts for one in part.suspicions), handled),
+        lists.without((one for part in parts for one in part.suspicions), handled),
         tuple(handled),
         max(part.first_step for part in parts),
         any(part.has_changes for part in parts),
@@ -123,7 +122,7 @@ class Evidence(CallExtension):
         ).running_recomputation  # until its conclusion
         self._is_on = (
             context.client.has_agent
-            and read_trial() is None
+            and suspicions.reviewer is None
             and not UpdatePoint.of(self._point).only_keeps
         )
         self.history = TrainingHistory(place)
@@ -139,7 +138,7 @@ class Evidence(CallExtension):
         self._skipped_saves = ExitStack()
         self._has_read_newer = False  # see `_keep_files`
         self._rank_state.flag = self._has_suspicion
-        if path := _path_of(context, CODE.digest):
+        if suspicions.reviewer is None and (path := _path_of(context, CODE.digest)):
             suspicions.listen("file", partial(files.append, path))
 
     def ignores_stop(self) -> bool:
@@ -193,10 +192,10 @@ class Evidence(CallExtension):
     def _read_files(self) -> list[StoredSuspicions]:
         """Take in the suspicions of other processes. Return the files that this code has stored."""
         context, point, earlier_code = self._context, self._point, self.history.earlier_code
-        for suspicion in read_suspicions(_path_of(context, CODE.digest)):
+        for suspicion in files.read(_path_of(context, CODE.digest)):
             suspicions.found.setdefault(suspicion.name, suspicion)
         if earlier_code and (path := _path_of(context, earlier_code)):
-            self._earlier += read_suspicions(path)
+            self._earlier += files.read(path)
         if (
             self._place.rank
             or (checkpoints := StorageSettings.of(context.settings).checkpoints) is None
@@ -212,7 +211,7 @@ class Evidence(CallExtension):
         return stored
 
     def _own(self) -> _Knowledge:
-        found = suspicions.without([*suspicions.found.values(), *self._earlier], suspicions.handled)
+        found = lists.without([*suspicions.found.values(), *self._earlier], suspicions.handled)
         handled = tuple(sorted(suspicions.handled))
         return _Knowledge(found, handled, self.history.first_step, self._has_changes)
 
@@ -468,14 +467,14 @@ class Evidence(CallExtension):
 
 def _list_of(found: tuple[Suspicion, ...]) -> str:
     accept = f'job.mark_handled("{found[0].name}") before job.protect()'
-    texts = " ".join(suspicions.describe(found))
+    texts = " ".join(lists.describe(found))
     return f"These values may be lost. {texts} To accept the loss of a value, call {accept}."
 
 
 def _refusal_in(stored: list[StoredSuspicions], step: int, known: _Knowledge) -> str:
     """Return the error with which the last start has ended, unless the user has acted on it."""
     for entry in stored:
-        is_same = suspicions.without(entry.suspicions, known.handled) == entry.suspicions
+        is_same = lists.without(entry.suspicions, known.handled) == entry.suspicions
         if entry.step == step and is_same and not known.has_changes:
             return entry.refusal
     return ""
@@ -486,8 +485,6 @@ def _refusal_in(stored: list[StoredSuspicions], step: int, known: _Knowledge) ->
 
 def _path_of(context: ProcessContext, code: str) -> str:
     """Return the file of this node with the suspicions of a code version, or ""."""
-    if context.client.has_agent and (trial := read_trial()) is not None:
-        return f"{trial.directory}/{SUSPICIONS}"
     training = startup.read_settings().job_number
     return context.node_directory and files.path_on_node(context.node_directory, training, code)
 
@@ -504,9 +501,9 @@ def _store(context: ProcessContext, content: StoredSuspicions) -> None:
 
 def keep_for_next_start(context: ProcessContext) -> None:
     """Store the suspicions of this node in the checkpoint directory. Any thread may call this."""
-    if context.step and read_trial() is None:
-        found = [*suspicions.found.values(), *read_suspicions(_path_of(context, CODE.digest))]
-        unhandled = suspicions.without(found, [*suspicions.handled])
+    if context.step and suspicions.reviewer is None:
+        found = [*suspicions.found.values(), *files.read(_path_of(context, CODE.digest))]
+        unhandled = lists.without(found, [*suspicions.handled])
         _store(context, StoredSuspicions(CODE.digest, unhandled))
 
 
