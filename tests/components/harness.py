@@ -20,8 +20,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from resilient import imports
-from resilient.ext.inject.messages import InjectStart
+from resilient.ext.inject.messages import InjectSettings, InjectStart
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.messages import extras
@@ -123,7 +125,7 @@ class Agent:
         with open(log, "wb") as output:
             fds = [output.fileno(), output.fileno(), theirs.fileno(), page.fd]
             run = "tests.components.harness:run_script"
-            pid = self._warm.fork(run, [[str(script)]], fds, env=environment)
+            pid = self._warm.fork(run, [[str(script)]], fds, env=_with_injections(environment))
         theirs.close()
         self.workers.append(Worker(pid, ours, page, log))
         return self.workers[-1]
@@ -272,6 +274,14 @@ class Agent:
 
 
 # ---------------------------------------------------------------- the worker's side
+
+
+def _with_injections(environment: dict[str, str]) -> dict[str, str]:
+    """Return the environment of a worker that takes the faults of `Agent.start`."""
+    settings = msgspec.json.decode(
+        environment.get(startup.SETTINGS, "{}"), type=startup.WorkerSettings
+    )
+    return environment | startup.as_variable(InjectSettings.update(settings, is_on=True))
 
 
 def run_script(argv: list[str], *fds: int) -> int:

@@ -21,13 +21,20 @@ def is_checked() -> bool:
     return bool(os.environ.get(CHECK_VARIABLE))
 
 
+def _is_on(context: ProcessContext) -> bool:
+    from resilient.ext.inject.messages import InjectSettings
+
+    return context.client.has_agent and (InjectSettings.of(context.settings).is_on or is_checked())
+
+
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
+    if not _is_on(call.context):
+        return ()
     from resilient.ext.inject.worker import InjectWorker
 
     parts: list[CallExtension] = []
-    if (worker := call.context.extensions.get(InjectWorker)) is None:
-        return ()
-    if worker.injector is not None and worker.injector.points:
+    worker = call.context.extensions[InjectWorker]
+    if worker.injector.points:
         from resilient.ext.inject.call import InjectionPoints
 
         parts.append(InjectionPoints(call, worker.injector))
@@ -39,7 +46,7 @@ def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:
-    if not context.client.has_agent:
+    if not _is_on(context):
         return None
     from resilient.ext.inject.worker import InjectWorker
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from resilient.protocol.messages import Extra
+from resilient.protocol.startup import WorkerSettings
 from resilient.protocol.wire import Start
 
 
@@ -14,3 +15,9 @@ class InjectStart(Extra[Start], frozen=True):
     """
 
     injections: tuple[str, ...] = ()
+
+
+class InjectSettings(Extra[WorkerSettings], frozen=True):
+    """Whether the node has `--inject`."""
+
+    is_on: bool = False

@@ -12,7 +12,9 @@ if TYPE_CHECKING:
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:
-    if not context.client.has_agent:
+    from resilient.ext.rehearsal.messages import RehearsalSettings
+
+    if not RehearsalSettings.of(context.settings).is_on:
         return None
     from resilient.ext.rehearsal.worker import RehearsalWorker
 

@@ -8,6 +8,7 @@ from resilient.protocol.events import (
     WorkerExited,
 )
 from resilient.protocol.messages import Extra
+from resilient.protocol.startup import WorkerSettings
 from resilient.protocol.wire import Import
 
 
@@ -41,3 +42,9 @@ class RehearsalExit(Extra[WorkerExited], frozen=True):
     """
 
     in_rehearsal: bool = False
+
+
+class RehearsalSettings(Extra[WorkerSettings], frozen=True):
+    """Whether the node has `--rehearse`."""
+
+    is_on: bool = False

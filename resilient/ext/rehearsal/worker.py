@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import functools
-from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
 from resilient.checks import suspicions
 from resilient.ext.rehearsal.messages import Rehearsal, RehearsalOrder
+from resilient.ext.rehearsal.rehearsal import Rehearsed, rehearse
+from resilient.ext.rehearsal.torch_private import REHEARSAL
 from resilient.loop.call import TrainCall
 from resilient.loop.context import ProcessContext
 from resilient.notices import warn
@@ -19,9 +20,6 @@ from resilient.process.training import new_state
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
 from resilient.protocol.page import Page
-
-if TYPE_CHECKING:
-    from resilient.ext.rehearsal.rehearsal import Rehearsed
 
 
 class RehearsalWorker(WorkerExtension):
@@ -46,9 +44,6 @@ class RehearsalWorker(WorkerExtension):
 
     def _rehearse(self, order: Rehearsal) -> None:
         """Rehearse, unless this process has had a rank, or has something else to do."""
-        from resilient.ext.rehearsal.rehearsal import rehearse
-        from resilient.ext.rehearsal.torch_private import REHEARSAL
-
         context, running = self.context, worker.running()
         assert running is not None
         if not running.training.init_process_group:

@@ -26,9 +26,6 @@ ON_BY_DEFAULT = {"arena", "machines", "nan", "outages", "script_checks", "traini
 NEEDED_WHILE_OFF = {
     # A factory recognizes its argument of `@resilient.train` by this type.
     "resilient.ext.diloco.options",
-    # Only an order turns these on, which may come at any time.
-    "resilient.ext.inject.worker",
-    "resilient.ext.rehearsal.worker",
     # A script may call `job.wait` without any option.
     "resilient.ext.services.worker",
     "resilient_run.ext.services.agent",

@@ -23,6 +23,6 @@ def agent_service(options: Options, agent: AgentContext) -> AgentService | None:
 
 
 def preloaded_modules(options: Options) -> Iterator[str]:
-    yield "resilient.ext.inject.worker"
     if options.injections:
+        yield "resilient.ext.inject.worker"
         yield "resilient.ext.inject.call"

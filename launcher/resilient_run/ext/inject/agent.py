@@ -5,13 +5,14 @@ from __future__ import annotations
 import time
 
 from resilient.ext.inject.injections import OF_MACHINES, parse
-from resilient.ext.inject.messages import InjectStart
+from resilient.ext.inject.messages import InjectSettings, InjectStart
 from resilient.ext.trainings.messages import TrainingConfig
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.model import (
     Outcome,
 )
+from resilient.protocol.startup import WorkerSettings
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentResult, AgentService
 from resilient_run.decisions.cluster import node_messages as nm
@@ -51,6 +52,9 @@ class InjectService(AgentService):
     def _note_ranks(self, plan: NodePlan) -> None:
         ranks = [member.rank for member in plan.members]
         self._faults.note_ranks(plan.generation, ranks, plan.world_size)
+
+    def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
+        return InjectSettings.update(settings, is_on=True)
 
     def add_to_start(self, start: wire.Start) -> wire.Start:
         return InjectStart.update(start, injections=self._by_rank[start.rank])

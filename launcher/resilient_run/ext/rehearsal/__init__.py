@@ -31,4 +31,5 @@ def create_policy(config: Config) -> Policy:
 
 
 def preloaded_modules(options: Options) -> Iterator[str]:
-    yield "resilient.ext.rehearsal.worker"
+    if options.rehearse:
+        yield "resilient.ext.rehearsal.worker"

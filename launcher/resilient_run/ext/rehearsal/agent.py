@@ -8,7 +8,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from resilient.ext.rehearsal.messages import Rehearsal, RehearsalExit, RehearsalOrder
+from resilient.ext.rehearsal.messages import (
+    Rehearsal,
+    RehearsalExit,
+    RehearsalOrder,
+    RehearsalSettings,
+)
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.activity import Activity
@@ -17,6 +22,7 @@ from resilient.protocol.model import (
     Slot,
     Worker,
 )
+from resilient.protocol.startup import WorkerSettings
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentService
 from resilient_run.decisions.cluster import node_messages as nm
@@ -42,6 +48,9 @@ class RehearsalService(AgentService):
         self._told = agent.host.keep(_ToldWorkers, _ToldWorkers)
         self._has_lent_devices = self._trains_on_devices = False
         self._generation = self._deadly_generation = self._stepped_generation = -1
+
+    def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
+        return RehearsalSettings.update(settings, is_on=True)
 
     def claims_devices(self) -> bool:
         """A worker that has rehearsed on its device keeps it."""
