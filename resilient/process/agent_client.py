@@ -565,3 +565,7 @@ class AgentClient:
             may_connect = self.is_connecting and self._num_rounds < _CONNECT_ROUNDS
             if self._store_port and not may_connect:
                 gloo.shut_down_store(self._store_host, self._store_port)
+
+
+# The zygote imports this module, so no new worker spends time on it in a recovery.
+wire.prepare_decoding()

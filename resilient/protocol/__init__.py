@@ -1,7 +1,9 @@
 """The values and messages that training processes share with the launcher. Begin to read at
 wire.py.
 
-    model.py, ranks.py, activity.py   the values that both sides use
+    model.py, ranks.py, steps.py,     the values that both sides use
+    activity.py
+    messages.py, installed.py         how extensions add messages, and fields to the structs here
     events.py                         what the coordinator is told, and what it asks for
     resume_point.py, mesh/            the choices that both sides must understand
     setbacks.py                       the rate of faults, and the interval of the copies

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from resilient.protocol import installed
 from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.messages import Delivery, FromWorker
+from resilient.protocol.messages import Audience, FromWorker
 from resilient.protocol.messages import Effect as Effect
 from resilient.protocol.messages import Event as Event
 from resilient.protocol.model import (
@@ -446,7 +446,7 @@ class WorkerOrder(Effect, frozen=True):
 class OpenStore(Effect, frozen=True):
     """Open a new TCPStore for that generation, and answer with StoreOpened."""
 
-    delivery = Delivery.LEADER
+    audience = Audience.LEADER
 
     generation: int
 
@@ -538,7 +538,7 @@ class ExcludeSlot(Effect, frozen=True):
     is_proven: a comparison with other devices has shown that this one is broken.
     """
 
-    delivery = Delivery.LEADER
+    audience = Audience.LEADER
 
     slot: Slot
     reason: str

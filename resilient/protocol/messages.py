@@ -33,8 +33,8 @@ class Event(Message, frozen=True):
     """Whether only an `Analysis` of the leader takes it, so that it is not in the journal."""
 
 
-class Delivery(enum.Enum):
-    """The way in which an effect reaches the agents.
+class Audience(enum.Enum):
+    """The agents that get an effect.
 
     Attributes:
         LEADER: it stays with the leader, for the journal, the console or a service of its agent.
@@ -53,7 +53,7 @@ class Delivery(enum.Enum):
 class Effect(Message, frozen=True):
     """Something that the coordinator asks the agents to do."""
 
-    delivery: ClassVar[Delivery] = Delivery.SHARES
+    audience: ClassVar[Audience] = Audience.SHARES
     needs_lease: ClassVar[bool] = False
     """Whether a node without a lease must hold it back. The leader believes that such a node is
     gone, or soon will, and then it decides again."""

@@ -239,6 +239,11 @@ class ErrorInfo(Struct, frozen=True):
         return any(extra.is_outage(self) for extra in self._details)
 
     @property
+    def other_program(self) -> str:
+        """The name of the program outside of the job from which the error has come, or ""."""
+        return next(filter(None, (extra.other_program for extra in self._details)), "")
+
+    @property
     def is_of_restore(self) -> bool:
         """Whether a stored state has caused the error, and neither the script nor a machine."""
         return any(extra.is_of_restore for extra in self._details)
@@ -265,6 +270,10 @@ class ErrorExtra(Extra[ErrorInfo], frozen=True):
     @property
     def finding(self) -> RankFinding | None:
         return None
+
+    @property
+    def other_program(self) -> str:
+        return ""
 
     @property
     def is_of_restore(self) -> bool:

@@ -241,6 +241,11 @@ def _from_agent() -> msgspec.msgpack.Decoder[FromAgent]:
     return msgspec.msgpack.Decoder(installed.FromAgent)
 
 
+def prepare_decoding() -> None:
+    """Import the messages of the extensions now, so that the first message does not wait for it."""
+    _from_agent()
+
+
 def encode(message: Message) -> bytes:
     """Return the message as a datagram.
 

@@ -96,6 +96,7 @@ from msgspec.structs import fields, replace
 from resilient.ext.machines.messages import (
     ClearMachine,
     CountFault,
+    DrainEvidence,
     HealthCheckFailed,
     HealthRestored,
     JoinedMachine,
@@ -131,6 +132,7 @@ from resilient.ext.script_checks.messages import (
 from resilient.ext.services.messages import ExcuseRanks
 from resilient.ext.storage.messages import (
     BadCheckpoint,
+    BadCopy,
     Persist,
     Persisted,
     ScanCheckpoints,
@@ -537,7 +539,7 @@ def _persisted(line: Line, state: JobState) -> ev.Event:
     """Return the answer to the newest attempt to write, or else to a look at the disk."""
     attempt = state[LastWrite].attempt
     if step := line.number("poison"):
-        return Persisted(line.worker(), None, "bad", attempt, Poison(step, "weight"))
+        return Persisted(line.worker(), None, "bad", attempt, BadCopy(step, "weight"))
     note = "disk full" if "refused" in line.words else ""
     return Persisted(line.worker(), line.number("step"), note, attempt)
 
@@ -673,7 +675,7 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
         "force" in line.words,
         line.options.get("node", ""),
         float(line.options.get("spent", 0)),
-        "bad" * ("unfit" in line.words),
+        extras(DrainEvidence("bad" * ("unfit" in line.words))),
     ),
     "command": lambda line, _: ev.ReleaseRequested(line.words[0], NODE, line.number("id", 0)),
     "update": _update,

@@ -43,18 +43,17 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient.protocol.ranks import Ranks, from_spans, spans
-from resilient_run.decisions.cluster import (
-    leader,
-    node,
+from resilient_run.decisions.cluster import leader, node
+from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.decisions.cluster.node_state import NodeConfig, NodeState, StopRequest
+from resilient_run.decisions.cluster.parts import OrderPart
+from resilient_run.decisions.cluster.rules import (
     node_fence,
     node_orders,
     node_reports,
     node_rules,
     node_stop,
 )
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.node_state import NodeConfig, NodeState, StopRequest
-from resilient_run.decisions.cluster.parts import OrderPart
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import progress
 from resilient_run.decisions.faults import verdict as policy

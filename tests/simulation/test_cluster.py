@@ -15,10 +15,8 @@ from msgspec import structs
 
 from resilient.protocol import events as ev
 from resilient.protocol.model import Outcome, Plan, ResumeKind, ResumePoint
-from resilient_run.decisions.cluster import (
-    leader,
-    node_rules,
-)
+from resilient_run.decisions.cluster import leader
+from resilient_run.decisions.cluster.rules import node_rules
 from resilient_run.decisions.job import ending, transitions
 from resilient_run.decisions.members import next_members, waits
 from tests.simulation.faults import kinds as fl

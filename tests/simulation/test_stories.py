@@ -17,15 +17,10 @@ from msgspec.structs import replace
 from resilient.ext.storage.messages import Persist
 from resilient.protocol import events as ev
 from resilient.protocol.model import Outcome, Phase, Precautions, WaitKind
-from resilient_run.decisions.cluster import (
-    leader,
-    node_orders,
-    node_reports,
-    node_rules,
-    node_stop,
-)
+from resilient_run.decisions.cluster import leader
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.node_state import NodeState
+from resilient_run.decisions.cluster.rules import node_orders, node_reports, node_rules, node_stop
 from resilient_run.decisions.draft import DecisionDraft
 from resilient_run.decisions.faults import progress
 from resilient_run.decisions.job import (

@@ -13,7 +13,7 @@ from resilient.protocol.events import (
     DrainRequested,
     NodeJoined,
 )
-from resilient.protocol.messages import Delivery, Effect, Event, Extra
+from resilient.protocol.messages import Audience, Effect, Event, Extra
 from resilient.protocol.model import (
     Config,
     Slot,
@@ -330,7 +330,7 @@ class RunNodeTest(Effect, frozen=True):
 class MoveRanks(Effect, frozen=True):
     """Report that ranks get new processes, or exchange their places. text: a line for people."""
 
-    delivery = Delivery.LEADER
+    audience = Audience.LEADER
 
     text: str
 
@@ -338,7 +338,7 @@ class MoveRanks(Effect, frozen=True):
 class NameLinks(Effect, frozen=True):
     """Report the result of a search for a slow link that replaces no node. text: for people."""
 
-    delivery = Delivery.LEADER
+    audience = Audience.LEADER
 
     text: str
 
@@ -349,7 +349,7 @@ class JudgeNode(Effect, frozen=True):
     is_needed: it may have ranks only because the job cannot do without it.
     """
 
-    delivery = Delivery.LEADER
+    audience = Audience.LEADER
 
     node: str
     standing: NodeStanding
@@ -370,7 +370,7 @@ class JudgeNode(Effect, frozen=True):
 class ListMachine(Effect, frozen=True):
     """List a machine as excluded in the machine file. For the attributes, see `Machine`."""
 
-    delivery = Delivery.LEADER
+    audience = Audience.LEADER
 
     name: str
     evidence: str
@@ -380,7 +380,7 @@ class ListMachine(Effect, frozen=True):
 class ClearMachine(Effect, frozen=True):
     """Take a machine off the list of the machine file. with_faults: also forget its faults."""
 
-    delivery = Delivery.LEADER
+    audience = Audience.LEADER
 
     name: str
     with_faults: bool = False
@@ -392,7 +392,7 @@ class CountFault(Effect, frozen=True):
     number: -1 takes the fault back, because it has turned out to be one of the script.
     """
 
-    delivery = Delivery.LEADER
+    audience = Audience.LEADER
 
     name: str
     others: tuple[str, ...]

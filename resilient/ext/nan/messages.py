@@ -14,7 +14,7 @@ from resilient.ext.storage.messages import BadCopy
 from resilient.protocol.events import (
     WorkerRestored,
 )
-from resilient.protocol.messages import Delivery, Effect, Extra
+from resilient.protocol.messages import Audience, Effect, Extra
 from resilient.protocol.model import (
     Config,
     ErrorExtra,
@@ -208,7 +208,7 @@ class NanPrecautions(PrecautionsExtra, frozen=True):
 class SkipSteps(Effect, frozen=True):
     """Report that the job leaves out the batches of these steps from its next plan on."""
 
-    delivery = Delivery.LEADER
+    audience = Audience.LEADER
 
     steps: StepSpans
     reason: str

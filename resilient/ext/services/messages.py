@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from resilient.protocol.messages import Delivery, Effect, Event, Extra
+from resilient.protocol.messages import Audience, Effect, Event, Extra
 from resilient.protocol.model import (
     ErrorExtra,
     ErrorInfo,
@@ -32,6 +32,10 @@ class ServiceInfo(ErrorExtra, frozen=True):
     """
 
     service: str = ""
+
+    @property
+    def other_program(self) -> str:
+        return self.service
 
     def is_outage(self, error: ErrorInfo) -> bool:
         return bool(self.service) and error.type_name not in BUGS
@@ -84,7 +88,7 @@ class ServicesUsed(Event, frozen=True):
 class ExcuseRanks(Effect, frozen=True):
     """Let all nodes count the time without progress from now, because a service has taken it."""
 
-    delivery = Delivery.SIGNAL
+    audience = Audience.SIGNAL
 
     generation: int
 

@@ -13,7 +13,7 @@ from resilient.protocol.events import (
     WorkerReady,
 )
 from resilient.protocol.mesh.parallel import FULLY_SHARDED, Parallel
-from resilient.protocol.messages import Delivery, Effect, Event, Extra
+from resilient.protocol.messages import Audience, Effect, Event, Extra
 from resilient.protocol.model import (
     Fault,
     Plan,
@@ -103,7 +103,7 @@ class CodeObtained(Event, frozen=True):
 class AnnounceUpdate(Effect, frozen=True):
     """Tell all nodes and all later leaders this revision of an update."""
 
-    delivery = Delivery.ANNOUNCEMENT
+    audience = Audience.ANNOUNCEMENT
 
     update: Update
 

@@ -47,6 +47,7 @@ from resilient_run.decisions.job import coordinator
 from resilient_run.decisions.policy import installed_policies
 from resilient_run.decisions.state import Decision, JobState
 from tests.scenarios.scenario import Scenario
+from tests.support.configs import with_options
 
 W0, W1, W2 = (Worker("n0", number) for number in range(3))
 ERROR = ErrorInfo("builtins.ValueError", "train.py:7")
@@ -252,7 +253,7 @@ def test_the_resume_point(
 )
 def test_a_configuration_out_of_range_is_refused(config: dict[str, Any]) -> None:
     with pytest.raises(ConfigError):
-        coordinator.initial(Config(**config))
+        coordinator.initial(with_options(Config(), **config))
 
 
 def test_a_state_is_never_changed_in_place() -> None:

@@ -34,12 +34,10 @@ from resilient.protocol.model import (
 )
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster import node as n
-from resilient_run.decisions.cluster import (
-    node_lease,
-)
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_state import NodeConfig
 from resilient_run.decisions.cluster.parts import NodePlans, OrderPart, divide
+from resilient_run.decisions.cluster.rules import node_lease
 from resilient_run.decisions.state import Durable
 from resilient_run.ext.machines.node_policy import Unfit
 from resilient_run.ext.storage.node_policy import (

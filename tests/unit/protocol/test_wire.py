@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from resilient.ext.inject.messages import InjectStart
 from resilient.ext.machines.messages import (
     ClearMachine,
     CountFault,
@@ -21,9 +22,10 @@ from resilient.ext.machines.messages import (
     NodeStanding,
     RunNodeTest,
 )
-from resilient.ext.nan.messages import Poison, SkipSteps
+from resilient.ext.nan.messages import SkipSteps
 from resilient.ext.services.messages import ExcuseRanks
 from resilient.ext.storage.messages import (
+    BadCopy,
     LeaveRandom,
     MayPersist,
     Persist,
@@ -75,7 +77,7 @@ FROM_WORKER: list[wire.Message] = [
     ev.WorkerFinished(wire.SELF, 1, 40, ()),
     Persisted(wire.SELF, 40),
     Persisted(wire.SELF, None, "disk full"),
-    Persisted(wire.SELF, None, "not finite", 1, Poison(40, "model.weight")),
+    Persisted(wire.SELF, None, "not finite", 1, BadCopy(40, "model.weight")),
     ev.DrainRequested(15),
     TrainingAsked(wire.SELF, 1, "why"),
     wire.HandlesStop((15, 2)),
@@ -88,7 +90,16 @@ FROM_WORKER: list[wire.Message] = [
 ]
 FROM_AGENT: list[wire.Message] = [
     wire.Start(
-        1, 2, 2, 4, "127.0.0.1", 29500, RESUME_POINT, {"RANK": "2"}, 6, ("kill:rank=2,step=40",)
+        1,
+        2,
+        2,
+        4,
+        "127.0.0.1",
+        29500,
+        RESUME_POINT,
+        {"RANK": "2"},
+        6,
+        extras=(InjectStart(("kill:rank=2,step=40",)),),
     ),
     wire.Start(1, 2, 2, 4, "127.0.0.1", 29500, RESUME_POINT, {}, mesh=(2, 1, 2), donors=(0, 3)),
     wire.Donate(1, 0, "127.0.0.1", 29500, RESUME_POINT),

@@ -19,6 +19,7 @@ from resilient_run.decisions.state import JobState
 from resilient_run.report import flat_json
 from resilient_run.report.journal import VERSION, Header, Record
 from tests.support import commands
+from tests.support.configs import with_options
 
 NODE = "a"
 ROOT = Path(__file__).resolve().parents[3]
@@ -26,7 +27,9 @@ HEADER = Header(VERSION, Config(), start_unix_s=1.0, now_s=0.0)
 
 
 def line(value: object) -> bytes:
-    return flat_json.encode(value) + b"\n"
+    return (flat_json.encode if isinstance(value, msgspec.Struct) else msgspec.json.encode)(
+        value
+    ) + b"\n"
 
 
 def code_without_a_reader(arguments: Sequence[str]) -> int:
@@ -55,8 +58,10 @@ class Job:
         self.num_ranks = num_ranks
         self.parallel: Parallel | None = None
         self.on_decision: Callable[..., None] = lambda *_: None
-        self.state: JobState = coordinator.initial(Config(**config))
-        path.write_bytes(line(msgspec.structs.replace(HEADER, config=Config(**config))))
+        self.state: JobState = coordinator.initial(with_options(Config(), **config))
+        path.write_bytes(
+            line(msgspec.structs.replace(HEADER, config=with_options(Config(), **config)))
+        )
         self.feed(0.0, ev.NodeJoined(NODE, num_ranks))
         self.feed(0.1, ev.StoreOpened(self.state.num_restarts, "127.0.0.1", 1000))
 

@@ -31,7 +31,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.messages import Delivery, extras
+from resilient.protocol.messages import Audience, extras
 from resilient.protocol.model import Config, Outcome, Plan, WaitKind, Worker
 from resilient.protocol.ranks import from_ranks, spans
 from resilient.protocol.resume_point import groups_of
@@ -94,7 +94,7 @@ class LeaderState(Struct, frozen=True):
             written.
         retry_s: when to write the first record again.
         queued_s: since when the queue has not been empty.
-        last_signals: the number of the newest order for each class of `Delivery.SIGNAL`.
+        last_signals: the number of the newest order for each class of `Audience.SIGNAL`.
         listen_until_s: how long to wait for the reports of the nodes.
         echo: the number of the empty order that the leader waits to read; 0 if there is none.
         has_echo: it has read this order, so the time limit of the ranks may pass.
@@ -366,9 +366,9 @@ class _Turn:
                     drain = self.state.job.drain
                     signum = self.state.signum if drain is None else drain.signum
                     self.write(ch.Closed(reason, outcome, cause, signum, goes_on, added))
-                case _ if effect.delivery is Delivery.SIGNAL:
+                case _ if effect.audience is Audience.SIGNAL:
                     self.signal(effect)
-                case _ if effect.delivery is not Delivery.LEADER:
+                case _ if effect.audience is not Audience.LEADER:
                     orders.append(effect)
         self.order(orders)
 
@@ -514,7 +514,7 @@ def _ordered(turn: _Turn, change: ch.Ordered) -> None:
             turn.set(newest_worker=max(turn.state.newest_worker, effect.worker.number))
         elif isinstance(effect, ev.AnswerRelease):
             turn.set(answers=(*turn.state.answers, effect))
-        elif effect.delivery is Delivery.ANNOUNCEMENT:
+        elif effect.audience is Audience.ANNOUNCEMENT:
             turn.set(announcements=(*turn.state.announcements, effect))
         elif isinstance(effect, (ev.Close, ev.Stop)):
             turn.set(ended=(effect.outcome, effect.reason))

@@ -5,8 +5,8 @@ Everything is one pure function, `step(state, event, now_s) -> NodeDecision`. Th
 its effects, and passes messages between this function and the rendezvous. A *handler* takes the
 event, and then each *rule* checks whether its time has come. Two principles explain most of them:
 
-* No fact is only in the memory of a leader (node_reports.py).
-* A node without a lease must stop before other nodes may replace its ranks (node_fence.py).
+* No fact is only in the memory of a leader (rules/node_reports.py).
+* A node without a lease must stop before other nodes may replace its ranks (rules/node_fence.py).
 
 The events and the effects are in node_messages.py, and the state is in node_state.py. An extension
 adds handlers and rules with a `NodePolicy`.
@@ -20,13 +20,6 @@ from typing import Any, NamedTuple
 
 from resilient.protocol import events as ev
 from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import (
-    node_fence,
-    node_lease,
-    node_orders,
-    node_reports,
-    node_stop,
-)
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_policy import (
     Handler,
@@ -40,6 +33,13 @@ from resilient_run.decisions.cluster.node_state import (
     NodeState,
 )
 from resilient_run.decisions.cluster.parts import OrderPart, PlanPart
+from resilient_run.decisions.cluster.rules import (
+    node_fence,
+    node_lease,
+    node_orders,
+    node_reports,
+    node_stop,
+)
 
 
 class NodeDecision(NamedTuple):

@@ -148,7 +148,7 @@ class Fencing(Struct, frozen=True):
     has_killed: bool = False
 
 
-class Leadership(Struct, frozen=True):
+class KnownLeaders(Struct, frozen=True):
     """The current leader, and this node's exchanges with the leaders.
 
     Attributes:
@@ -321,7 +321,7 @@ class NodeState(Struct, frozen=True):
     attempts: Attempts = Attempts()
     lease: NodeLease = NodeLease()
     fence: Fencing = Fencing()
-    leadership: Leadership = Leadership()
+    leadership: KnownLeaders = KnownLeaders()
     plans: KnownPlans = KnownPlans()
     outbox: Outbox = Outbox()
     inventory: Inventory = Inventory()

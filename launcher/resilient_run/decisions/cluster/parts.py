@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from resilient.protocol import events as ev
 from resilient.protocol import installed
-from resilient.protocol.messages import Delivery, Message
+from resilient.protocol.messages import Audience, Message
 from resilient.protocol.model import Member, Plan, ResumePoint, Worker, workers_by_node
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.liveness import MAX_SMALL_JOB, neighbours
@@ -165,7 +165,7 @@ class Parts(NamedTuple):
 
 
 _Nodes = Mapping[str, ch.NodeArrived]
-_FOR_ALL = (Delivery.ANNOUNCEMENT, Delivery.SIGNAL)
+_FOR_ALL = (Audience.ANNOUNCEMENT, Audience.SIGNAL)
 
 
 def divide(record: ch.Published | ch.Ordered, nodes: _Nodes) -> Parts:
@@ -300,7 +300,7 @@ def _divide_order(record: ch.Ordered, nodes: _Nodes) -> Parts:
     effects = _effects_by_node(record)
     plans = [effect.plan for effect in record.effects if isinstance(effect, ev.AnnouncePlan)]
     views = NodePlans(plans[-1], nodes) if plans else None
-    for_all = [effect for effect in record.effects if effect.delivery in _FOR_ALL]
+    for_all = [effect for effect in record.effects if effect.audience in _FOR_ALL]
 
     def part(node: str | None) -> OrderPart:
         mine = tuple(effects.get(node or "", for_all))
@@ -326,7 +326,7 @@ def _effects_by_node(record: ch.Ordered) -> dict[str, list[ev.Effect]]:
         shares = dict(effect.shares())
         if isinstance(effect, ev.AbortGeneration):  # a node must not enter it any more
             shares = dict.fromkeys(effects, replace(effect, workers=())) | shares
-        elif effect.delivery in _FOR_ALL:
+        elif effect.audience in _FOR_ALL:
             shares = dict.fromkeys(effects, effect)
         for node, share in shares.items():
             if node in effects:

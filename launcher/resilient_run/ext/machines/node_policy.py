@@ -13,10 +13,6 @@ from resilient.protocol.model import (
     Slot,
 )
 from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster import (
-    node_rules,
-    node_stop,
-)
 from resilient_run.decisions.cluster.node_policy import (
     Handler,
     NodePolicy,
@@ -26,6 +22,7 @@ from resilient_run.decisions.cluster.node_state import (
     NodeState,
     StopRequest,
 )
+from resilient_run.decisions.cluster.rules import node_rules, node_stop
 
 SIGTERM = 15
 

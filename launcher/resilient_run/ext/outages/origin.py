@@ -22,7 +22,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from resilient.ext.machines.messages import Finding, Ground, JudgeNode, NodeStanding, Remedy
-from resilient.ext.services.messages import ServiceInfo
 from resilient.protocol.model import Fault, FaultKind, Status
 from resilient.protocol.ranks import Ranks
 from resilient_run.decisions.draft import DecisionDraft
@@ -222,9 +221,7 @@ def _failing_nodes(state: JobState) -> frozenset[str]:
 
 
 def _has_service(state: JobState) -> bool:
-    return any(
-        fault.error and ServiceInfo.of(fault.error).service for fault in state.recovery.faults
-    )
+    return any(fault.error and fault.error.other_program for fault in state.recovery.faults)
 
 
 def _suspects(state: JobState) -> frozenset[str]:

@@ -19,7 +19,6 @@ from typing import ClassVar
 from msgspec.structs import replace
 
 from resilient.ext.outages.messages import OutageInfo
-from resilient.ext.services.messages import ServiceInfo
 from resilient.protocol import events as ev
 from resilient.protocol.model import ErrorInfo, Fault, Outcome, Phase, Plan, Wait, WaitKind
 from resilient_run.decisions.draft import DecisionDraft
@@ -138,11 +137,7 @@ def _back_off_s(num_failures: int, max_s: float) -> float:
 
 def _in_words(error: ErrorInfo) -> str:
     what = OutageInfo.of(error).outage or error.type_name.removeprefix("builtins.")
-    return (
-        f"the service {ServiceInfo.of(error).service!r}: {what}"
-        if ServiceInfo.of(error).service
-        else what
-    )
+    return f"the service {error.other_program!r}: {what}" if error.other_program else what
 
 
 # ---------------------------------------------------------------- questions

@@ -30,7 +30,7 @@ from resilient.protocol.startup import WorkerSettings
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentResult, AgentService, Handlers, Preparation
 from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster import node_rules
+from resilient_run.decisions.cluster.rules import node_rules
 from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import SUCCESSFUL, exit_code
 from resilient_run.ext.storage import access

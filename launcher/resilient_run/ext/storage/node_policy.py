@@ -13,9 +13,6 @@ from resilient.protocol.model import (
     Worker,
 )
 from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster import (
-    node_rules,
-)
 from resilient_run.decisions.cluster.node_policy import (
     Handler,
     NodePolicy,
@@ -24,6 +21,7 @@ from resilient_run.decisions.cluster.node_policy import (
 from resilient_run.decisions.cluster.node_state import (
     NodeState,
 )
+from resilient_run.decisions.cluster.rules import node_rules
 
 PROBE_S, NUM_FROZEN_PROBES = 0.1, 50
 """A worker that writes the last checkpoint is probed at this interval. It is killed if more probes

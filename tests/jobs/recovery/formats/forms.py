@@ -28,7 +28,7 @@ STORED_TYPES = {
     "data.reader": ["PassLog", "_Bookmark"],
     "ext.trainings.sequence": ["_ResultFile", "_LastCall"],
     "ext.trainings.early_return": ["_Returned"],
-    "protocol.anomalies": ["Spike"],
+    "ext.nan.messages": ["Spike"],
 }
 """The types that are encoded as a whole, by their modules. The types inside them count, too."""
 

@@ -11,10 +11,6 @@ from resilient.protocol.model import (
     Status,
     stop_reason,
 )
-from resilient_run.decisions.cluster import (
-    node_fence,
-    node_rules,
-)
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_policy import (
     Result,
@@ -24,6 +20,7 @@ from resilient_run.decisions.cluster.node_state import (
     NodeState,
     StopRequest,
 )
+from resilient_run.decisions.cluster.rules import node_fence, node_rules
 
 SAME_SIGNAL_S = 0.5
 """A signal that arrives twice within this time counts once."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from resilient.protocol import events as ev
-from resilient.protocol.messages import Delivery
+from resilient.protocol.messages import Audience
 from resilient.protocol.model import (
     INSIDE,
     Outcome,
@@ -14,10 +14,6 @@ from resilient.protocol.model import (
     WorkerReport,
 )
 from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import (
-    node_fence,
-    node_rules,
-)
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_policy import (
     Result,
@@ -27,6 +23,7 @@ from resilient_run.decisions.cluster.node_state import (
     NodeState,
 )
 from resilient_run.decisions.cluster.parts import NodePlan, OrderPart, PlanPart
+from resilient_run.decisions.cluster.rules import node_fence, node_rules
 
 
 def on_published(state: NodeState, change: PlanPart, now_s: float) -> Result:
@@ -106,7 +103,7 @@ def on_ordered(state: NodeState, change: OrderPart, now_s: float) -> Result:
         return state, [], ""
     if change.announced is not None:  # a later incarnation of this node needs it, too
         state = state.with_plans(announced=change.announced)
-    if change.effects and change.effects[0].delivery is Delivery.SIGNAL:  # it is always alone
+    if change.effects and change.effects[0].audience is Audience.SIGNAL:  # it is always alone
         return state, [nm.CarryOut(change.effects[0])], ""
     if change.incarnation is None or change.incarnation != state.lease.incarnation:
         return state, [], "the order does not concern this node"
@@ -118,7 +115,7 @@ def on_ordered(state: NodeState, change: OrderPart, now_s: float) -> Result:
         match effect:
             case ev.AbortGeneration(workers=()):
                 pass  # no worker has anything to do
-            case _ if effect.delivery is Delivery.ANNOUNCEMENT:
+            case _ if effect.audience is Audience.ANNOUNCEMENT:
                 pass  # the policies read it, whichever incarnation it was meant for
             case ev.Release():
                 end = nm.End(effect.reason, Outcome.DRAINED, by_command=effect.by_command)

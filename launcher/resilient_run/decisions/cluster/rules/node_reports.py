@@ -21,12 +21,6 @@ from resilient.protocol.model import (
     Worker,
     WorkerReport,
 )
-from resilient_run.decisions.cluster import (
-    node_fence,
-    node_orders,
-    node_rules,
-    node_stop,
-)
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_policy import (
     Result,
@@ -35,6 +29,7 @@ from resilient_run.decisions.cluster.node_policy import (
 from resilient_run.decisions.cluster.node_state import (
     NodeState,
 )
+from resilient_run.decisions.cluster.rules import node_fence, node_orders, node_rules, node_stop
 
 GATHER_PER_NODE_S = 100e-6
 """The longest time that the report of a rank waits for those of the other ranks on its node, for

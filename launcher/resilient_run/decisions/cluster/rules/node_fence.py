@@ -24,9 +24,6 @@ from resilient.protocol.model import (
     Outcome,
 )
 from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster import (
-    node_rules,
-)
 from resilient_run.decisions.cluster.node_policy import (
     Result,
 )
@@ -35,6 +32,7 @@ from resilient_run.decisions.cluster.node_state import (
     NodeConfig,
     NodeState,
 )
+from resilient_run.decisions.cluster.rules import node_rules
 
 FAULTS = (ev.WorkerExited, ev.WorkerFailed, ev.WorkersHung)
 """A node without a lease stops at the first of these events."""

@@ -11,11 +11,6 @@ from resilient.protocol.model import (
     Outcome,
 )
 from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import (
-    node_fence,
-    node_orders,
-    node_rules,
-)
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.liveness import judge_silence
 from resilient_run.decisions.cluster.node_policy import (
@@ -26,6 +21,7 @@ from resilient_run.decisions.cluster.node_state import (
     NodeLease,
     NodeState,
 )
+from resilient_run.decisions.cluster.rules import node_fence, node_orders, node_rules
 
 RETRY_S = 0.5
 """Time between two attempts to register."""

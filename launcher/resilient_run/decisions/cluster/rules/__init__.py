@@ -1,0 +1,3 @@
+"""The handlers and the rules of decisions/cluster/node.py, one module for each topic. Begin to read
+at node_fence.py.
+"""
