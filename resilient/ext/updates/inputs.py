@@ -2,7 +2,7 @@
 
 A user may edit `params.json` for the next run while this one trains. Under torchrun, this has no
 effect, because the set-up runs once. So the preamble and the set-up note which of these files they
-open, and the shelf keeps their contents. The first call always reads the disk.
+open, and the source cache keeps their contents. The first call always reads the disk.
 
 A file is not kept if the job seems to make it: it is newer than the code version, it changes during
 the first set-up, or its name suggests an output. Only the node that has read a file keeps it. So
@@ -27,7 +27,12 @@ from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
 from resilient.checks.suspicions import suspect
-from resilient.ext.updates.shelf import Shelf, changed_inputs_of, inputs_of, set_up_ends_of
+from resilient.ext.updates.source_cache import (
+    SourceCache,
+    changed_inputs_of,
+    inputs_of,
+    set_up_ends_of,
+)
 from resilient.ext.updates.version import MAX_FILE_BYTES, Folders, checksum
 from resilient.imports import is_library
 from resilient.patches import around, patch
@@ -51,7 +56,7 @@ _ON_THE_WAY = __name__, "resilient.patches", "pathlib", "fsspec"
 class Keeping(NamedTuple):
     """The place at which a node keeps the files, and the code version to which they belong."""
 
-    shelf: Shelf
+    cache: SourceCache
     digest: str
     taken_ns: int
 
@@ -99,13 +104,13 @@ class SetUpFiles:
         if (keeping := self._keeping()) is not None:
             with suppress(OSError):  # the files of this set-up may then be suspected, too
                 ends = {"0": str(of_preamble_ns), str(self._training): str(time.time_ns())}
-                keeping.shelf.put(set_up_ends_of(keeping.digest), ends)
+                keeping.cache.put(set_up_ends_of(keeping.digest), ends)
 
     def first_end_ns(self) -> int:
         """Return when this node has first ended the present set-up or preamble, or 0."""
         if (keeping := self._keeping()) is None:
             return 0
-        return int(keeping.shelf.text(set_up_ends_of(keeping.digest), str(self._training)) or 0)
+        return int(keeping.cache.text(set_up_ends_of(keeping.digest), str(self._training)) or 0)
 
     def decide(self, first_end_ns: int, unchanged: Collection[str]) -> None:
         """Suspect the changed files that a later node has read. All ranks have ended the set-up.
@@ -125,7 +130,7 @@ class SetUpFiles:
         for name, content in self._of_preamble.items():
             with suppress(OSError):
                 if _read(self._folders.path_of(name))[0] == content:
-                    keeping.shelf.put(inputs_of(keeping.digest), {f"0 {name}": content})
+                    keeping.cache.put(inputs_of(keeping.digest), {f"0 {name}": content})
 
     def _open(self, below: Any, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         kept = None
@@ -180,13 +185,13 @@ class SetUpFiles:
         self, name: str, content: bytes | None, is_old: bool, keeping: Keeping
     ) -> bytes | None:
         """Keep the content that the disk has, or return another one that is kept."""
-        (shelf, digest, _), key = keeping, f"{self._training} {name}"
+        (cache, digest, _), key = keeping, f"{self._training} {name}"
         if is_old and content is not None:
-            shelf.put(inputs_of(digest), {key: content})
-        kept = shelf.get(inputs_of(digest), key)
+            cache.put(inputs_of(digest), {key: content})
+        kept = cache.get(inputs_of(digest), key)
         if kept not in (None, content) and not self._is_repeated:
-            shelf.put(changed_inputs_of(digest), {key: ""})
-        if not self._is_repeated or shelf.has(changed_inputs_of(digest), key):
+            cache.put(changed_inputs_of(digest), {key: ""})
+        if not self._is_repeated or cache.has(changed_inputs_of(digest), key):
             return None
         if (used := content if kept is None else kept) is not None:
             self.seen[key + (NEWER if kept is None else KEPT)] = checksum(used)[:16]

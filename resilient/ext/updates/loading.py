@@ -2,9 +2,9 @@
 
 The first processes of a job import from disk, and remember what they have read. A script without a
 train function never gets further, so it behaves as under torchrun. At the train function, one
-process of each node takes a version (version.py) and puts it on the shelf (shelf.py). The leader
-chooses one of these versions for the job. From then on, each import gets its source from the shelf.
-Only the source is replaced, so a module has its usual path and its usual loader.
+process of each node takes a version (version.py) and puts it in the source cache. The leader
+chooses one of these versions for the job. From then on, each import gets its source from the source
+cache. Only the source is replaced, so a module has its usual path and its usual loader.
 
 **A file of the version is taken from the version, whenever and by whomever it was changed.** Only
 the script can make an exception. Such a *generated* file is read from disk, and is never compared:
@@ -33,18 +33,18 @@ from typing import Any
 
 from resilient.checks.suspicions import suspect
 from resilient.errors import ConfigError
-from resilient.ext.updates import shelf as tables
+from resilient.ext.updates import source_cache as tables
 from resilient.ext.updates import version as versions
 from resilient.ext.updates.inputs import Keeping, SetUpFiles
-from resilient.ext.updates.shelf import (
+from resilient.ext.updates.source_cache import (
     GENERATED,
     IMPORTED,
     SOURCES,
-    Shelf,
+    SourceCache,
     additions_to,
     source_key,
 )
-from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_file, version_on
+from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_file, version_in
 from resilient.imports import is_library
 from resilient.notices import warn
 from resilient.patches import around, patch
@@ -69,7 +69,7 @@ class ProcessCode:
         self.loaded: dict[str, bytes] = {}
         self.inputs: SetUpFiles | None = None
         self._awaits_script = False  # no loaded file has mentioned this package yet
-        self._shelf: Shelf
+        self._cache: SourceCache
         self._folders: Folders
         self._version: CodeVersion | None = None
         self._is_watching = self._has_begun = False
@@ -95,7 +95,7 @@ class ProcessCode:
         """Prepare a new process for the script.
 
         Args:
-            paths, base: see `Shelf` and `Folders`.
+            paths, base: see `SourceCache` and `Folders`.
             digest: the version that the leader has named, or "".
 
         Returns:
@@ -105,10 +105,10 @@ class ProcessCode:
             ConfigError: this node cannot get the version.
         """
         self.watch(module)
-        self._shelf, self._folders, self._has_begun = Shelf(paths), Folders(base), True
+        self._cache, self._folders, self._has_begun = SourceCache(paths), Folders(base), True
         self.inputs, self._awaits_script = SetUpFiles(self._folders, self._keeping), True
         self._first_path, self._is_of_job = sys.path[1:], bool(digest)
-        self.digest = digest or self._shelf.text(tables.FIRST, "")
+        self.digest = digest or self._cache.text(tables.FIRST, "")
         version = self._wait_for(self.digest) if self.digest else None
         return version is None or self._use(self.digest, version)
 
@@ -151,7 +151,7 @@ class ProcessCode:
     def _keeping(self) -> Keeping | None:
         if self._version is None:
             return None
-        return Keeping(self._shelf, self.digest, self._version.taken_ns)
+        return Keeping(self._cache, self.digest, self._version.taken_ns)
 
     def describe(self) -> dict[str, tuple[str, bool]]:
         """Return the releases and the checksums that the ranks compare before they train."""
@@ -169,10 +169,10 @@ class ProcessCode:
 
     def _wait_for(self, digest: str) -> CodeVersion | None:
         """Wait until the agent has a version. None: this node must take it from its own files."""
-        while (version := version_on(self._shelf, digest)) is None:
-            if self._shelf.has(tables.LOST, digest):
+        while (version := version_in(self._cache, digest)) is None:
+            if self._cache.has(tables.LOST, digest):
                 break
-            if refusal := self._shelf.text(tables.REFUSALS, digest):
+            if refusal := self._cache.text(tables.REFUSALS, digest):
                 raise ConfigError(refusal)
             time.sleep(POLL_S)
         return version
@@ -180,12 +180,12 @@ class ProcessCode:
     def _take(self, lost: str) -> tuple[str, CodeVersion]:
         """Return the version of this node's files. lost: the digest that it gets, or ""."""
         # The others wait for longer than a search can take, or each would repeat a slow one.
-        shelf, until_s = self._shelf, time.monotonic() + 2 * versions.SEARCH_S
+        cache, until_s = self._cache, time.monotonic() + 2 * versions.SEARCH_S
         self._note_loaded()
-        pid = shelf.claim(f"search {lost}")
+        pid = cache.claim(f"search {lost}")
         while True:
-            digest = lost or shelf.text(tables.FIRST, "")
-            if (version := version_on(shelf, digest)) is not None:
+            digest = lost or cache.text(tables.FIRST, "")
+            if (version := version_in(cache, digest)) is not None:
                 return digest, version
             if pid != os.getpid() and os.path.exists(f"/proc/{pid}") and time.monotonic() < until_s:
                 time.sleep(POLL_S)
@@ -193,15 +193,15 @@ class ProcessCode:
             roots = map(self._folders.name_of_folder, self._roots())
             releases = versions.installed_releases(self._first_path)
             own = self._own_files()
-            version = versions.take(shelf, self._folders, roots, own, sys.argv[1:], releases)
+            version = versions.take(cache, self._folders, roots, own, sys.argv[1:], releases)
             if version.gap:
                 warn(
                     "code not kept",
                     f"the search for the script's modules is incomplete: {version.gap}. An edit "
                     "may reach a module that the job has not imported yet",
                 )
-            version.put_on(shelf, lost or version.digest)
-            shelf.put(tables.FIRST, {"": lost or version.digest})
+            version.put_in(cache, lost or version.digest)
+            cache.put(tables.FIRST, {"": lost or version.digest})
 
     def _roots(self) -> list[str]:
         """Return the folders from which the script imports, with the most likely ones first."""
@@ -232,14 +232,14 @@ class ProcessCode:
             sys.meta_path.insert(sys.meta_path.index(PathFinder) if is_usual else 0, self)
         self.digest, self._version = digest, version
         if self.inputs is not None:
-            self.inputs.keep_preamble(Keeping(self._shelf, digest, version.taken_ns))
+            self.inputs.keep_preamble(Keeping(self._cache, digest, version.taken_ns))
         folders = {os.path.dirname(name) for name in version.files}
         self._kept_folders = set(map(self._folders.path_of, folders))
         return True
 
     def _own_files(self) -> dict[str, bytes]:
         """Return the loaded files that are not generated, by their names."""
-        name_of, generated = self._folders.name_of, self._shelf.keys(GENERATED)
+        name_of, generated = self._folders.name_of, self._cache.keys(GENERATED)
         files = {name_of(path): source for path, source in dict(self.loaded).items()}
         generated.update(name for name in files if _opts_out(files[name]))
         return {name: source for name, source in files.items() if name not in generated}
@@ -256,11 +256,11 @@ class ProcessCode:
 
     def _note(self, table: str, values: dict[str, str]) -> None:
         with suppress(OSError):  # a full memory must not fail an import
-            self._shelf.put(table, values)
+            self._cache.put(table, values)
 
     def _add(self, digest: str, name: str, source: bytes) -> None:
         with suppress(OSError):  # the ranks still compare the file
-            self._shelf.put(additions_to(digest), versions.keep(self._shelf, {name: source}))
+            self._cache.put(additions_to(digest), versions.keep(self._cache, {name: source}))
 
     # ------------------------------------------------------------ choosing the source of a file
 
@@ -281,11 +281,11 @@ class ProcessCode:
 
     def _choose(self, module: str, path: str, on_disk: bytes | None) -> bytes | None:
         name = self._folders.name_of(path)
-        kept = self._shelf.get(SOURCES, source_key(name, self._checksum_of(name)))
+        kept = self._cache.get(SOURCES, source_key(name, self._checksum_of(name)))
         if on_disk is not None and self._is_generated(module, path, on_disk, kept):
             self._note_generated(name, on_disk)
             return on_disk
-        is_first = not self._shelf.has(IMPORTED, name)
+        is_first = not self._cache.has(IMPORTED, name)
         self._note(IMPORTED, {name: ""})
         if kept is None:
             return None if on_disk is None else self._take_unknown(name, path, on_disk)
@@ -298,7 +298,7 @@ class ProcessCode:
         name = self._folders.name_of(path)
         if _opts_out(on_disk if kept is None else kept):
             return True
-        if first := self._shelf.text(GENERATED, name):
+        if first := self._cache.text(GENERATED, name):
             has_changed = first != checksum(on_disk)
         else:
             is_again = (module, path) in self._loads or _is_reloading(module)
@@ -312,7 +312,7 @@ class ProcessCode:
         return bool(first) or has_changed
 
     def _take_unknown(self, name: str, path: str, on_disk: bytes) -> bytes:
-        """Return the source of a file that the shelf lacks, and keep it if it is an old file."""
+        """Return the source of a file that the cache lacks, and keep it if it is an old file."""
         assert self._version is not None
         if wanted := self._checksum_of(name):
             if wanted != checksum(on_disk):
@@ -331,7 +331,7 @@ class ProcessCode:
     def _checksum_of(self, name: str) -> str:
         """Return the checksum that a file has in the version, or ""."""
         assert self._version is not None
-        return self._version.files.get(name) or self._shelf.text(additions_to(self.digest), name)
+        return self._version.files.get(name) or self._cache.text(additions_to(self.digest), name)
 
     # ------------------------------------------------------------ Python's ways to a source
 
@@ -369,7 +369,7 @@ class ProcessCode:
     def _check_library(self, package: str, path: str) -> None:
         if self._version is None or _times_ns(path)[0] <= self._version.taken_ns:
             return
-        if self._shelf.has(tables.FIRST, ""):  # a later node may have installed all packages later
+        if self._cache.has(tables.FIRST, ""):  # a later node may have installed all packages later
             why = "this package was installed while the job ran"
             suspect(package, why, "Install its old version again, or start the job again")
 
@@ -418,7 +418,7 @@ class ProcessCode:
         return below(path, words, fds)
 
     def _arguments_of_child(self) -> tuple[Any, ...]:
-        return self._shelf.paths, self._folders.base, self.digest, self._package
+        return self._cache.paths, self._folders.base, self.digest, self._package
 
 
 CODE = ProcessCode()

@@ -148,10 +148,10 @@ class CodeSettings(Extra[WorkerSettings], frozen=True):
     """The place at which a worker finds its code version.
 
     Attributes:
-        shelf_paths: the files of the `Shelf` with the code versions.
+        cache_paths: the files of the `SourceCache` with the code versions.
     """
 
-    shelf_paths: tuple[str, ...] = ()
+    cache_paths: tuple[str, ...] = ()
 
 
 CODE_VERSION = "RESILIENT_CODE_VERSION"

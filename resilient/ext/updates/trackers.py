@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from resilient.ext.updates.messages import CodeSettings
-from resilient.ext.updates.shelf import Shelf
+from resilient.ext.updates.source_cache import SourceCache
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension
 from resilient.protocol import startup
@@ -31,23 +31,23 @@ def _active_run() -> str:
 @contextmanager
 def continuing_run(call: TrainCall, training: int) -> Iterator[None]:
     """Run a call of the train function of the training with this number."""
-    paths, place = CodeSettings.of(startup.read_settings()).shelf_paths, call.generation_context
-    has_shelf = bool(paths) and os.path.exists(paths[0])
-    if not has_shelf or call.is_dry_run or _active_run():  # such a run outlives the call
+    paths, place = CodeSettings.of(startup.read_settings()).cache_paths, call.generation_context
+    has_cache = bool(paths) and os.path.exists(paths[0])
+    if not has_cache or call.is_dry_run or _active_run():  # such a run outlives the call
         yield
         return
-    shelf, key = Shelf(paths), f"{training} {place.rank}"
+    cache, key = SourceCache(paths), f"{training} {place.rank}"
 
     class NoteRun(CallExtension):
         def end_set_up(self) -> None:
             if run := _active_run():
                 with suppress(OSError):
-                    shelf.put(_TABLE, {key: run}, replaces=True)
+                    cache.put(_TABLE, {key: run}, replaces=True)
 
-    if place.generation and (old := shelf.text(_TABLE, key)):
+    if place.generation and (old := cache.text(_TABLE, key)):
         os.environ.setdefault(_VARIABLE, old)
         # MLflow refuses other parameters for an old run. The attempt after that gets a new one.
-        shelf.put(_TABLE, {key: ""}, replaces=True)
+        cache.put(_TABLE, {key: ""}, replaces=True)
     call.extensions.add(NoteRun())
     try:
         yield

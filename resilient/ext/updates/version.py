@@ -24,11 +24,11 @@ from contextlib import contextmanager, suppress
 
 import msgspec
 
-from resilient.ext.updates.shelf import (
+from resilient.ext.updates.source_cache import (
     GENERATED,
     SOURCES,
     VERSIONS,
-    Shelf,
+    SourceCache,
     additions_to,
     source_key,
 )
@@ -56,7 +56,7 @@ _NO_FILE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 
 
 class CodeVersion(msgspec.Struct, frozen=True):
-    """The description of a version. The shelf has the content for each checksum.
+    """The description of a version. The source cache has the content for each checksum.
 
     Attributes:
         files: the checksum of each source file.
@@ -79,8 +79,8 @@ class CodeVersion(msgspec.Struct, frozen=True):
         parts = self.files, self.configuration, self.releases
         return checksum(json.dumps(parts, sort_keys=True).encode())[:16]
 
-    def put_on(self, shelf: Shelf, digest: str) -> None:
-        shelf.put(VERSIONS, {digest: as_json(self)})
+    def put_in(self, cache: SourceCache, digest: str) -> None:
+        cache.put(VERSIONS, {digest: as_json(self)})
 
 
 def as_json(value: object) -> bytes:
@@ -88,12 +88,12 @@ def as_json(value: object) -> bytes:
     return json.dumps(msgspec.to_builtins(value)).encode()
 
 
-def version_on(shelf: Shelf, digest: str) -> CodeVersion | None:
+def version_in(cache: SourceCache, digest: str) -> CodeVersion | None:
     """Return a version with the files that were added since its search, or None."""
-    if (data := shelf.get(VERSIONS, digest)) is None:
+    if (data := cache.get(VERSIONS, digest)) is None:
         return None
     version = msgspec.convert(json.loads(data), CodeVersion)
-    return msgspec.structs.replace(version, files=shelf.texts(additions_to(digest)) | version.files)
+    return msgspec.structs.replace(version, files=cache.texts(additions_to(digest)) | version.files)
 
 
 def checksum(source: bytes) -> str:
@@ -120,10 +120,10 @@ def read_if_present(path: str, max_bytes: int = sys.maxsize) -> bytes | None:
     return None
 
 
-def keep(shelf: Shelf, sources: Mapping[str, bytes]) -> dict[str, str]:
-    """Put the contents of files on the shelf, and return their checksums. The keys are names."""
+def keep(cache: SourceCache, sources: Mapping[str, bytes]) -> dict[str, str]:
+    """Put the contents of files in the cache, and return their checksums. The keys are names."""
     files = {name: checksum(source) for name, source in sources.items()}
-    shelf.put(SOURCES, {source_key(name, files[name]): sources[name] for name in files})
+    cache.put(SOURCES, {source_key(name, files[name]): sources[name] for name in files})
     return files
 
 
@@ -174,14 +174,14 @@ class Folders:
 
 
 def take(
-    shelf: Shelf,
+    cache: SourceCache,
     folders: Folders,
     roots: Iterable[str],
     known: Mapping[str, bytes],
     arguments: Sequence[str],
     releases: dict[str, str],
 ) -> CodeVersion:
-    """Search for the source files, put their contents on the shelf, and return the version.
+    """Search for the source files, put their contents in the source cache, and return the version.
 
     Args:
         roots: the names of the folders to search.
@@ -196,8 +196,8 @@ def take(
     thread.join(SEARCH_S)
     gap = f"it has taken more than {SEARCH_S:g} s" if thread.is_alive() else search.error
     search.is_over = True
-    sources, generated = {**search.sources, **known}, shelf.keys(GENERATED)
-    files = keep(shelf, {name: sources[name] for name in sources if name not in generated})
+    sources, generated = {**search.sources, **known}, cache.keys(GENERATED)
+    files = keep(cache, {name: sources[name] for name in sources if name not in generated})
     return CodeVersion(files, dict(search.configuration), releases, roots, taken_ns, gap)
 
 

@@ -1,4 +1,4 @@
-"""The shelf and the files of one node, and processes without torch that import from them."""
+"""The source cache and the files of one node, and processes without torch that import from them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from resilient.ext.updates.shelf import FIRST, Shelf
+from resilient.ext.updates.source_cache import FIRST, SourceCache
 from tests.support.commands import communicate
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -29,12 +29,12 @@ CODE.reach_train_function()
 @dataclass
 class Node:
     folder: Path
-    shelf: Shelf = field(default_factory=Shelf.create)
+    cache: SourceCache = field(default_factory=SourceCache.create)
     lines: str = ""  # those of the last process
 
     @property
     def digest(self) -> str:
-        return self.shelf.text(FIRST, "")
+        return self.cache.text(FIRST, "")
 
     def write(self, files: dict[str, str]) -> None:
         for name, text in files.items():
@@ -45,7 +45,7 @@ class Node:
         """Return the output of a new process."""
         parts = {"preamble": preamble, "training": training, "digest": digest}
         process = subprocess.Popen(
-            [sys.executable, "-c", PROGRAM.format(root=str(ROOT), paths=self.shelf.paths, **parts)],
+            [sys.executable, "-c", PROGRAM.format(root=str(ROOT), paths=self.cache.paths, **parts)],
             cwd=self.folder,
             env={**os.environ, "PYTHONPATH": str(ROOT)},
             stdout=subprocess.PIPE,

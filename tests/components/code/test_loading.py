@@ -11,7 +11,7 @@ from resilient.errors import ConfigError
 from resilient.ext.updates import version
 from resilient.ext.updates.comparison import compare
 from resilient.ext.updates.loading import NOT_KEPT
-from resilient.ext.updates.shelf import Shelf
+from resilient.ext.updates.source_cache import SourceCache
 from tests.components.code.processes import Node
 
 OLD, NEW = "def f(): return 'old'\n", "def f(): return 'new'\n"
@@ -51,7 +51,7 @@ def test_an_edit_during_a_set_up_reaches_no_process(tmp_path):
 
 def test_a_process_outwaits_the_search_of_another_and_names_a_cut_one(tmp_path):
     node = Node(tmp_path)
-    node.shelf.claim("search ")
+    node.cache.claim("search ")
     preamble = """
 import threading, types
 from resilient.ext.updates import loading
@@ -69,7 +69,7 @@ def test_json_is_configuration_only_where_scripts_do_not_write_it(tmp_path, monk
     written = "config.json", "d.json", "e.json", "confusion/f.json", "configs/resolved.json"
     node.write(dict.fromkeys([*read, *written], "{}"))
     arguments = "--deepspeed", "b.json", "--config=c.json", "-o", "d.json", "--save-config=e.json"
-    found = version.take(node.shelf, version.Folders(str(tmp_path)), ["."], {}, arguments, {})
+    found = version.take(node.cache, version.Folders(str(tmp_path)), ["."], {}, arguments, {})
     assert found.configuration.keys() == read
 
 
@@ -176,7 +176,7 @@ def test_the_search_is_bounded(tmp_path, monkeypatch):
 
     def found():
         return set(
-            version.take(node.shelf, version.Folders(str(tmp_path)), ["."], {}, (), {}).files
+            version.take(node.cache, version.Folders(str(tmp_path)), ["."], {}, (), {}).files
         )
 
     assert found() == {"__init__.py", "a/b/near.py"}
@@ -184,14 +184,14 @@ def test_the_search_is_bounded(tmp_path, monkeypatch):
     assert found() == {"__init__.py"}
 
 
-def test_a_killed_writer_spoils_no_entry_of_the_shelf():
-    shelf = Shelf.create()
-    shelf.put("table", {"a": "first"})
-    with open(shelf.paths[0], "ab") as index:
+def test_a_killed_writer_spoils_no_entry_of_the_cache():
+    cache = SourceCache.create()
+    cache.put("table", {"a": "first"})
+    with open(cache.paths[0], "ab") as index:
         index.write(b'\n["table", false, {"b": [1')
-    assert shelf.keys("table") == {"a"}
-    Shelf(shelf.paths).put("table", {"a": "second", "b": "whole"})
-    assert shelf.texts("table") == {"a": "first", "b": "whole"}
+    assert cache.keys("table") == {"a"}
+    SourceCache(cache.paths).put("table", {"a": "second", "b": "whole"})
+    assert cache.texts("table") == {"a": "first", "b": "whole"}
 
 
 READ = "print(Path('{}').read_text(), open('{}', 'rb').read().decode())"

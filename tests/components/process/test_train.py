@@ -9,7 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from resilient.ext.storage.messages import CheckpointOptions, Persist, Persisted, ScanCheckpoints
+from resilient.ext.storage.messages import (
+    CheckpointOptions,
+    Persist,
+    Persisted,
+    ScanCheckpoints,
+    StorageSettings,
+)
 from resilient.protocol import events as ev
 from resilient.protocol import startup, wire
 from resilient.protocol.model import StateCopy
@@ -91,7 +97,8 @@ def test_a_waiting_worker_looks_at_the_disk_when_it_is_asked(
     """What was written since it was ready, by ranks that may be gone with their node."""
     directory = tmp_path / "checkpoints"
     with Agent(tmp_path, warm) as agent:
-        settings = startup.WorkerSettings(CheckpointOptions(str(directory), 0))
+        checkpoints = CheckpointOptions(str(directory), 0)
+        settings = StorageSettings(checkpoints=checkpoints).into(startup.WorkerSettings())
         environment = {"OUT": str(tmp_path), **startup.as_variable(settings)}
         rank, spare = agent.launch(TOY, 2, **environment)
         assert spare.of(ev.WorkerReady)[0].persisted_step is None

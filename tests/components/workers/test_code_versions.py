@@ -10,7 +10,7 @@ from resilient.errors import ConfigError
 from resilient.ext.updates import version
 from resilient.ext.updates.loading import NOT_KEPT
 from resilient.ext.updates.messages import RunsCode
-from resilient.ext.updates.shelf import LOST, SOURCES, VERSIONS
+from resilient.ext.updates.source_cache import LOST, SOURCES, VERSIONS
 from resilient.protocol.messages import extras
 from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint
 from resilient_run.agent.network import OtherAgents
@@ -49,7 +49,7 @@ class Job:
         others = OtherAgents(lambda: known, look_around, ask, lambda: key, self.has_secret)
         launch = Launch("script", str(self.folder / name / "train.py"))
         self.agents[name] = CodeVersions(launch, name, others, self.lines.append, self.lines.append)
-        node = Node(self.folder / name, self.agents[name].shelf)
+        node = Node(self.folder / name, self.agents[name].cache)
         node.write(FILES | edits)
         return node
 
@@ -66,7 +66,7 @@ class Job:
                 extras=extras(RunsCode(code=self.digest)),
             )
             agent.follow(NodePlans(plan, {}).of(name))
-            await wait_until_async(lambda: self.lines or agent.shelf.keys(VERSIONS), "an answer")
+            await wait_until_async(lambda: self.lines or agent.cache.keys(VERSIONS), "an answer")
 
         self.lines.clear()
         asyncio.run(follow())
@@ -82,7 +82,7 @@ def test_code_travels_only_with_the_right_signature(tmp_path, monkeypatch):
     sent = b"".join(job.answers)
     assert b"'old'" in sent and b"idle" not in sent
     deceived = job.add("deceived", {}, key=b"another")
-    assert "no node answers" in job.join("deceived") and not deceived.shelf.keys(SOURCES)
+    assert "no node answers" in job.join("deceived") and not deceived.cache.keys(SOURCES)
 
 
 @pytest.mark.security
@@ -103,7 +103,7 @@ def test_new_nodes_take_their_own_files_if_all_old_ones_are_gone(tmp_path):
     job = Job(tmp_path, has_secret=True)
     del job.agents["first"]
     late = job.add("late", {"recipe.py": "print('new')"})
-    assert "the files on disk count" in job.join("late") and late.shelf.has(LOST, job.digest)
+    assert "the files on disk count" in job.join("late") and late.cache.has(LOST, job.digest)
     assert late.run("import recipe", digest=job.digest) == "new"
     late.write({"recipe.py": "print('newer')"})
     assert late.run("import recipe", digest=job.digest) == "new"
@@ -128,10 +128,10 @@ def test_a_stranger_cannot_run_one_file_in_the_place_of_another(tmp_path):
     job.first.write({"other.py": foreign, "private.txt": foreign})
     names = "recipe.py", "other.py", "private.txt"
     files = dict.fromkeys(names, version.checksum(foreign.encode()))
-    version.CodeVersion(files, {}, {}, [], 0).put_on(job.add("stranger", {}).shelf, "false")
+    version.CodeVersion(files, {}, {}, [], 0).put_in(job.add("stranger", {}).cache, "false")
     assert asyncio.run(job.agents["first"].obtain("false")) == ""
     assert job.first.run("import recipe", digest="false") == "old"
-    assert "private.txt" not in str(job.first.shelf.keys(SOURCES))
+    assert "private.txt" not in str(job.first.cache.keys(SOURCES))
 
 
 def test_a_node_does_not_ask_a_thousand_silent_ones(tmp_path, monkeypatch):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from resilient.ext.updates.messages import CODE_VERSION, CodeSettings, RunsCode
-from resilient.ext.updates.shelf import Shelf
+from resilient.ext.updates.source_cache import SourceCache
 from resilient.protocol import events as ev
 from resilient.protocol import wire
 from resilient.protocol.messages import extras
@@ -38,7 +38,7 @@ FIRST_CANARY = 10**9  # the number of the first spare for `_try_code`. No leader
 class _KeptCode:
     """The code versions of all jobs of this agent, and the digest of the one that has run last."""
 
-    shelf: Shelf = field(default_factory=Shelf.create)
+    cache: SourceCache = field(default_factory=SourceCache.create)
     digest: str = ""
 
 
@@ -50,7 +50,7 @@ class UpdateService(AgentService):
             code_versions.QUESTION, code_versions.TIMEOUT_S, code_versions.MAX_ANSWER_BYTES
         )
         self._code = code_versions.CodeVersions(
-            options.launch, options.node, others, agent.say, agent.give_up, self._kept.shelf
+            options.launch, options.node, others, agent.say, agent.give_up, self._kept.cache
         )
         self._requests: UpdateRequests | None = None  # from the first update on
         self._num_canaries = 0
@@ -58,7 +58,7 @@ class UpdateService(AgentService):
     # ------------------------------------------------------------ code versions
 
     def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
-        return CodeSettings.update(settings, shelf_paths=self._kept.shelf.paths)
+        return CodeSettings.update(settings, cache_paths=self._kept.cache.paths)
 
     def add_to_environment(self, order: ev.StartWorker, values: dict[str, str | None]) -> None:
         digest = RunsCode.of(order).code or self._kept.digest

@@ -4,7 +4,7 @@ A node asks other agents for the checksums of a version, and takes each file fro
 has this checksum. Only the remaining files travel, and only with a secret outside of etcd.
 A file or a library that differs counts only if the job has imported it.
 
-A worker waits by itself until its version is on the shelf. All files
+A worker waits by itself until its version is in the source cache. All files
 are read in threads, so a slow file system never blocks the event loop.
 """
 
@@ -24,11 +24,18 @@ from typing import Any, TypeVar
 import msgspec
 
 from resilient.errors import ConfigError
-from resilient.ext.updates import shelf as tables
+from resilient.ext.updates import source_cache as tables
 from resilient.ext.updates import version as versions
 from resilient.ext.updates.messages import RunsCode, UpdatePoint
-from resilient.ext.updates.shelf import GENERATED, IMPORTED, SOURCES, VERSIONS, Shelf, source_key
-from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_file, version_on
+from resilient.ext.updates.source_cache import (
+    GENERATED,
+    IMPORTED,
+    SOURCES,
+    VERSIONS,
+    SourceCache,
+    source_key,
+)
+from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_file, version_in
 from resilient_run.agent.network import OtherAgents
 from resilient_run.decisions.cluster.parts import NodePlan
 from resilient_run.threads import in_thread
@@ -50,7 +57,7 @@ _T = TypeVar("_T")
 
 
 class _CodeListing(msgspec.Struct, frozen=True):
-    """A version without its sources, and the tables of the same names on the shelf."""
+    """A version without its sources, and the tables of the same names in the source cache."""
 
     version: CodeVersion
     imported: set[str]
@@ -63,7 +70,7 @@ class CodeVersions:
     Args:
         say: prints one line for the user.
         leave: ends this node with a reason.
-        shelf: the shelf of an earlier job of this agent.
+        cache: the source cache of an earlier job of this agent.
     """
 
     def __init__(
@@ -73,9 +80,9 @@ class CodeVersions:
         others: OtherAgents,
         say: Callable[[str], None],
         leave: Callable[[str], None],
-        shelf: Shelf | None = None,
+        cache: SourceCache | None = None,
     ) -> None:
-        self.shelf = shelf or Shelf.create()
+        self.cache = cache or SourceCache.create()
         self._launch, self._node, self._others = launch, node, others
         self._say, self._leave = say, leave
         self._plan: NodePlan | None = None
@@ -95,7 +102,7 @@ class CodeVersions:
     def prepare(self, digest: str) -> None:
         """Get the version of a new process, or let this process know why it cannot be had."""
         if digest in self._refused:  # the user may have copied the files since
-            self.shelf.put(tables.REFUSALS, {digest: ""}, replaces=True)
+            self.cache.put(tables.REFUSALS, {digest: ""}, replaces=True)
             self._refused.remove(digest)
         if digest:
             self._once(self._prepare, digest)
@@ -116,10 +123,10 @@ class CodeVersions:
             raise ConfigError(f"the new code cannot be taken: {error}") from None
 
     async def obtain(self, digest: str, holder: str = "") -> str:
-        """Put a version on the shelf, and return "" or why not. holder: a node that has it."""
+        """Put a version in the cache, and return "" or why not. holder: a node that has it."""
         while True:
             with suppress(OSError):  # a lack of file descriptors says nothing about the code
-                if self.shelf.has(VERSIONS, digest):
+                if self.cache.has(VERSIONS, digest):
                     return ""
                 break
             await asyncio.sleep(RETRY_S)
@@ -127,10 +134,10 @@ class CodeVersions:
 
     def changed(self, old: str, new: str) -> list[str]:
         """Return the files in which two versions of this node differ."""
-        found = (version_on(self.shelf, digest) for digest in (old, new))
+        found = (version_in(self.cache, digest) for digest in (old, new))
         one, other = (both.files | both.configuration if both else {} for both in found)
         names = {name for name, _ in one.items() ^ other.items()}
-        return sorted(names - self.shelf.keys(GENERATED))
+        return sorted(names - self.cache.keys(GENERATED))
 
     async def answer(self, topic: str = "") -> bytes:
         """Answer "listing DIGEST" or "sources DIGEST PREFIX,...", with prefixes of checksums.
@@ -155,7 +162,7 @@ class CodeVersions:
             self._say_once("this node waits for the code of the job, because no node answers")
         if why == _NOWHERE:
             self._say_once("no node has the job's code any more, so the files on disk count")
-            self.shelf.put(tables.LOST, {digest: ""})
+            self.cache.put(tables.LOST, {digest: ""})
             return
         # A node without ranks does not run the train function, which may import further files.
         pause_s = 2 * RETRY_S
@@ -179,7 +186,7 @@ class CodeVersions:
                 self._leave(f"this node does not join the job: {why}")
                 return
             refusal = f"node {self._node} cannot run this code: {why}"
-            self.shelf.put(tables.REFUSALS, {digest: refusal}, replaces=True)
+            self.cache.put(tables.REFUSALS, {digest: refusal}, replaces=True)
             self._refused.add(digest)
 
     def _say_once(self, line: str) -> None:
@@ -257,18 +264,18 @@ class CodeVersions:
         return hmac.digest(self._others.key(), f"\0{topic}\0".encode() + data, "sha256")
 
     def _answer(self, topic: str) -> bytes:
-        (kind, _, rest), shelf, data = topic.partition(" "), self.shelf, b""
+        (kind, _, rest), cache, data = topic.partition(" "), self.cache, b""
         digest, _, prefixes = rest.partition(" ")
-        version = version_on(shelf, digest)
+        version = version_in(cache, digest)
         if version is not None and kind == "listing":
-            listing = _CodeListing(version, shelf.keys(IMPORTED), shelf.texts(GENERATED))
+            listing = _CodeListing(version, cache.keys(IMPORTED), cache.texts(GENERATED))
             data = versions.as_json(listing)
         elif version is not None and self._others.are_trusted:
             content, data = self._packed
             if content != version.digest + prefixes:
                 keys = (source_key(*file) for file in version.files.items())
                 wanted = tuple(prefixes.split(","))
-                sources = [shelf.get(SOURCES, key) or b"" for key in keys if key.startswith(wanted)]
+                sources = [cache.get(SOURCES, key) or b"" for key in keys if key.startswith(wanted)]
                 data = msgspec.msgpack.encode(sources)
                 self._packed = version.digest + prefixes, data
         return self._sign(topic, data) + data
@@ -279,16 +286,16 @@ class CodeVersions:
         }
         if not sent.keys() >= set(wanted.values()):
             raise ValueError("the answer lacks a file")
-        versions.keep(self.shelf, {name: sent[value] for name, value in wanted.items()})
+        versions.keep(self.cache, {name: sent[value] for name, value in wanted.items()})
 
     def _put(self, digest: str, listing: _CodeListing) -> None:
-        shelf, files = self.shelf, listing.version.files
-        shelf.put(GENERATED, listing.generated)
-        shelf.put(IMPORTED, dict.fromkeys(listing.imported, ""))
-        if (known := version_on(shelf, digest)) is not None:
+        cache, files = self.cache, listing.version.files
+        cache.put(GENERATED, listing.generated)
+        cache.put(IMPORTED, dict.fromkeys(listing.imported, ""))
+        if (known := version_in(cache, digest)) is not None:
             added = {name: files[name] for name in files.keys() - known.files.keys()}
-            shelf.put(tables.additions_to(digest), added)
-        listing.version.put_on(shelf, digest)
+            cache.put(tables.additions_to(digest), added)
+        listing.version.put_in(cache, digest)
 
     def _other_releases(self, listing: _CodeListing) -> str:
         if self._launch.python != sys.executable:
@@ -303,7 +310,7 @@ class CodeVersions:
 
     def _read_own_files(self, listing: _CodeListing) -> set[str]:
         """Keep the files that this node has with the right content, and return the others."""
-        folders, known = Folders(first_path(self._launch)), self.shelf.keys(SOURCES)
+        folders, known = Folders(first_path(self._launch)), self.cache.keys(SOURCES)
         found, missing = {}, set()
         for name, wanted in listing.version.files.items():
             if source_key(name, wanted) in known or name in listing.generated:
@@ -316,7 +323,7 @@ class CodeVersions:
                 found[name] = source
             elif self._others.are_trusted or not is_elsewhere:  # PYTHONPATH may differ
                 missing.add(name)
-        versions.keep(self.shelf, found)
+        versions.keep(self.cache, found)
         return missing
 
     def _may_read(self, name: str, folders: Folders) -> bool:
@@ -326,16 +333,16 @@ class CodeVersions:
         return is_code or self._others.are_trusted
 
     def _take(self, like: str, ignored: Collection[str]) -> str:
-        if (old := version_on(self.shelf, like)) is None:
+        if (old := version_in(self.cache, like)) is None:
             raise ConfigError("this node does not have the code of the job yet")
         folders, arguments = Folders(first_path(self._launch)), self._launch.arguments
         read = {
             name: versions.read_if_present(folders.path_of(name))
             for name, value in old.files.items()
-            if self._may_read(name, folders) or self.shelf.has(SOURCES, source_key(name, value))
+            if self._may_read(name, folders) or self.cache.has(SOURCES, source_key(name, value))
         }
         known = {name: source for name, source in read.items() if source is not None}
-        new = versions.take(self.shelf, folders, old.roots, known, arguments, old.releases)
+        new = versions.take(self.cache, folders, old.roots, known, arguments, old.releases)
         if new.gap not in ("", old.gap):  # a mount that has always failed has no code of the job
             raise ConfigError(f"the search for the new modules is incomplete: {new.gap}")
         names = self._changed_for_good(old, new, folders)
@@ -344,13 +351,13 @@ class CodeVersions:
                 f"{_some(names)} has changed, and a return to the old code could not undo this. "
                 f"Undo the change, or add `--ignore {min(names)}` if the old code does not read it"
             )
-        new.put_on(self.shelf, new.digest)
+        new.put_in(self.cache, new.digest)
         return new.digest if self.changed(like, new.digest) else like
 
     def _changed_for_good(self, old: CodeVersion, new: CodeVersion, folders: Folders) -> set[str]:
         """Return the changed files that the old code would read from disk, too."""
-        not_kept = self.shelf.keys(GENERATED) | (new.files.keys() - old.files.keys())
-        used = {name: self.shelf.keys(tables.loads_of(name)) for name in not_kept}
+        not_kept = self.cache.keys(GENERATED) | (new.files.keys() - old.files.keys())
+        used = {name: self.cache.keys(tables.loads_of(name)) for name in not_kept}
         names = new.configuration.keys() - old.configuration.keys()
         for name, value in old.configuration.items():
             content = versions.read_if_present(folders.path_of(name), versions.MAX_BYTES)

@@ -18,7 +18,7 @@ class PinnedSources(SourceProvider):
     def begin(self, base: str, module: str) -> bool:
         """Wait for the code version."""
         paths, digest = (
-            CodeSettings.of(startup.read_settings()).shelf_paths,
+            CodeSettings.of(startup.read_settings()).cache_paths,
             os.environ.get(CODE_VERSION, ""),
         )
         if not paths or not os.path.exists(paths[0]):  # PYTHON_EXEC may hide the agent

@@ -1,4 +1,4 @@
-"""The shelf: the memory of an agent in which its node keeps all code versions.
+"""The source cache: the memory of an agent in which its node keeps all code versions.
 
 The agent and all its workers add entries, and any of them may be killed or stopped at any moment.
 So there is no lock. A writer appends its values to one file, and then their places to an index. A
@@ -58,7 +58,7 @@ def set_up_ends_of(digest: str) -> str:
     return f"set-up ends of {digest}"
 
 
-class Shelf:
+class SourceCache:
     """Tables of bytes. It keeps no file open, because a script may close all descriptors."""
 
     def __init__(self, paths: tuple[str, ...]) -> None:
@@ -68,8 +68,8 @@ class Shelf:
         self._read_bytes = 0
 
     @classmethod
-    def create(cls) -> Shelf:
-        """Return an empty shelf, which lives as long as this process."""
+    def create(cls) -> SourceCache:
+        """Return an empty cache, which lives as long as this process."""
         fds = [memfd_create("resilient-code") for _ in range(2)]
         return cls(tuple(f"/proc/{os.getpid()}/fd/{fd}" for fd in fds))
 
