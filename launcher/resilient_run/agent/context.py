@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 
 from resilient_run.agent.host import AgentHost
-from resilient_run.agent.leadership import Leadership
+from resilient_run.agent.leadership import LeaderTerms
 from resilient_run.agent.network import JobNetwork
 from resilient_run.agent.pump import EventPump
 from resilient_run.agent.service import AgentService
@@ -44,7 +44,7 @@ class AgentContext:
     heartbeats: HeartbeatMonitor
     memory: MemoryKeeper
     network: JobNetwork
-    leadership: Leadership
+    leadership: LeaderTerms
     stores: Stores
     journal: JournalWriter
     reminder: Reminder

@@ -20,7 +20,7 @@ from resilient_run.report.journal import StepSeen
 from resilient_run.workers.heartbeats import HeartbeatMonitor
 
 
-class Leadership:
+class LeaderTerms:
     """The terms in which this node leads.
 
     Args:

@@ -30,7 +30,7 @@ from resilient.protocol.model import Outcome, Phase
 from resilient_run.agent import init_reaper
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.host import AgentHost
-from resilient_run.agent.leadership import Leadership
+from resilient_run.agent.leadership import LeaderTerms
 from resilient_run.agent.network import JobNetwork
 from resilient_run.agent.new_zygote import ZygoteKeeper
 from resilient_run.agent.pump import EventPump
@@ -103,7 +103,7 @@ class Agent:
             options, host.zygote, pool, say=say, fail=fail, give_up=self._give_up
         )
         self._network: JobNetwork = JobNetwork(options, pump, pool, services, say=say, fail=fail)
-        self._leadership = Leadership(
+        self._leadership = LeaderTerms(
             options,
             self._network,
             stores,

@@ -20,7 +20,7 @@ from rich.text import Text
 from resilient.ext.storage.places import is_url, place_of
 from resilient.ext.storage.places.place import try_out
 from resilient_run import values
-from resilient_run.ext.machines.health import custom_checks
+from resilient_run.ext.machines.health import custom_checks, plugins
 from resilient_run.ext.machines.health.checks import Check, HealthVerdict, is_fit
 from resilient_run.ext.machines.health.gpu import gpu_checks
 from resilient_run.ext.machines.health.host import TIMEOUT_S, read_host
@@ -87,7 +87,7 @@ def check_node(
     Raises:
         ConfigError: one of the user's checks cannot run.
     """
-    whats = [*own_checks, *custom_checks.entry_points()]
+    whats = [*own_checks, *plugins.entry_points()]
     for what in own_checks:
         custom_checks.refuse(what)
     for what in long_checks:

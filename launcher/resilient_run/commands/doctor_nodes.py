@@ -224,12 +224,12 @@ async def _meet(options: Options, found: Future[tuple[str, int | None]]) -> None
 async def _test(
     options: Options, channel: ZygoteChannel, order: RunNodeTest, unfit: Sequence[Check]
 ) -> NodeResult:
-    from resilient_run.ext.machines.node_testing.runner import NodeTests
+    from resilient_run.ext.machines.node_testing.runner import NodeTestRunner
     from resilient_run.workers.logs import Logs
 
     answer: asyncio.Future[ev.Event] = asyncio.get_running_loop().create_future()
     directory = Logs(options).run_directory
-    tests = NodeTests(options, channel, directory, see=answer.set_result, say=say)
+    tests = NodeTestRunner(options, channel, directory, see=answer.set_result, say=say)
     tests.begin(
         order, {Slot(options.node, check.slot) for check in unfit if check.slot is not None}, {}
     )

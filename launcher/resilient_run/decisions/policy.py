@@ -180,6 +180,8 @@ class Policy:
     """The handler of each kind of news in which the policy is interested."""
     waits: ClassVar[Mapping[Phase, Container[WaitKind]]] = {}
     """The waits that the policy may begin in each phase."""
+    routine_kills: ClassVar[Container[str]] = ()
+    """The reasons of those of its kills that get no line of their own on the console."""
 
     # ---------------------------------------------------------------- in every decision
 

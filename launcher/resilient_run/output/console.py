@@ -16,9 +16,11 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TextIO
 
+from resilient import extensions
 from resilient.errors import CheckpointMissing, ConfigError
 from resilient.protocol import events as ev
 from resilient.protocol.model import (
+    Config,
     ErrorInfo,
     Fault,
     FaultKind,
@@ -35,15 +37,10 @@ from resilient.stderr import one_line, printable
 from resilient_run.decisions.cluster.parts import NodePlan
 from resilient_run.decisions.faults.verdict import CONFIG_ERRORS, explain, root_cause
 from resilient_run.decisions.members.placement import advice
+from resilient_run.decisions.policy import policies
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.ext.machines.blame import RENEWED
-from resilient_run.ext.machines.standing import NODE_EXCLUDED
-from resilient_run.ext.outages.messages import OutageState
-from resilient_run.ext.outages.origin import SCOUTED
-from resilient_run.ext.storage.last_write import LastWrite
-from resilient_run.ext.updates.policy import OTHER_CODE
-from resilient_run.ext.verify.policy import UNVERIFIED
 from resilient_run.output.journal import JournalWriter
+from resilient_run.output.narrator import Narrator
 from resilient_run.output.nonblocking_stderr import NonblockingStream
 from resilient_run.report import features
 from resilient_run.report.history import History
@@ -69,14 +66,6 @@ _TOLD_EFFECTS = (
 )
 HISTORY_S = 5.0
 """The longest time for which an ending job reads the journals of other leaders and starts."""
-_SILENT_KILL_REASONS = (
-    "the job has ended",
-    UNVERIFIED,
-    NODE_EXCLUDED,
-    RENEWED,
-    SCOUTED,
-    OTHER_CODE,
-)
 _FOR_NODES = (WaitKind.NODES, WaitKind.NEWER_STEP, WaitKind.ORPHANS)
 _RAISED_BY_THE_SCRIPT = (FaultKind.RAISED, FaultKind.DEVICE)
 _OF_ONE_PROCESS = (FaultKind.DIED, FaultKind.VICTIM)
@@ -87,7 +76,7 @@ _PHASES = {"forming": "starting", "collecting": "waiting for ranks", "closed": "
 
 
 class StepTimer:
-    """Estimates the time of a step from successive results of `Agent.describe`."""
+    """Estimates the time of a step from successive statuses of this node."""
 
     def __init__(self) -> None:
         self._seen: deque[tuple[float, int, int]] = deque(maxlen=100)  # time, step, recoveries
@@ -128,7 +117,8 @@ class Console:
         self._has_started = False  # a rank has begun to train
         self._error: tuple[str, ErrorInfo] | None = None  # of the recovery: which rank, and what
         self._last_error = "", ""  # the message and the line that were printed last
-        self._awaited_outage = ""  # the kind of error of the last line about the current outage
+        self._narrators: list[Narrator] = []
+        self._config: Config | None = None  # for which the narrators were created
         self._shown_errors: set[tuple[str, str]] = set()  # types and lines, of tracebacks
 
     # ------------------------------------------------------------ lines
@@ -140,6 +130,11 @@ class Console:
 
         step: the highest number of committed steps of any worker of this node.
         """
+        if self._config is None:
+            self._config = before.config
+            self._narrators = extensions.create(
+                extensions.LAUNCHER, "create_narrator", self._config
+            )
         self._summarizer.read(Record.of(now_s, event, decision))
         if isinstance(event, ev.Alike):
             event = event.event
@@ -154,34 +149,25 @@ class Console:
         for recovery in self._summarizer.recoveries:
             self._tell_recovered(recovery)
         self._summarizer.recoveries.clear()  # they have the tracebacks of all ranks
-        self._tell_failed_write(before, after, now_s)
-        self._tell_outage(after)
+        for narrator in self._narrators:
+            for line in narrator.tell(before, after, now_s):
+                self.say(line)
         self._tell_wait(before, decision, now_s)
         told = f"{after.drain.reason}; " if after.drain is not None else ""
         for effect in decision.effects:
             if isinstance(effect, ev.PublishPlan):
                 self._tell_published(effect.plan, before, after.committed_step)
-            elif not (isinstance(effect, features.storage.Persist) and after[LastWrite].problem):
-                self._tell_effect(before.plan, effect, decision.reason.removeprefix(told))
+            elif not any(narrator.has_told(effect, after) for narrator in self._narrators):
+                self._tell_effect(before, effect, decision.reason.removeprefix(told))
+
+    @property
+    def _is_retrying(self) -> bool:
+        return any(narrator.is_retrying for narrator in self._narrators)
 
     def _tell_start(self, state: JobState, restored: ev.WorkerRestored) -> None:
         if not (self._has_started or state.config.persists or restored.has_own_checkpoints):
             self.say("a stop will save nothing, because the job has no --checkpoint-dir")
         self._has_started = True
-
-    def _tell_outage(self, state: JobState) -> None:
-        """Print what the job waits for. Further attempts get no line unless the error changes."""
-        if (outage := state[OutageState].outage) is None:
-            self._awaited_outage = ""
-            return
-        kind = outage.text.partition(": ")[0]  # the rest may name another file each time
-        if state.waits_for(WaitKind.OUTAGE) and kind != self._awaited_outage:
-            self._awaited_outage = kind
-            left_s = state.config.outage_timeout_s - outage.waited_s
-            self.say(
-                f"waiting for the end of an outage ({outage.text}). The job keeps its state in "
-                f"memory, and tries again for {left_s:.0f} s (--outage-timeout)"
-            )
 
     def _tell_wait(self, before: JobState, decision: Decision, now_s: float) -> None:
         wait = decision.wait
@@ -194,20 +180,6 @@ class Console:
             # Without an answer, a person would press Ctrl-C again, which kills everything.
             left_s = decision.state.generation.pause_by_s - now_s
             self.say(f"waiting up to {left_s:.0f} s for {wait.text}, so that no step is lost")
-
-    def _tell_failed_write(self, before: JobState, after: JobState, now_s: float) -> None:
-        """Print why the last step is not written, while a person can still do something."""
-        old, new = before[LastWrite], after[LastWrite]
-        if before.ending is not None and new.problem not in ("", old.problem):
-            by_s = min(new.by_s, after.drain.by_s) if after.drain else new.by_s
-            self.say(
-                f"the last step cannot be written to disk: {new.problem}. The job keeps it in "
-                f"memory, and tries again for {by_s - now_s:.0f} s"
-            )
-        elif (
-            before.ending and before.ending.is_precaution and not after.ending and now_s >= old.by_s
-        ):
-            self.say("the write has not ended within --last-write-timeout, so the job continues")
 
     def _tell_faults(self, before: JobState, decision: Decision, step: int) -> None:
         """Print why the training stops. Each death, and each other kind of fault, is named once.
@@ -238,7 +210,7 @@ class Console:
         """Print the exception of a fault, unless the job already waits for its outage."""
         # For a ConfigError, print only the final line, which says what to change.
         is_raised = fault.kind in _RAISED_BY_THE_SCRIPT
-        if fault.is_outage and self._awaited_outage:
+        if fault.is_outage and self._is_retrying:
             self._told.add(fault.kind)
         elif (
             fault.error is not None
@@ -333,7 +305,7 @@ class Console:
             if point.kind is ResumeKind.DISK:
                 self.say(f"continuing from step {point.step}, from disk")
             return
-        if self._awaited_outage and _is_same_attempt(plan, before.plan):
+        if self._is_retrying and _is_same_attempt(plan, before.plan):
             return
         source = {ResumeKind.INITIAL: "the beginning", ResumeKind.DISK: "disk"}.get(point.kind)
         source = source or _memory_of(plan, before, committed_step)
@@ -361,10 +333,10 @@ class Console:
                 f"the pause has not kept the state: the job repeats {counted(num_lost, 'step')}"
             )
 
-    def _tell_effect(self, last: Plan | None, effect: ev.Effect, reason: str) -> None:
-        if isinstance(effect, ev.KillWorker) and effect.reason not in _SILENT_KILL_REASONS:
+    def _tell_effect(self, before: JobState, effect: ev.Effect, reason: str) -> None:
+        if isinstance(effect, ev.KillWorker) and not _is_routine(effect.reason, before):
             what = "{} ends" if effect.after_s else "killing {}"
-            self.say(f"{what.format(_who(last, effect.worker))}: {effect.reason}")
+            self.say(f"{what.format(_who(before.plan, effect.worker))}: {effect.reason}")
         elif isinstance(effect, _TOLD_EFFECTS):
             self.say(effect.text)
         elif isinstance(effect, features.updates.AnnounceUpdate):
@@ -508,6 +480,12 @@ def _is_same_attempt(plan: Plan, last: Plan | None) -> bool:
     """Return whether the same workers continue from the same step again."""
     is_same = last is not None and last.resume_point.step == plan.resume_point.step
     return last is not None and is_same and last.runs == plan.runs
+
+
+def _is_routine(reason: str, state: JobState) -> bool:
+    """Return whether a kill with this reason needs no line, because another line explains it."""
+    of_policies = (reason in policy.routine_kills for policy in policies(state))
+    return reason == "the job has ended" or any(of_policies)
 
 
 def _who(plan: Plan | None, worker: Worker) -> str:

@@ -35,6 +35,8 @@ from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.state import Decision
 from resilient_run.report import flat_json
 
+METRICS_FOLDER = "metrics"
+"""The folder beside the journal that has the values of `job.log`."""
 FILE_NAME = "journal.jsonl"
 VERSION = 4
 MAX_LINE_BYTES = 64 * 2**20

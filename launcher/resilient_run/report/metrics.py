@@ -12,13 +12,13 @@ from collections.abc import Iterator, Mapping
 from resilient_run.report.journal import (
     FILE_NAME,
     MAX_LINE_BYTES,
+    METRICS_FOLDER,
     UNREADABLE,
     GrowingFile,
     find_journal,
     lines_of,
 )
 
-DIRECTORY = "metrics"
 MAX_POINTS = 1000
 
 
@@ -60,7 +60,7 @@ class LoggedValues:
     """Reads the values that the ranks of a node log, while the job runs."""
 
     def __init__(self, run_directory: str) -> None:
-        self._directory = os.path.join(run_directory, DIRECTORY)
+        self._directory = os.path.join(run_directory, METRICS_FOLDER)
         self._files: dict[str, GrowingFile] = {}
 
     def new_lines(self) -> Iterator[tuple[int, int, dict[str, float]]]:
@@ -78,8 +78,8 @@ def curve_of(logdir: str, name: str) -> Curve:
     """
     curve = Curve(name)
     for directory in _directories_of(find_journal(logdir)):
-        for file_name in _listed(os.path.join(directory, DIRECTORY)):
-            with open(os.path.join(directory, DIRECTORY, file_name), "rb") as file:
+        for file_name in _listed(os.path.join(directory, METRICS_FOLDER)):
+            with open(os.path.join(directory, METRICS_FOLDER, file_name), "rb") as file:
                 for logged in filter(None, map(parse_logged, lines_of(file))):
                     curve.add(*logged)
     return curve
@@ -126,7 +126,7 @@ def _touched_s(directory: str) -> float:
 
     An agent that does not lead writes only the header of its journal.
     """
-    logged = os.path.join(directory, DIRECTORY)
+    logged = os.path.join(directory, METRICS_FOLDER)
     paths = [os.path.join(directory, FILE_NAME)]
     paths += [os.path.join(logged, name) for name in _listed(logged)]
     return max((os.stat(path).st_mtime for path in paths if os.path.isfile(path)), default=0.0)

@@ -8,7 +8,7 @@ from resilient.protocol import startup
 from resilient.protocol.model import Member, Slot
 from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.cluster.parts import NodePlan, NodeRanks
-from resilient_run.report import metrics
+from resilient_run.report.journal import METRICS_FOLDER
 
 OF_A_RANK = (
     "RANK",
@@ -100,7 +100,7 @@ def settings(options: AgentOptions, run_directory: str, memory_fd: int) -> start
     return startup.WorkerSettings(
         memory_path=f"/proc/{os.getpid()}/fd/{memory_fd}",
         memory_every=options.memory_checkpoint_every,
-        metrics_directory=os.path.abspath(os.path.join(run_directory, metrics.DIRECTORY)),
+        metrics_directory=os.path.abspath(os.path.join(run_directory, METRICS_FOLDER)),
         grace_s=options.config.grace_s,
         new_processes=options.new_processes or options.adapt,
         adapts=options.adapt,

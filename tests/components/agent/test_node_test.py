@@ -15,7 +15,7 @@ import pytest
 from resilient.ext.machines.messages import NodeTested, RunNodeTest
 from resilient.protocol.model import Slot
 from resilient_run.commands import run
-from resilient_run.ext.machines.node_testing.runner import NodeTests
+from resilient_run.ext.machines.node_testing.runner import NodeTestRunner
 from resilient_run.ext.machines.node_testing.variables import of_tester
 from resilient_run.network.addresses import interface_of_nccl
 from resilient_run.options import Options
@@ -50,7 +50,7 @@ def run_agent(method: str) -> None:
 async def _order_tests(options: Options, channel: ZygoteChannel) -> None:
     """Order tests with a partner that never comes, and die during the last one."""
     answers: list[NodeTested] = []
-    tests = NodeTests(options, channel, ".", see=answers.append, say=print)
+    tests = NodeTestRunner(options, channel, ".", see=answers.append, say=print)
     store = open_store()
     descendants = psutil.Process(channel.pid).children
 

@@ -13,7 +13,7 @@ from resilient.ext.inject.injector import Injector
 from resilient.ext.machines.messages import LinkResult, NodeResult
 from resilient.protocol.model import Member, Slot, Worker
 from resilient.protocol.page import Page
-from resilient_run.ext.inject.injected_faults import InjectedFaults
+from resilient_run.ext.inject.injected_faults import FaultLedger
 
 PASSED = NodeResult((LinkResult("other"),))
 RAISED = {"bad-mount": OSError, "bad-device": torch.AcceleratorError, "bad-link": Interrupted}
@@ -28,7 +28,7 @@ class Node:
     """
 
     def __init__(self, spec: str, pages: list[Page]) -> None:
-        self.faults, self._pages, self.ahead_s = InjectedFaults([spec]), pages, 0.0
+        self.faults, self._pages, self.ahead_s = FaultLedger([spec]), pages, 0.0
         self._error = RAISED[spec.partition(":")[0]]
         self._injectors = [Injector(page, self._wait_abort) for page in pages]
         self.waits_s: list[float] = []
@@ -115,7 +115,7 @@ def test_the_node_that_takes_the_rank_over_is_sound(pages, kind):
 def test_a_node_names_only_a_fault_that_cannot_have_happened_elsewhere(
     generations, leads, is_named
 ):
-    faults = InjectedFaults(["kill:rank=3,step=20"])
+    faults = FaultLedger(["kill:rank=3,step=20"])
     for generation, ranks, world_size in generations:
         faults.note_ranks(generation, ranks, world_size)
     assert bool(faults.missed(has_peers=True, leads=leads)) == is_named

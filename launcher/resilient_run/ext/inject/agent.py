@@ -17,7 +17,7 @@ from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentResult, AgentService
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.parts import NodePlan
-from resilient_run.ext.inject.injected_faults import InjectedFaults
+from resilient_run.ext.inject.injected_faults import FaultLedger
 from resilient_run.options import Options
 from resilient_run.workers.process import WorkerProcess
 
@@ -25,7 +25,7 @@ from resilient_run.workers.process import WorkerProcess
 class InjectService(AgentService):
     def __init__(self, options: Options, agent: AgentContext) -> None:
         self._options, self._agent = options, agent
-        self._faults = agent.host.keep(InjectedFaults, lambda: InjectedFaults(options.injections))
+        self._faults = agent.host.keep(FaultLedger, lambda: FaultLedger(options.injections))
         self._faults.training = TrainingConfig.of(options.config).training.number
         self._by_rank: dict[int, tuple[str, ...]] = {}  # in the generation that is entered
 

@@ -27,7 +27,7 @@ def _bits(word: int) -> list[int]:
     return [index for index in range(word.bit_length()) if word >> index & 1]
 
 
-class InjectedFaults:
+class FaultLedger:
     """The options `--inject` of one agent. All times are those of the monotonic clock.
 
     Attributes:

@@ -34,7 +34,7 @@ from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import CannotBegin
 from resilient_run.ext.machines.health.monitor import Health
 from resilient_run.ext.machines.node_policy import NodeHealth, Unfit
-from resilient_run.ext.machines.node_testing.runner import NodeTests
+from resilient_run.ext.machines.node_testing.runner import NodeTestRunner
 from resilient_run.ext.machines.node_testing.variables import of_network
 from resilient_run.ext.machines.record_access import MachineRecords
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
@@ -60,7 +60,7 @@ class MachineService(AgentService):
             budgeted_bytes=lambda: agent.memory.shared.ledger.total_bytes,
             step=self._newest_step,
         )
-        self.node_tests = NodeTests(
+        self.node_tests = NodeTestRunner(
             options, agent.host.zygote, agent.run_directory, see=self._see, say=agent.say
         )
         self._records = MachineRecords(options.machine_file, agent.say)

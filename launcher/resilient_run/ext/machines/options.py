@@ -8,15 +8,18 @@ import re
 import socket
 
 from resilient.errors import ConfigError
-from resilient_run.ext.machines.health import custom_checks, host_lists, machine_file
+from resilient_run.ext.machines.health import host_lists
 
 
 def complete(args: argparse.Namespace) -> None:
     """Set `machine` and `machine_file`. A mistake raises a ConfigError."""
-    for what in args.health_check:
-        custom_checks.refuse(what)
-    for what in args.long_check:
-        custom_checks.refuse(what, "--long-check")
+    if args.health_check or args.long_check:
+        from resilient_run.ext.machines.health import custom_checks
+
+        for what in args.health_check:
+            custom_checks.refuse(what)
+        for what in args.long_check:
+            custom_checks.refuse(what, "--long-check")
     args.machine_file = _machine_file(args)
     args.machine = "" if args.inject else _machine_name()  # a practice must leave no record
 
@@ -33,7 +36,9 @@ def _machine_name() -> str:
 def _machine_file(args: argparse.Namespace) -> str:
     """Return the absolute path of the machine file, or "" if there is none."""
     if not args.machine_file and args.log_dir and args.log_dir != os.devnull:
-        return os.path.abspath(os.path.join(args.log_dir, machine_file.FILE_NAME))
+        from resilient_run.ext.machines.health.machine_file import FILE_NAME
+
+        return os.path.abspath(os.path.join(args.log_dir, FILE_NAME))
     if args.machine_file in ("", os.devnull):
         return ""
     if os.path.exists(args.machine_file) and not os.path.isfile(args.machine_file):

@@ -53,8 +53,10 @@ from resilient_run.ext.machines import (
     standing,
     trials,
 )
+from resilient_run.ext.machines.blame import RENEWED
 from resilient_run.ext.machines.inquiry import Forgiven, Inquiry, TestedNodes
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials, Trial
+from resilient_run.ext.machines.standing import NODE_EXCLUDED
 
 
 def _note_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
@@ -128,6 +130,7 @@ def _retest(state: JobState) -> Act | None:
 class MachinesPolicy(Policy):
     """The comparisons of machines, and their consequences."""
 
+    routine_kills = (RENEWED, NODE_EXCLUDED)
     events: ClassVar = {
         HealthCheckFailed: Handling(standing.note_unhealthy, set(Phase) - {Phase.CLOSED}),
         HealthRestored: Handling(standing.note_healthy),

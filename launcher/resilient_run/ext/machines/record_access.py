@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable
 from resilient.errors import UnsupportedFormat
 from resilient.ext.machines.messages import ListMachine, Machine, MachineChange
 from resilient.protocol import events as ev
-from resilient_run.ext.machines.health import machine_file
 from resilient_run.threads import in_thread
 from resilient_run.waits import within
 
@@ -37,6 +36,8 @@ class MachineRecords:
         """Return the record of a machine, or an empty one if the file does not deliver it."""
         if not self._path:
             return Machine(name)
+        from resilient_run.ext.machines.health import machine_file
+
         try:
             return machine_file.record_of(name, await within(TIMEOUT_S, self._read()))
         except (OSError, UnsupportedFormat, asyncio.TimeoutError) as error:
@@ -44,6 +45,8 @@ class MachineRecords:
             return Machine(name)
 
     async def _read(self) -> dict[str, Machine]:
+        from resilient_run.ext.machines.health import machine_file
+
         warnings: list[str] = []  # only the event loop may print
         found = await asyncio.wrap_future(in_thread(machine_file.read, self._path, warnings.append))
         for warning in warnings:
@@ -59,6 +62,8 @@ class MachineRecords:
                 self._writing = asyncio.create_task(self._write())
 
     async def _write(self) -> None:
+        from resilient_run.ext.machines.health import machine_file
+
         while changes := self._changes:
             self._changes = []
             try:

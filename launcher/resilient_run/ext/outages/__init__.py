@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from resilient.protocol.model import Config
     from resilient_run.decisions.policy import Policy
     from resilient_run.options import Options
+    from resilient_run.output.narrator import Narrator
 
 REQUIRES = ("machines",)
 
@@ -34,3 +35,9 @@ def error_extra(fields: Mapping[str, object], traceback: str) -> OutageInfo:
     # The file lacks this field if torch's @record has written it.
     outage = str(fields["outage"]) if "outage" in fields else outage_in_traceback(traceback)
     return OutageInfo(outage)
+
+
+def create_narrator(config: Config) -> Narrator:
+    from resilient_run.ext.outages.narrator import OutageNarrator
+
+    return OutageNarrator()

@@ -34,6 +34,7 @@ from resilient_run.decisions.state import (
 )
 from resilient_run.ext.outages import origin
 from resilient_run.ext.outages.messages import Outage, OutageState
+from resilient_run.ext.outages.origin import SCOUTED
 
 FIRST_BACK_OFF_S, MAX_BACK_OFF_S = 1.0, 30.0
 
@@ -211,6 +212,7 @@ def _ends_after(state: JobState, time_s: float) -> bool:
 class OutagesPolicy(Policy):
     """The back-offs in an outage."""
 
+    routine_kills = (SCOUTED,)
     waits: ClassVar = {
         Phase.FORMING: {WaitKind.OUTAGE},
         Phase.RUNNING: {WaitKind.NEXT_START},

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from resilient_run.decisions.policy import Policy
     from resilient_run.helpers.writer_process import SlotSink
     from resilient_run.options import Options
+    from resilient_run.output.narrator import Narrator
 
 
 def agent_service(options: Options, agent: AgentContext) -> AgentService | None:
@@ -57,3 +58,11 @@ def slot_sink(memory: NodeMemory) -> SlotSink:
     from resilient_run.ext.storage.sink import DirectorySink
 
     return DirectorySink(memory)
+
+
+def create_narrator(config: Config) -> Narrator | None:
+    if not config.persists:
+        return None
+    from resilient_run.ext.storage.narrator import WriteNarrator
+
+    return WriteNarrator()

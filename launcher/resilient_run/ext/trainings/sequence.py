@@ -2,33 +2,25 @@
 
 Each job has its own rendezvous, memory, checkpoints, journal and report. Only the `AgentHost`
 passes from one to the next. The leader decides which job follows (ext/trainings/policy.py).
-
-The file `CURRENT` in the checkpoint directory has the number of the training that runs. So a new
-start, and a node that joins late, begin with this one.
 """
 
 from __future__ import annotations
 
 import copy
 import gc
-import hashlib
 import os
 import signal
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from msgspec import structs
 
-from resilient.errors import ConfigError
 from resilient.ext.nan.messages import NanConfig
-from resilient.ext.storage.places import Place, place_of
 from resilient.ext.trainings.messages import (
-    FINISHED,
     NextJob,
     Training,
     TrainingConfig,
-    place_of_training,
 )
 from resilient.stderr import write
 from resilient_run.agent.host import AgentHost
@@ -36,7 +28,8 @@ from resilient_run.agent.service import AgentResult
 from resilient_run.ext.trainings.agent import Inheritance
 from resilient_run.options import Options
 
-CURRENT = ".current-training"
+if TYPE_CHECKING:
+    from resilient_run.ext.trainings.directory import TrainingDirectory
 
 
 def run(
@@ -47,9 +40,11 @@ def run(
     Raises:
         ConfigError: a job cannot begin.
     """
-    inherited = host.keep(Inheritance, lambda: Inheritance(lambda: _read_number(options, CURRENT)))
-    training = Training(_read_number(options, CURRENT) or 1)
-    changed = _training_to_change(options, training.number)
+    inherited, directory = host.keep(Inheritance, Inheritance), _directory_of(options)
+    if directory is not None:
+        inherited.current_training = directory.current
+    training = Training(inherited.current_training() or 1)
+    changed = directory.training_to_change(training.number) if directory else training.number
     if training.number > 1:
         write(f"resilient-run: training {training.number} continues; those before it have finished")
     while True:
@@ -63,10 +58,8 @@ def run(
         for signum in signal.SIGUSR1, signal.SIGUSR2:
             signal.signal(signum, lambda *_: None)
         training, inherited.is_first = following, False
-        if options.checkpoint_dir:
-            with suppress(OSError):  # the directory shows that this training has begun
-                _place_of(options.checkpoint_dir, training.number).make()
-        _write_number(options, CURRENT, training.number)
+        if directory is not None:
+            directory.begin(training.number)
         write(f"resilient-run: training {training.number} of the script begins")
         gc.collect()  # this frees the memory of the last job
 
@@ -75,13 +68,17 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
     """Return the options for the job of a training.
 
     Args:
-        changed: see `_training_to_change`.
+        changed: see `TrainingDirectory.training_to_change`.
         is_first: this agent has run no other job.
     """
     number, rendezvous, scratch = training.number, options.rendezvous, options.launch.scratch
-    with _using_directory(options):
-        training = structs.replace(training, unfinished=_unfinished(options.checkpoint_dir, number))
-        has_sequel = _has_begun(options.checkpoint_dir, number + 1)
+    directory, has_sequel = _directory_of(options), False
+    if directory is not None:
+        training = structs.replace(training, unfinished=directory.unfinished(number))
+        has_sequel = directory.has_begun(number + 1)
+        options = directory.with_places(options, number)
+    elif scratch:
+        options = replace(options, results_directory=os.path.abspath(f"{scratch}/results"))
     config = TrainingConfig.update(options.config, training=training)
     if number > 1:
         # A spare would run the code between the trainings again, and repeat what it writes.
@@ -102,8 +99,6 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
     if number != changed or has_sequel:
         options = replace(options, resume_from=0, roll_back=0, skip_steps=())
         config = NanConfig.update(config, skipped_steps=())
-    copy_to = options.checkpoint_copy_to
-    results = options.checkpoint_dir or (scratch and os.path.join(scratch, "results"))
     return replace(
         options,
         config=config,
@@ -111,70 +106,13 @@ def _options_of(training: Training, options: Options, changed: int, is_first: bo
         logs=copy.copy(options.logs),  # it remembers the directory of its run
         log_suffix=f"-training-{number}" if number > 1 else "",
         master_port=options.master_port if is_first else 0,
-        checkpoint_dir=place_of_training(options.checkpoint_dir, number),
-        checkpoint_copy_to=place_of_training(copy_to, number),
         has_sequel=has_sequel,
-        earlier_copies=tuple(
-            (
-                place_of_training(options.checkpoint_dir, earlier),
-                place_of_training(copy_to, earlier),
-            )
-            for earlier in range(1, number if copy_to else 1)
-        ),
-        results_directory=results and str(place_of(results)),
-        results_copy=copy_to and str(place_of(copy_to)),
     )
 
 
-def _place_of(directory: str, number: int) -> Place:
-    return place_of(place_of_training(directory, number))
-
-
-def _using_directory(options: Options) -> AbstractContextManager[None]:
+def _directory_of(options: Options) -> TrainingDirectory | None:
     if not options.checkpoint_dir:
-        return nullcontext()
-    from resilient_run.ext.storage.access import naming_errors
+        return None
+    from resilient_run.ext.trainings.directory import TrainingDirectory
 
-    return naming_errors(options.checkpoint_dir, has_peers=options.rendezvous.has_peers)
-
-
-def _has_begun(directory: str, number: int) -> bool:
-    return bool(directory) and _place_of(directory, number).exists()
-
-
-def _unfinished(directory: str, number: int) -> int:
-    """Return `Training.unfinished`. Only the newest training can be unfinished."""
-    while _has_begun(directory, number + 1):
-        number += 1
-    return (
-        number if directory and number > 1 and not _place_of(directory, number).has(FINISHED) else 0
-    )
-
-
-def _training_to_change(options: Options, current: int) -> int:
-    """Return the training whose steps `--resume-from`, `--roll-back` and `--skip-steps` mean.
-
-    It is the one that was current when they were first given, because a scheduler repeats them.
-    """
-    steps = options.resume_from, options.roll_back, options.skip_steps or ()
-    if not any(steps):
-        return current
-    name = f".training-of-{hashlib.sha256(repr(steps).encode()).hexdigest()[:16]}"
-    number = _read_number(options, name) or current
-    _write_number(options, name, number)
-    return number
-
-
-def _read_number(options: Options, name: str) -> int:
-    """Return the number in this file of the checkpoint directory, or 0."""
-    with _using_directory(options), suppress(FileNotFoundError, ValueError):
-        if options.checkpoint_dir:
-            return max(int(place_of(options.checkpoint_dir).read(name)), 0)
-    return 0
-
-
-def _write_number(options: Options, name: str, number: int) -> None:
-    """Write the number, unless another node has. Without it, a new start only takes longer."""
-    with suppress(OSError, ConfigError):
-        if options.checkpoint_dir and _read_number(options, name) != number:
-            place_of(options.checkpoint_dir).put(name, b"%d\n" % number)
+    return TrainingDirectory(options)

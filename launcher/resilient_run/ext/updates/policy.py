@@ -526,6 +526,7 @@ def _note_plan(draft: DecisionDraft, published: news.PlanPublished) -> None:
 class UpdatesPolicy(Policy):
     """The choice of the job's code version, and its updates."""
 
+    routine_kills = (OTHER_CODE,)
     events: ClassVar = {
         UpdateRequested: Handling(handle_request, set(Phase) - {Phase.FORMING, Phase.CLOSED}),
         CodeObtained: Handling(note_obtained, is_fact=True),

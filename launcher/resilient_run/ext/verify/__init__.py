@@ -33,9 +33,8 @@ def create_policy(config: Config) -> Policy:
 
 
 def preloaded_modules(options: Options) -> Iterator[str]:
-    if options.verify_every or options.config.max_nodes > 1:
+    if options.verify_every:
         yield "resilient.ext.verify.worker"
         yield "resilient.ext.verify.call"
         yield "resilient.ext.verify.state"
-    if options.verify_every:
         yield "resilient.ext.verify.checks"

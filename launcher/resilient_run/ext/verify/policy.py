@@ -153,6 +153,7 @@ def _review_outvoted(draft: DecisionDraft, verdict: FaultVerdict) -> FaultVerdic
 class VerifyPolicy(Policy):
     """The returns after a mismatch, and the generations that compute a step again."""
 
+    routine_kills = (UNVERIFIED,)
     observers: ClassVar = {news.FirstStep: _note_first_step}
 
     def obstacle(self, state: JobState) -> str | None:

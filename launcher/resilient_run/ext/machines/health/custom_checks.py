@@ -19,7 +19,6 @@ A *long check* has the same forms, but may take minutes, and may use the GPUs.
 from __future__ import annotations
 
 import contextlib
-import importlib.metadata
 import os
 import pkgutil
 import re
@@ -39,19 +38,17 @@ import msgspec
 from resilient.errors import ConfigError
 from resilient_run import values
 from resilient_run.ext.machines.health.checks import Check, HealthVerdict
+from resilient_run.ext.machines.health.plugins import PREFIX
 from resilient_run.ext.machines.health.probes import subprocess_guard
 from resilient_run.lifeline import Lifeline
 from resilient_run.threads import in_thread
 
-GROUP = "resilient.health"
 TIMEOUT_S = 10.0
 LONG_GRACE_S = 10.0
 """A long check that must end gets SIGTERM, and this time. The work of `dcgmi`, for example, runs in
 a daemon, and would continue after SIGKILL."""
 MAX_TEXT = 300
 MAX_KEPT_BYTES = 64 << 10
-PREFIX = "own."
-"""Begins the name of a check that does not name itself."""
 _BY_CODE = {
     0: HealthVerdict.OK,
     1: HealthVerdict.WARN,
@@ -78,12 +75,6 @@ def refuse_failed(checks: Iterable[Check]) -> None:
         if isinstance(check, FailedRun):
             name = check.name.removeprefix(PREFIX)
             raise ConfigError(f"the health check {name} cannot run: {check.reason}")
-
-
-def entry_points() -> list[str]:
-    """Return the functions that installed packages offer, as module:function."""
-    found = importlib.metadata.entry_points(group=GROUP)
-    return sorted({entry.value for entry in found})
 
 
 def is_script(what: str) -> bool:

@@ -33,7 +33,7 @@ from resilient.ext.machines.messages import (
 )
 from resilient.protocol import events as ev
 from resilient.protocol.model import Slot
-from resilient_run.ext.machines.health import custom_checks
+from resilient_run.ext.machines.health import plugins
 from resilient_run.ext.machines.health.checks import (
     NUM_BAD,
     Check,
@@ -50,6 +50,7 @@ from resilient_run.options import Options
 from resilient_run.threads import in_thread
 
 if TYPE_CHECKING:
+    from resilient_run.ext.machines.health.custom_checks import LongChecks
     from resilient_run.ext.machines.health.gpu import Gpus
 
 _LOGGED = (HealthVerdict.WARN, HealthVerdict.EXCLUDE)
@@ -112,7 +113,7 @@ class Health:
         self._answered_s = self._stepped_s = time.monotonic()
         self._may_be_busy = self._has_named_silence = False
         self._link_problem = ""
-        self._long_run: custom_checks.LongChecks | None = None
+        self._long_run: LongChecks | None = None
         self._long_checks: list[Check] = []  # the newest results
         self._long_due_s = 0.0
 
@@ -130,7 +131,9 @@ class Health:
         if is_free and not (self._long_checks and is_fit(of_node)):
             await self._run_long_checks()
         checks = await self._round()
-        if is_free:
+        if is_free and any(check.name.startswith(plugins.PREFIX) for check in checks):
+            from resilient_run.ext.machines.health import custom_checks
+
             custom_checks.refuse_failed(checks)
         self._standings = standings(self._standings, checks, num_bad=1)
         why = self._standings[None].reason
@@ -207,6 +210,8 @@ class Health:
         options = self._options
         if not options.long_check:
             return
+        from resilient_run.ext.machines.health import custom_checks
+
         run = custom_checks.LongChecks(options.long_check, options.long_check_timeout)
         self._long_run = run
         try:
@@ -290,7 +295,7 @@ class Health:
 
     def _note_no_result(self, check: Check) -> None:
         """Say once that a check of the user has no result. A long check has its own line."""
-        is_own = check.name.startswith(custom_checks.PREFIX) and check not in self._long_checks
+        is_own = check.name.startswith(plugins.PREFIX) and check not in self._long_checks
         if is_own and check.name not in self._without_result:
             self._without_result.add(check.name)
             self._say(f"the health check has no result: {text_of(check)}")
@@ -312,8 +317,11 @@ class Health:
     def _read_all(self) -> list[Check]:
         """Run all checks at the same time. So several checks that hang take no longer than one."""
         began_s = time.monotonic()
-        whats = (*self._options.health_check, *custom_checks.entry_points())
-        runs = [(what, custom_checks.start(what)) for what in whats]
+        runs = []
+        if whats := (*self._options.health_check, *plugins.entry_points()):
+            from resilient_run.ext.machines.health import custom_checks
+
+            runs = [(what, custom_checks.start(what)) for what in whats]
         ours = self._processes()
         if self._gpus is not None:
             self._gpus.ask(ours)

@@ -39,7 +39,7 @@ class _RunningTest:
     gone: frozenset[str] = frozenset()
 
 
-class NodeTests:
+class NodeTestRunner:
     """The node tests of one agent. At most one of them runs at a time.
 
     Args:
