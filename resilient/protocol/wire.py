@@ -72,7 +72,7 @@ NETWORK_PREFIXES = ("NCCL_", "TORCH_NCCL_", "GLOO_", "FI_", "UCX_")
 
 
 class NetworkVariables(FromWorker, frozen=True):
-    """The environment variables for the network that the script has set before its train function."""
+    """The variables for the network that the script has set before its train function."""
 
     values: dict[str, str]
 

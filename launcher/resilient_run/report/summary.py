@@ -791,9 +791,8 @@ class Summarizer:
                 self.killed.add(effect.worker)
             case ev.ExcludeSlot():
                 self.excluded.add(effect.slot)
-                if not isinstance(
-                    record.event, features.machines.HealthCheckFailed
-                ):  # this has its own line
+                if not isinstance(record.event, features.machines.HealthCheckFailed):
+                    # This has its own line.
                     self.health[effect.text] = None
             case features.machines.JudgeNode() if (
                 effect.standing is not features.machines.NodeStanding.SUSPECT

@@ -68,9 +68,8 @@ class Injector:
         self._rank, self._generation = rank, generation
         self._armed = [(index, injections.parse(spec)) for index, spec in enumerate(specs) if spec]
         for index, injection in self._armed:
-            if (
-                injection.kind in injections.OF_MACHINES
-            ):  # the agent names it for as long as it lasts
+            if injection.kind in injections.OF_MACHINES:
+                # The agent names it for as long as it lasts.
                 self._num_caused.pop(index, None)
         self.points = frozenset(injection.at for _, injection in self._armed)
         self.points |= {injection.at for injection in self._slow}

@@ -313,7 +313,7 @@ class RunNodeTest(Effect, frozen=True):
         ]
 
     def shares(self) -> Iterable[tuple[str, Effect]]:
-        """A node gets its own pairs. It also gets the very first pair, which says who cleans up, and
+        """A node gets its own pairs. It also gets the first pair, which says who cleans up, and
         at least one busy node if there is any, which says that the job trains."""
         pair_of = [{node: pair for pair in pairs for node in pair} for pairs in self.rounds]
         busy = set(self.busy)

@@ -57,6 +57,7 @@ class Anomalies(CallExtension):
         self._call, self._skipping, self._steps = call, skipping, call.steps
         self._context, self._generation_context = context, call.generation_context
         self._protected, self._precautions = context.protected, point.precautions
+        self._orders = NanPrecautions.of(point.precautions)
         self._poison = context.protected.extensions[PoisonCheck]
         self._skipped = context.protected.extensions[SkippedSteps]
         self._watch: StepWatch | None = None
@@ -67,18 +68,15 @@ class Anomalies(CallExtension):
             context.node_directory,
             point,
         )
-        call.monitors.needed_step = NanPrecautions.of(
-            self._precautions
-        ).wrong_step  # the last good step
+        # The last good step.
+        call.monitors.needed_step = self._orders.wrong_step
 
     def goes_back(self) -> bool:
-        return bool(NanPrecautions.of(self._precautions).spike)
+        return bool(self._orders.spike)
 
     def restored(self, objects: Objects, step: int) -> None:
-        options, spike = (
-            StorageSettings.of(self._context.settings).checkpoints,
-            NanPrecautions.of(self._precautions).spike,
-        )
+        options = StorageSettings.of(self._context.settings).checkpoints
+        spike = self._orders.spike
         is_real = self._precautions.replayed_step is None
         if options is not None and spike and is_real and self._generation_context.rank == 0:
             note_option(options, spike, self._generation_context.resume_point.step)
@@ -105,7 +103,7 @@ class Anomalies(CallExtension):
     def _continue_roll_back(self) -> None:
         """Drop what a roll-back has given up, and raise Interrupted if one is still to be made."""
         place, memory = self._generation_context, self._protected.memory_checkpoints
-        if NanPrecautions.of(self._precautions).spike and memory is not None:
+        if self._orders.spike and memory is not None:
             memory.give_up_after(place.resume_point.step)
         reads = place.rank == 0 or StorageSettings.of(self._context.settings).checkpoints is None
         if reads and not isinstance(self._context.client, NoAgent):
@@ -139,7 +137,7 @@ class Anomalies(CallExtension):
 
     def _begin_step(self) -> None:
         """Keep only the hooks that the next step needs. A healthy step needs none."""
-        if self._context.step >= NanPrecautions.of(self._precautions).watch_until:
+        if self._context.step >= self._orders.watch_until:
             self._end_watch()
         elif self._watch is None:
             from resilient.ext.nan.watch import StepWatch

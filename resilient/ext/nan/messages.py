@@ -223,7 +223,7 @@ class InheritedSkips(Extra[WorkerRestored], frozen=True):
     """What a rank has found in the state that it has restored.
 
     Attributes:
-        inherited: the skipped steps in the checkpoint of an earlier start. Only rank 0 reports them.
+        inherited: the skipped steps in the checkpoint of an earlier start. Only rank 0 names them.
     """
 
     inherited: StepSpans = ()

@@ -1,4 +1,4 @@
-"""The messages about repeated steps, which show whether a value that a recovery has lost matters."""
+"""The messages about repeated steps, which show whether a lost value matters."""
 
 from __future__ import annotations
 

@@ -42,9 +42,8 @@ class Services(CallExtension):
                 steps.check()
             return steps.step, not (call.generation_context.generation or steps.has_committed)
 
-        default_s = (
-            WaitSettings.of(context.settings).wait_timeout_s or sys.float_info.max
-        )  # JSON has no infinity
+        # JSON has no infinity.
+        default_s = WaitSettings.of(context.settings).wait_timeout_s or sys.float_info.max
         limit_s = default_s if timeout_s is None else timeout_s
         return Service(name, self.orders, (load, loaded), limit_s, place)
 

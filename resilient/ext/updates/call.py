@@ -78,6 +78,5 @@ class ProbationSteps(CallExtension):
         self._hooks.close()
 
 
-never_compile(
-    ProbationSteps._after_optimizer, with_callees=True
-)  # `optimizer.step` may be compiled
+# `optimizer.step` may be compiled.
+never_compile(ProbationSteps._after_optimizer, with_callees=True)

@@ -31,7 +31,8 @@ class UpdatesWorker(WorkerExtension):
         if RunsCode.of(start).code not in (
             "",
             CODE.digest,
-        ):  # the new preamble may have another seed
+        ):
+            # The new preamble may have another seed.
             successor.generators = None
 
     def prepare(self, start: wire.Start, predecessor: Page | None) -> None:

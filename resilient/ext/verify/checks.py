@@ -80,6 +80,7 @@ class RepeatedSteps(CallExtension):
         self._context, self._generation_context, self._protected = context, place, context.protected
         self._fields = self._protected.fields
         self._precautions = place.resume_point.precautions
+        self._orders = VerifyPrecautions.of(self._precautions)
         self._repetitions = context.extensions[VerifyWorker].repetitions
         generators = self._fields.generators
         self._place = CheckSite(place, call.device, context.node_directory, generators)
@@ -114,12 +115,7 @@ class RepeatedSteps(CallExtension):
         """Say so if this start continues from a stop between two checks."""
         place, point = self._generation_context, self._generation_context.resume_point
         num_steps = point.step % self._every
-        if (
-            num_steps
-            and point.is_start
-            and not place.rank
-            and not VerifyPrecautions.of(self._precautions).first_result
-        ):
+        if num_steps and point.is_start and not place.rank and not self._orders.first_result:
             say(
                 f"--verify-every has not verified the steps from {point.step - num_steps} to this "
                 f"checkpoint of step {point.step}. If it now names a device that has computed "
@@ -139,15 +135,13 @@ class RepeatedSteps(CallExtension):
 
     def _is_due(self, step: int) -> bool:
         """Return whether the ranks must verify this step."""
-        first = VerifyPrecautions.of(self._precautions).first_result
+        first = self._orders.first_result
         if step < (self._precautions.replayed_step or 0):
             return False  # a check would end the generation, whose steps are compared anyway
         if first is not None and step <= first.step:
             return step == first.step
         is_first = step == self._generation_context.resume_point.step
-        return (step + 1) % self._every == 0 or (
-            is_first and VerifyPrecautions.of(self._precautions).verifies_at_once
-        )
+        return (step + 1) % self._every == 0 or (is_first and self._orders.verifies_at_once)
 
     def _see_gradient(self, name: str, gradient: Tensor) -> Tensor:
         if self._must_repeat:

@@ -291,9 +291,8 @@ class Process:
         self.stage, self.generation, self.leaving = "entered", plan.generation, False
         self.progress()
         self.model = self.cluster.model(plan)
-        if NanPrecautions.of(
-            plan.resume_point.precautions
-        ).spike:  # the rank waits for the writer of its node
+        if NanPrecautions.of(plan.resume_point.precautions).spike:
+            # The rank waits for the writer of its node.
             for process in self.agent.processes.values():
                 while process.writes and process.acts:
                     process.writes.pop(0)()

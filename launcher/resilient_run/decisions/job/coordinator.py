@@ -778,9 +778,8 @@ def _note_finding(draft: DecisionDraft, event: ev.WorkerFailed) -> bool:
     state, error = draft.state, event.error
     if any(policy.note_finding(draft, event) for policy in policies(state)):
         return True
-    if (
-        error.rereading is not None
-    ):  # all ranks take the longer way, as a loader may use collectives
+    if error.rereading is not None:
+        # All ranks take the longer way, as a loader may use collectives.
         draft.set(rereading_way=max(state.rereading_way, error.rereading.way))
         end_without_fault(draft, str(error.rereading))
     elif error.lost_records is not None:

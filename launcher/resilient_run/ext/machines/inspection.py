@@ -144,10 +144,8 @@ def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] =
     """
     state, config, last = draft.state, draft.state.config, draft.state[TestedNodes].test
     assert state.plan is not None
-    timeout_s, store = (
-        MachineConfig.of(config).node_test_timeout_s,
-        state.stores.get(state.plan.generation + 1),
-    )
+    timeout_s = MachineConfig.of(config).node_test_timeout_s
+    store = state.stores.get(state.plan.generation + 1)
     guests = state[NodeEvidence].exclusions.keys() & (
         state.nodes if state[Inquiry].needs_test else ring
     )

@@ -562,9 +562,8 @@ class UpdatesPolicy(Policy):
     def annotate_plan(self, draft: DecisionDraft, plan: Plan) -> Plan:
         assert draft.state.plan is not None
         last, code = draft.state.plan.resume_point, _chosen_code(draft.state, plan)
-        if (
-            UpdatePoint.of(last).probation is not None
-        ):  # more frequent copies would not shorten this return
+        if UpdatePoint.of(last).probation is not None:
+            # More frequent copies would not shorten this return.
             plan = with_resume_point(plan, setbacks=last.setbacks)
         draft.update(CodeHistory, code=code)
         plan, change = adapt(draft.state, RunsCode.update(plan, code=code))

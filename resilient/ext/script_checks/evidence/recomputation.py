@@ -117,9 +117,8 @@ class Evidence(CallExtension):
         self._records = self._protected.records
         self._section_commit = self._protected.sections
         self._order = RecomputationPrecautions.of(self._point.precautions).recomputation
-        self._running = RecomputationPrecautions.of(
-            self._point.precautions
-        ).running_recomputation  # until its conclusion
+        # Until its conclusion.
+        self._running = RecomputationPrecautions.of(self._point.precautions).running_recomputation
         self._is_on = (
             context.client.has_agent
             and suspicions.reviewer is None
@@ -227,11 +226,9 @@ class Evidence(CallExtension):
         """Return the request to compute the restored step again. Collective."""
         from resilient.ext.storage.checkpoint_catalog import steps_in
 
-        point, place, options = (
-            self._point,
-            self._place,
-            StorageSettings.of(self._context.settings).checkpoints,
-        )
+        point = self._point
+        place = self._place
+        options = StorageSettings.of(self._context.settings).checkpoints
         values, group = checksums.read(self._protected.live), self._protected.peers()
         names = checksums.names_of_all(values, group)
         sums = checksums.of_all(values, names, place.rank, group)
