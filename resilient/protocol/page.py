@@ -374,9 +374,15 @@ class Page:
         words = self.words
         if not words[_LOOKED_NS]:
             return Sight()
-        times_s = words[_LOOKED_NS] / 1e9, words[_WAITED_MS] / 1e3, words[_TIMEOUT_MS] / 1e3
-        kinds = bool(words[_IS_IN_VOTE]), bool(words[_WAITS_FOR_DATA])
-        return Sight(*times_s, bool(words[_IS_DEBUGGED]), self.read_text(_PLACE_OFFSET), *kinds)
+        return Sight(
+            looked_s=words[_LOOKED_NS] / 1e9,
+            waited_s=words[_WAITED_MS] / 1e3,
+            timeout_s=words[_TIMEOUT_MS] / 1e3,
+            is_debugged=bool(words[_IS_DEBUGGED]),
+            place=self.read_text(_PLACE_OFFSET),
+            is_in_vote=bool(words[_IS_IN_VOTE]),
+            waits_for_data=bool(words[_WAITS_FOR_DATA]),
+        )
 
     def read_text(self, offset: int) -> str:
         return self._map[offset : offset + TEXT_BYTES].partition(b"\0")[0].decode(errors="replace")

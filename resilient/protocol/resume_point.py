@@ -374,7 +374,7 @@ def lost_shards(held: Iterable[Group]) -> tuple[tuple[int, ...], int]:
     there = _by_version(held)
     if not there:
         return (), 1
-    key = max(there, key=lambda its: (its.version, -its.num_shards, -its.sharding_id))
+    key = max(there, key=lambda other: (other.version, -other.num_shards, -other.sharding_id))
     alike = (other for other in there if other[1:] == key[1:])
     anywhere = _shards_in(label for other in alike for _, label in there[other])
     found, every = _shards_in(label for _, label in there[key]), full(key.num_shards)

@@ -61,7 +61,7 @@ def summary_to_json(summary: Summary, max_rows: int | None = None) -> dict[str, 
         "health": list(summary.health[newest]),
         "warnings": [{"kind": kind, "text": its} for kind, its in summary.warnings.items()],
         "skips": [
-            {"steps": [*map(list, its.steps)], "reason": its.reason} for its in summary.skips
+            {"steps": [*map(list, skip.steps)], "reason": skip.reason} for skip in summary.skips
         ],
         "updates": [_update_to_json(update) for update in summary.updates],
     }

@@ -76,18 +76,20 @@ _Victim = Callable[[_Held], Hashable]
 def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopies:
     """Return what follows from the answers of the nodes of a generation."""
     known = {
-        node: its for node, its in answers.items() if its and its.generation == plan.generation
+        node: answer
+        for node, answer in answers.items()
+        if answer and answer.generation == plan.generation
     }
     if silent := [node for node in plan.nodes if node not in known]:
         return JobCopies(silent=silent)
     live, arenas, memory = _in(known, "live"), _in(known, "arena"), _in(known, "memory")
     stored = {
-        "disk": max(its.disk_step for its in known.values()) or -1,
-        "bucket": max(its.bucket_step for its in known.values()) or -1,
+        "disk": max(answer.disk_step for answer in known.values()) or -1,
+        "bucket": max(answer.bucket_step for answer in known.values()) or -1,
     }
-    is_sharded = any(its.label.num_shards > 1 for its in memory)
+    is_sharded = any(held_copy.label.num_shards > 1 for held_copy in memory)
     steps = {"arena": _step_left(arenas), "memory": _step_left(memory)}
-    steps["peer"] = _step_left(memory, lambda its: its.node) if is_sharded else -1
+    steps["peer"] = _step_left(memory, lambda held_copy: held_copy.node) if is_sharded else -1
     copies = {place: step for place, step in (steps | stored).items() if step >= 0}
     if len(live) < plan.world_size or _step_left(live) < 0:  # the job starts, or recovers
         return JobCopies(copies)
@@ -102,7 +104,7 @@ def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopie
 
 
 def _shortage_text(nodes: Mapping[str, NodeCopies]) -> str:
-    short = sorted(node for node, its in nodes.items() if its.shortage)
+    short = sorted(node for node, answer in nodes.items() if answer.shortage)
     if not short:
         return ""
     more = f" and {len(short) - 1} more" if short[1:] else ""
@@ -139,14 +141,14 @@ def _disk_text(plan: Plan, node: NodeCopies) -> str:
 
 def _in(nodes: Mapping[str, NodeCopies], source: SourceName) -> list[_Held]:
     """Return the copies that the nodes have in one place."""
-    pairs = enumerate((node, label) for node, its in nodes.items() for label in its.labels)
+    pairs = enumerate((node, label) for node, answer in nodes.items() for label in answer.labels)
     return [_Held(number, node, label) for number, (node, label) in pairs if label.source == source]
 
 
 def _setbacks(
     plan: Plan, live: list[_Held], arenas: list[_Held], memory: list[_Held], stored: dict[str, int]
 ) -> dict[str, str]:
-    step, setbacks = max(its.label.step for its in live), {}
+    step, setbacks = max(held_copy.label.step for held_copy in live), {}
     # The labels of the living ranks do not name their sharding, which is that of the generation.
     current = (held for held in arenas if held.label.generation == plan.generation)
     sealed = [held._replace(label=replace(held.label, sharding_id=0)) for held in current]
@@ -164,20 +166,26 @@ def _setbacks(
 def _faults(plan: Plan) -> Iterator[tuple[str, str, _Victim]]:
     """Yield the faults that leave some memory, each with the name of the checkpoints there."""
     if plan.world_size > 1:
-        yield "a rank dies", "memory", lambda its: its.number if its.label.is_live else None
-    yield "all ranks die", "memory", lambda its: "all" if its.label.is_live else None
+        yield (
+            "a rank dies",
+            "memory",
+            lambda held_copy: held_copy.number if held_copy.label.is_live else None,
+        )
+    yield "all ranks die", "memory", lambda held_copy: "all" if held_copy.label.is_live else None
     if plan.num_nodes > 1:
-        yield "a node is lost", "peer", lambda its: its.node
+        yield "a node is lost", "peer", lambda held_copy: held_copy.node
     if plan.racks:
-        yield "a rack is lost", "peer", lambda its: plan.rack_of[its.node]
+        yield "a rack is lost", "peer", lambda held_copy: plan.rack_of[held_copy.node]
 
 
-def _step_left(held: Sequence[_Held], victim: _Victim = lambda its: None) -> int:
+def _step_left(held: Sequence[_Held], victim: _Victim = lambda held_copy: None) -> int:
     """Return the newest step of which all shards are left after the worst fault, or -1."""
     shardings: dict[tuple[int, int], dict[int, dict[Hashable, int]]] = {}
-    for its in sorted(held, key=lambda its: -its.label.step):
-        shards = shardings.setdefault((its.label.sharding_id, its.label.num_shards), {})
-        shards.setdefault(its.label.shard, {}).setdefault(victim(its), its.label.step)
+    for held_copy in sorted(held, key=lambda held_copy: -held_copy.label.step):
+        shards = shardings.setdefault((held_copy.label.sharding_id, held_copy.label.num_shards), {})
+        shards.setdefault(held_copy.label.shard, {}).setdefault(
+            victim(held_copy), held_copy.label.step
+        )
 
     def left(by_victim: dict[Hashable, int]) -> int:
         steps = [*by_victim.values(), -1]  # the worst fault takes the newest copy of the shard

@@ -197,8 +197,8 @@ def _starts_of_training(path: str, header: Header, ends_here: bool) -> list[list
         del starts[0][starts[0].index(newest) + 1 :]
     while True:
         first = starts[0][0]
-        terms = [its for its in terms if its not in starts[0]]
-        earlier = [its for its in terms if its.began_unix_s < first.began_unix_s]
+        terms = [term for term in terms if term not in starts[0]]
+        earlier = [term for term in terms if term.began_unix_s < first.began_unix_s]
         if before := _leader_before(first, earlier):
             starts[0][:0] = _of_same_start(before, terms)
         elif before := _start_before(starts[0], earlier):

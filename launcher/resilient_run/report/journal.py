@@ -144,8 +144,17 @@ class Record(Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def of(cls, now_s: float, event: Event, decision: Decision) -> Record:
-        facts = decision.faults, decision.cause, decision.wait, decision.has_more
-        return cls(now_s, event, decision.state.phase, decision.effects, decision.reason, *facts)
+        return cls(
+            now_s,
+            event,
+            decision.state.phase,
+            decision.effects,
+            reason=decision.reason,
+            faults=decision.faults,
+            cause=decision.cause,
+            wait=decision.wait,
+            has_more=decision.has_more,
+        )
 
 
 class _HeaderVersion(Struct):

@@ -557,8 +557,14 @@ class Summarizer:
 
     def _begin(self, now_s: float) -> _Open:
         self._count_slowdown(now_s)
-        known = self.step, self.generation, self.world_size, self.first_step
-        self.open = _Open(now_s, *known, [_RecoveryFaults(plan=self.plan)])
+        self.open = _Open(
+            now_s,
+            step=self.step,
+            generation=self.generation,
+            old_world_size=self.world_size,
+            first_step=self.first_step,
+            attempts=[_RecoveryFaults(plan=self.plan)],
+        )
         self.open.tests_links, self.doubts_links = self.doubts_links, False
         self.open.follows_failover = now_s - self.took_over_s < self.lease_s
         if self.stepped_s is not None and self.usual_step_s:
@@ -688,8 +694,15 @@ class Summarizer:
         since_s = max(now_s - event.age_s, self.first_step[0] if self.first_step else 0.0)
         self._count_slowdown(since_s)
         if event.cause:
-            times = event.step_s, event.expected_s, since_s, since_s
-            self.slowdowns.append(SlowPeriod(event.step, event.cause, *times))
+            slowdown = SlowPeriod(
+                event.step,
+                event.cause,
+                step_s=event.step_s,
+                expected_s=event.expected_s,
+                began_s=since_s,
+                until_s=since_s,
+            )
+            self.slowdowns.append(slowdown)
         if self.slowdowns and event.step_s > event.expected_s:
             self.slowdowns[-1] = self.slowdowns[-1].continued(since_s, 0.0)
             self.lost_share = 1 - event.expected_s / event.step_s
