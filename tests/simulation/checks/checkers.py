@@ -682,7 +682,7 @@ def _have_waited(kinds: set[FaultKind]) -> bool:
 def _is_part_of(own: NodePlan, plan: Plan, node: str) -> bool:
     """Return whether the part of a node agrees with the plan in all that a node takes from it."""
     shared = ["world_size", "num_nodes", "store", "resume_point", "first_world_size", "mesh"]
-    shared += ["in_new_processes", "seed", "code"]
+    shared += ["in_new_processes", "seed", "extras"]
     hand_overs = [
         (number, donor, rank)
         for number, (donor, rank) in enumerate(plan.donors)
