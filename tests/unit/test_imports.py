@@ -268,7 +268,7 @@ def assignments_in(node: Any) -> Iterator[tuple[Any, Any]]:
 def test_every_message_is_written_where_it_cannot_raise() -> None:
     """A full disk may refuse a message, and a worker that ends by this may be the last one."""
     own_process = (
-        ROOT / "launcher/resilient_run/ext/machines/health/probes/subprocess_guard.py"
+        ROOT / "launcher/resilient_run/subprocess_guard.py"
     )  # imports nothing of the package
     direct = ("print_exc(", "print_exception(", "sys.stderr.write(", "file=sys.stderr")
     for path in {*sources("resilient"), *sources("launcher")} - {own_process}:

@@ -296,7 +296,9 @@ def _make_options(args: argparse.Namespace) -> Options:
         error_file=os.environ.get("TORCHELASTIC_ERROR_FILE", ""),
     )
     of_extensions = extensions.create(extensions.LAUNCHER, "preloaded_modules", options)
-    own_modules = tuple(name for names in of_extensions for name in names)
+    # The library may lack an extension that the launcher has, because it requires a deleted one.
+    named = (module for modules in of_extensions for module in modules)
+    own_modules = tuple(module for module in named if extensions.is_installed(module.split(".")[2]))
     return replace(options, launch=structs.replace(launch, own_modules=own_modules))
 
 

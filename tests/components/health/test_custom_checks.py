@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from resilient.errors import ConfigError
+from resilient_run import guarded
 from resilient_run.commands import tools as tools_command
 from resilient_run.ext.machines.health import custom_checks
 from resilient_run.ext.machines.health.checks import Check, HealthVerdict
@@ -103,13 +104,13 @@ def test_scripts(tmp_path: Path, code: int, verdict: str) -> None:
 
 def count_time_from(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the time of a check begin when it has written this file, however long its start takes."""
-    wait_answer = custom_checks._wait_answer
+    wait_answer = guarded._wait_answer
 
     def later(*arguments: Any) -> Any:
         wait_until(file.exists, "the check has begun", timeout_s=20)
         return wait_answer(*arguments)
 
-    monkeypatch.setattr(custom_checks, "_wait_answer", later)
+    monkeypatch.setattr(guarded, "_wait_answer", later)
 
 
 def test_what_hangs_is_killed_with_all_that_it_started(tmp_path: Path, monkeypatch) -> None:

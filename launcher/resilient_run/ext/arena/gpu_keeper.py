@@ -15,7 +15,7 @@ import threading
 from contextlib import suppress
 
 from resilient.ext.arena.node_arenas import DONE, FETCH, FREE, KEEP, REQUEST
-from resilient_run.ext.machines.health.custom_checks import run_guarded
+from resilient_run.guarded import run_guarded
 from resilient_run.network.addresses import allow_many_files
 
 PROBE_MODULE = "resilient_run.ext.arena.probe"

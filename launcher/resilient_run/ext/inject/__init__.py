@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from resilient_run.agent.service import AgentService
     from resilient_run.options import Options
 
+REQUIRES = ("machines", "trainings")
+
 
 def agent_service(options: Options, agent: AgentContext) -> AgentService | None:
     if not options.injections:

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from resilient_run.decisions.policy import Policy
     from resilient_run.options import Options
 
+REQUIRES = ("nan", "storage")
+
 
 def agent_service(options: Options, agent: AgentContext) -> AgentService:
     from resilient_run.ext.trainings.agent import TrainingService

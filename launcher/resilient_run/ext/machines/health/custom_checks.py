@@ -22,12 +22,8 @@ import contextlib
 import os
 import pkgutil
 import re
-import selectors
-import signal
 import socket
-import subprocess
 import sys
-import time
 from collections.abc import Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
@@ -36,11 +32,10 @@ from typing import Any
 import msgspec
 
 from resilient.errors import ConfigError
-from resilient_run import values
+from resilient_run import subprocess_guard, values
 from resilient_run.ext.machines.health.checks import Check, HealthVerdict
 from resilient_run.ext.machines.health.plugins import PREFIX
-from resilient_run.ext.machines.health.probes import subprocess_guard
-from resilient_run.lifeline import Lifeline
+from resilient_run.guarded import MAX_KEPT_BYTES, run_guarded
 from resilient_run.threads import in_thread
 
 TIMEOUT_S = 10.0
@@ -48,7 +43,6 @@ LONG_GRACE_S = 10.0
 """A long check that must end gets SIGTERM, and this time. The work of `dcgmi`, for example, runs in
 a daemon, and would continue after SIGKILL."""
 MAX_TEXT = 300
-MAX_KEPT_BYTES = 64 << 10
 _BY_CODE = {
     0: HealthVerdict.OK,
     1: HealthVerdict.WARN,
@@ -134,7 +128,7 @@ def _run(what: str, timeout_s: float, stopped: socket.socket | None = None) -> l
     name = PREFIX + (os.path.basename(what) if is_script(what) else what)
     command = [what] if is_script(what) else [sys.executable, "-m", __name__, what]
     try:
-        answer = run_guarded(command, timeout_s, stopped)
+        answer = run_guarded(command, timeout_s, stopped, LONG_GRACE_S if stopped else 0.0)
     except OSError as error:
         return [FailedRun(name, "not run", HealthVerdict.UNKNOWN, error.strerror or str(error))]
     if answer is None:
@@ -173,78 +167,6 @@ def _has_windows_line_endings(path: str) -> bool:
         is_shell = re.search(rb"sh\b", first) is not None
         return first.startswith(b"#!") and b"\r\n" in first + rest * is_shell
     return False
-
-
-def run_guarded(
-    command: Sequence[str], timeout_s: float, stopped: socket.socket | None = None
-) -> tuple[int, str, str] | None:
-    """Run a command, and return its exit code, its output and its errors.
-
-    After the timeout, kill the command and return None, even if the process cannot be killed.
-
-    Args:
-        stopped: only for a long check. The time is over when this socket becomes readable.
-    """
-    grace_s = 0.0 if stopped is None else LONG_GRACE_S
-    ours, theirs = socket.socketpair()
-    with ours:  # closing this socket ends the command
-        with theirs:
-            process = subprocess.Popen(
-                [sys.executable, "-I", "-S", subprocess_guard.__file__, str(grace_s), *command],
-                stdin=theirs.fileno(),
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                start_new_session=True,
-            )
-        # A guard that is stopped would not see the end of the socket.
-        with contextlib.closing(Lifeline(process.pid, signal.SIGCONT)):
-            answer = _wait_answer(process, ours, timeout_s, stopped)
-    assert process.stdout is not None and process.stderr is not None
-    # The pipes stay open until now, or a last line would kill a check that cleans up.
-    with process.stdout, process.stderr, contextlib.suppress(subprocess.TimeoutExpired):
-        process.wait(grace_s + 1.0)
-    return answer
-
-
-def _wait_answer(
-    process: subprocess.Popen[bytes],
-    guard: socket.socket,
-    timeout_s: float,
-    stopped: socket.socket | None,
-) -> tuple[int, str, str] | None:
-    """Return the exit code, the output and the errors of the check. None: it has not ended in time.
-
-    Only the beginning and the end of the output are kept. A check with a lot of output must not
-    fill the memory of this process, on which the job depends.
-    """
-    assert process.stdout is not None and process.stderr is not None
-    by_s = time.monotonic() + timeout_s
-    pipes = process.stdout, process.stderr
-    kept = {pipe.fileno(): b"" for pipe in pipes}
-    with selectors.DefaultSelector() as open_ones:
-        for fd in (*kept, *([stopped.fileno()] if stopped else [])):
-            open_ones.register(fd, selectors.EVENT_READ)
-        while kept.keys() & open_ones.get_map():
-            left_s = by_s - time.monotonic()
-            if left_s <= 0:
-                return None
-            for key, _ in open_ones.select(left_s):
-                if key.fd not in kept:
-                    return None
-                if new := os.read(key.fd, MAX_KEPT_BYTES):
-                    kept[key.fd] = _shorten(kept[key.fd] + new)
-                else:
-                    open_ones.unregister(key.fd)
-    out, err = (text.decode(errors="replace") for text in kept.values())
-    process.wait()  # `subprocess_guard` holds both pipes open until it ends
-    code = guard.recv(16)
-    return (int(code), out, err) if code else None
-
-
-def _shorten(text: bytes) -> bytes:
-    """Return the beginning and the end of a long text."""
-    half = MAX_KEPT_BYTES // 2
-    return text if len(text) <= MAX_KEPT_BYTES else text[:half] + text[-half:]
 
 
 def _read(name: str, out: str) -> list[Check]:
