@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from msgspec.structs import replace
-
 from resilient.errors import ConfigError
 from resilient.ext.updates import trackers
 from resilient.ext.updates.loading import CODE
@@ -21,7 +19,7 @@ from resilient.protocol.page import Page
 
 class UpdatesWorker(WorkerExtension):
     def describe_worker(self, report: ev.WorkerReady) -> ev.WorkerReady:
-        return replace(report, code=CODE.digest)
+        return RunsCode.update(report, code=CODE.digest)
 
     def switch_to(self, start: wire.Start) -> bool:
         return CODE.enter(RunsCode.of(start).code)
