@@ -337,7 +337,7 @@ def runs_under_check() -> bool:
     """Return whether `resilient check` has started this process."""
     if not extensions.is_installed("inject"):
         return False
-    from resilient.ext.inject import is_checked
+    from resilient.ext.inject.messages import is_checked
 
     return is_checked()
 

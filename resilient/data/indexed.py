@@ -56,10 +56,10 @@ from resilient.gradients.batches import (
     mix,
     runs_of,
 )
-from resilient.outages import outage_of
 from resilient.state.gather import is_equal_on_all_ranks
 from resilient.state.objects.values import dump, load
 from resilient.state.small_state.rng import Generators, RandomState, set_seed
+from resilient.transient_errors import transient_cause_of
 
 if TYPE_CHECKING:
     from resilient.data.lookahead import Window
@@ -934,7 +934,7 @@ class Indexed:
             return BatchChecksum(data).value()
         except Exception as error:
             hooks.check_interrupted()
-            if outage_of(error):  # it does not show that the data has changed
+            if transient_cause_of(error):  # it does not show that the data has changed
                 raise
             return None
         finally:

@@ -42,7 +42,6 @@ from resilient.data.variables import Values, Variables, encoded
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.gradients.batches import mix
 from resilient.notices import warn
-from resilient.outages import outage_of
 from resilient.protocol.steps import StepSpans, has_step, joined_steps
 from resilient.state.objects.values import dump, load
 from resilient.state.small_state.rng import Generators, RandomState
@@ -52,6 +51,7 @@ from resilient.torch_private.data_loader import (
     are_all_working,
     is_thread_of_torch,
 )
+from resilient.transient_errors import transient_cause_of
 
 END = object()
 """Takes the place of a batch at the end of a pass."""
@@ -677,7 +677,7 @@ class LoaderReader:
         except Exception as error:
             self._hooks.check_interrupted()  # the loader may use collectives
             is_last_way = way is Way.START and self.passes[number].epoch == self._hooks.epoch
-            if is_last_way or outage_of(error):
+            if is_last_way or transient_cause_of(error):
                 raise
             raise OtherBatches(f"it raises {error!r}") from error
         finally:

@@ -34,12 +34,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from resilient import imports
-from resilient.outages import outage_of
 from resilient.patches import patch
 from resilient.process_title import set_process_title, title_of_rank
 from resilient.protocol import startup, wire
 from resilient.protocol.page import Page
 from resilient.stderr import MAX_TRACEBACK_CHARS, shortened, write
+from resilient.transient_errors import transient_cause_of
 from resilient_run.workers import diagnostics
 from resilient_run.workers.environment import OF_A_RANK
 from resilient_run.zygote import scratch, sources
@@ -468,7 +468,7 @@ def _write_error_file(error: BaseException, *, at_import: bool) -> None:
         "type_name": f"{type(error).__module__}.{type(error).__qualname__}",
         "frame": imports.user_line(error),
         "at_import": at_import,
-        "outage": outage_of(error),
+        "outage": transient_cause_of(error),
         "pid": os.getpid(),
     }
     text = shortened(f"{type(error).__name__}: {error}", MAX_TRACEBACK_CHARS)

@@ -4,7 +4,6 @@ Begin to read at call.py.
 
 from __future__ import annotations
 
-import os
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -13,16 +12,9 @@ if TYPE_CHECKING:
     from resilient.loop.extension import CallExtension
     from resilient.process.extension import WorkerExtension
 
-CHECK_VARIABLE = "RESILIENT_CHECK"
-
-
-def is_checked() -> bool:
-    """Return whether `resilient check` has started this process."""
-    return bool(os.environ.get(CHECK_VARIABLE))
-
 
 def _is_on(context: ProcessContext) -> bool:
-    from resilient.ext.inject.messages import InjectSettings
+    from resilient.ext.inject.messages import InjectSettings, is_checked
 
     return context.client.has_agent and (InjectSettings.of(context.settings).is_on or is_checked())
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from resilient.ext.inject import CHECK_VARIABLE
+from resilient.ext.inject.messages import CHECK_VARIABLE
 from resilient.protocol.model import Suspicion
 
 """The environment variable in which the ranks get their `TrialRun`, as JSON."""

@@ -2,9 +2,19 @@
 
 from __future__ import annotations
 
+import os
+
 from resilient.protocol.messages import Extra
 from resilient.protocol.startup import WorkerSettings
 from resilient.protocol.wire import Start
+
+CHECK_VARIABLE = "RESILIENT_CHECK"
+"""The environment variable with the order of `resilient check`."""
+
+
+def is_checked() -> bool:
+    """Return whether `resilient check` has started this process."""
+    return bool(os.environ.get(CHECK_VARIABLE))
 
 
 class InjectStart(Extra[Start], frozen=True):

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from resilient.ext.outages.messages import OutageInfo
-from resilient.outages import outage_of
 from resilient.process import failure
 from resilient.process.extension import Failure, Origin, WorkerExtension
 from resilient.protocol.model import ErrorInfo, Harm
+from resilient.transient_errors import transient_cause_of
 
 
 class OutagesWorker(WorkerExtension):
     def origin_of(self, error: BaseException) -> Origin:
-        return Origin.ENVIRONMENT if outage_of(error) else Origin.PROCESS
+        return Origin.ENVIRONMENT if transient_cause_of(error) else Origin.PROCESS
 
     def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
         # While a rank joins, its only connections lead to the other ranks and to the checkpoints.
         is_within_job = failed.is_joining and not failure.is_of_checkpoint(failed.error)
         if failed.harm is not Harm.NONE or is_within_job:
             return info
-        return OutageInfo.update(info, outage=outage_of(failed.error))
+        return OutageInfo.update(info, outage=transient_cause_of(failed.error))

@@ -10,10 +10,10 @@ from weakref import WeakKeyDictionary
 from resilient.errors import ConfigError
 from resilient.ext.services.messages import ServiceInfo, WaitSettings
 from resilient.loop.context import ProcessContext
-from resilient.outages import wrapped_errors
 from resilient.process.extension import Failure, Origin, WorkerExtension
 from resilient.protocol import startup
 from resilient.protocol.model import ErrorInfo
+from resilient.transient_errors import wrapped_errors
 
 if TYPE_CHECKING:
     from resilient.ext.services.orders import OrderBook

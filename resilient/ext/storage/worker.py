@@ -23,7 +23,6 @@ from resilient.ext.storage.messages import (
 )
 from resilient.ext.storage.state import DiskSaver
 from resilient.loop.context import ProcessContext
-from resilient.outages import outage_of
 from resilient.process import failure
 from resilient.process.agent_client import Order
 from resilient.process.extension import Failure, WorkerExtension
@@ -33,6 +32,7 @@ from resilient.protocol.activity import Activity
 from resilient.protocol.model import ErrorInfo, ResumeKind
 from resilient.protocol.page import Page
 from resilient.state.small_state.record import by_sections, record_of
+from resilient.transient_errors import transient_cause_of
 
 WRITER_WAIT_S = 30.0
 """How long the search for the newest checkpoint waits for one that is being written."""
@@ -114,7 +114,7 @@ class StorageWorker(WorkerExtension):
             answer = Persisted(wire.SELF, step)
         except Exception as error:
             note = f"{type(error).__name__}: {error}"
-            answer = Persisted(wire.SELF, None, note, outage=outage_of(error))
+            answer = Persisted(wire.SELF, None, note, outage=transient_cause_of(error))
         self.context.client.send(answer)
 
     def _persisted_step(self) -> int | None:

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from resilient.ext.storage.checkpoint_catalog import checkpoints_in
 from resilient.ext.storage.checkpoint_reader import problem_of
-from resilient.ext.storage.messages import CheckpointOptions
+from resilient.ext.storage.messages import CheckpointOptions, StorageSettings
 from resilient.ext.storage.state import DiskSaver
 from resilient.protocol.node_memory.images import NodeMemory
 from resilient.protocol.startup import WorkerSettings
@@ -50,7 +50,9 @@ def disk_of(protected: Protected, directory: str | Path) -> DiskSaver:
 def with_disk(directory: str | Path | None, **options: Any) -> Protected:
     """Return a new state with this checkpoint directory, if there is one."""
     checkpoints = CheckpointOptions(str(directory), 0) if directory else None
-    return Protected(settings=WorkerSettings(checkpoints), **options)
+    return Protected(
+        settings=StorageSettings(checkpoints=checkpoints).into(WorkerSettings()), **options
+    )
 
 
 def used_mib(memory: NodeMemory) -> int:

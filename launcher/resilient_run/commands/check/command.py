@@ -23,8 +23,8 @@ from subprocess import DEVNULL
 import msgspec
 
 from resilient.errors import ConfigError
-from resilient.ext.inject import CHECK_VARIABLE
 from resilient.ext.inject.check_records import Recording, Role, TrialRun, read_recording
+from resilient.ext.inject.messages import CHECK_VARIABLE
 from resilient.ext.script_checks.evidence.lists import describe, without
 from resilient.protocol.model import Suspicion
 from resilient.stderr import printable

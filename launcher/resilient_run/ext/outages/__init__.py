@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from resilient.ext.outages.messages import OutageInfo
-from resilient.outages import outage_in_traceback
+from resilient.transient_errors import transient_cause_in_traceback
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -33,7 +33,9 @@ def preloaded_modules(options: Options) -> Iterator[str]:
 def error_extra(fields: Mapping[str, object], traceback: str) -> OutageInfo:
     """Return the outage in the error file of a worker."""
     # The file lacks this field if torch's @record has written it.
-    outage = str(fields["outage"]) if "outage" in fields else outage_in_traceback(traceback)
+    outage = (
+        str(fields["outage"]) if "outage" in fields else transient_cause_in_traceback(traceback)
+    )
     return OutageInfo(outage)
 
 

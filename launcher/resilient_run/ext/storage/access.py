@@ -15,8 +15,8 @@ from contextlib import contextmanager, suppress
 from resilient.errors import ConfigError
 from resilient.ext.storage.places import DiskPlace, Place, place_of
 from resilient.ext.storage.places.place import try_out
-from resilient.outages import outage_of
 from resilient.protocol.model import Outcome
+from resilient.transient_errors import transient_cause_of
 from resilient_run.exit_codes import CannotBegin
 
 _JOB_LOCK = ".lock"
@@ -31,7 +31,7 @@ def naming_errors(directory: str, *, has_peers: bool = False) -> Iterator[None]:
         if has_peers and isinstance(place_of(directory), DiskPlace):
             outcome = Outcome.UNFIT  # perhaps only the mount of this node is broken
         else:
-            outcome = Outcome.OUTAGE if outage_of(error) else Outcome.MISCONFIGURED
+            outcome = Outcome.OUTAGE if transient_cause_of(error) else Outcome.MISCONFIGURED
         problem = f"--checkpoint-dir {directory}: {error.strerror or error}"
         raise CannotBegin(problem, outcome) from None
 

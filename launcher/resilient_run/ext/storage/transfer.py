@@ -25,9 +25,9 @@ from resilient.ext.storage.checkpoint_folder import NewFolder
 from resilient.ext.storage.messages import GIVEN_UP, CheckpointOptions
 from resilient.ext.storage.places import DiskPlace, Place, place_of
 from resilient.ext.storage.places.place import try_out
-from resilient.outages import outage_of
 from resilient.protocol.wire import FROZEN
 from resilient.stderr import one_line
+from resilient.transient_errors import transient_cause_of
 from resilient_run.ext.storage.access import locked
 from resilient_run.ext.storage.copies import DONE, FAILED, OUTAGE, STORED, read_returns
 
@@ -195,7 +195,7 @@ def main(arguments: Sequence[str]) -> None:
         print(DONE)
     except Exception as error:
         text = getattr(error, "strerror", None) or str(error) or type(error).__name__
-        print(f"{OUTAGE if outage_of(error) else FAILED}{one_line(text)}")
+        print(f"{OUTAGE if transient_cause_of(error) else FAILED}{one_line(text)}")
 
 
 if __name__ == "__main__":

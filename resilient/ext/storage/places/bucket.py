@@ -24,7 +24,7 @@ from resilient.ext.storage.places.place import (
     Place,
     Result,
 )
-from resilient.outages import outage_of
+from resilient.transient_errors import transient_cause_of
 
 _RANGE_BYTES = 8 << 20
 
@@ -44,7 +44,7 @@ class BucketPlace(Place):
         except MemoryError:
             raise
         except Exception as error:
-            number = errno.EIO if outage_of(error) else errno.EACCES
+            number = errno.EIO if transient_cause_of(error) else errno.EACCES
             raise OSError(number, _text_of(error)) from error
 
     # ------------------------------------------------------------ reading

@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from resilient.ext.inject import CHECK_VARIABLE as VARIABLE
 from resilient.ext.inject.check_records import Recording
+from resilient.ext.inject.messages import CHECK_VARIABLE as VARIABLE
 from resilient_run.commands.check import command
 from resilient_run.commands.tools import main
 from tests.support.waiting import wait_at_most

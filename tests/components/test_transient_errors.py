@@ -14,7 +14,7 @@ from multiprocessing.connection import Client
 import pytest
 
 from resilient.errors import CheckpointUnreadable, ConfigError
-from resilient.outages import outage_in_traceback, outage_of
+from resilient.transient_errors import transient_cause_in_traceback, transient_cause_of
 
 
 def stale() -> OSError:
@@ -47,8 +47,8 @@ def found_on_each_way(error: Exception) -> set[bool]:
     with pytest.raises(Exception, match="Caught") as of_torch:
         ExceptionWrapper((type(error), error, error.__traceback__)).reraise()
     errors = error, of_torch.value, pickle.loads(pickle.dumps(sendable(error)))
-    printed = outage_in_traceback("".join(traceback.format_exception(error)))
-    return {bool(line) for line in (*map(outage_of, errors), printed)}
+    printed = transient_cause_in_traceback("".join(traceback.format_exception(error)))
+    return {bool(line) for line in (*map(transient_cause_of, errors), printed)}
 
 
 @pytest.mark.parametrize(
@@ -86,10 +86,10 @@ def test_real_clients_meet_a_closed_port(monkeypatch: pytest.MonkeyPatch) -> Non
             assert found_on_each_way(caught.value) == {True}
         with pytest.raises(ConnectionError) as of_dead_child:
             Client(closed.getsockname())
-    assert not outage_of(of_dead_child.value)
+    assert not transient_cause_of(of_dead_child.value)
 
 
 def test_a_cycle_of_causes_ends() -> None:
     error = stale()
     error.__cause__ = error
-    assert outage_of(error) == "OSError: [Errno 116] Stale file handle: '/mnt/a'"
+    assert transient_cause_of(error) == "OSError: [Errno 116] Stale file handle: '/mnt/a'"

@@ -27,7 +27,7 @@ _NUMBERS = {
 _STATUSES = {408, 429, 500, 502, 503, 504}
 
 # A class is named by its top package, because libraries move their classes between modules.
-_OF_OUTAGES = {
+_TRANSIENT = {
     *("builtins.ConnectionError", "builtins.TimeoutError", "socket.gaierror", "ssl.SSLEOFError"),
     *("http.IncompleteRead", "urllib.ContentTooShortError", "fsspec.FSTimeoutError"),
     *("urllib3.TimeoutError", "urllib3.ProtocolError"),
@@ -56,36 +56,36 @@ class _Link(NamedTuple):
     number: object
 
 
-def outage_of(error: BaseException) -> str:
+def transient_cause_of(error: BaseException) -> str:
     """Return the error of a storage or a connection that has caused this one, as a line, or ""."""
     try:
-        return _outage_in(_links(error))
+        return _cause_in(_links(error))
     except Exception:  # a method of the script's exception has failed
         return ""
 
 
-def outage_in_traceback(text: str) -> str:
-    """Return the same as `outage_of` for a printed traceback."""
-    return _outage_in(_printed_links(text))
+def transient_cause_in_traceback(text: str) -> str:
+    """Return the same as `transient_cause_of` for a printed traceback."""
+    return _cause_in(_printed_links(text))
 
 
-def _outage_in(chain: Iterator[_Link]) -> str:
+def _cause_in(chain: Iterator[_Link]) -> str:
     links = list(islice(chain, MAX_LINKS))
-    found = next(filter(_is_outage, links), None)
+    found = next(filter(_is_transient, links), None)
     if found is None or any(_names(link.kind) & _FINAL for link in links):
         return ""
     line = " ".join(f"{found.kind.__name__}: {found.message}".split()).removesuffix(":")
     return line[:MAX_CHARS].encode("utf-8", "backslashreplace").decode()
 
 
-def _is_outage(link: _Link) -> bool:
+def _is_transient(link: _Link) -> bool:
     names = _names(link.kind)
     if names & _WITH_STATUS:
         return link.number in _STATUSES
     if issubclass(link.kind, OSError) and link.number in _NUMBERS:
         return True
     # A bare broken pipe usually leads to a process of the script that has ended.
-    return bool(names & _OF_OUTAGES) and link.kind is not BrokenPipeError
+    return bool(names & _TRANSIENT) and link.kind is not BrokenPipeError
 
 
 def _names(kind: type) -> set[str]:
