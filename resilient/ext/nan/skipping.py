@@ -7,11 +7,10 @@ from contextlib import ExitStack
 from typing import Any
 
 import torch
-from msgspec.structs import replace
 from torch.optim import Optimizer
 
 from resilient.errors import ConfigError
-from resilient.ext.nan.messages import NanPrecautions
+from resilient.ext.nan.messages import InheritedSkips, NanPrecautions
 from resilient.ext.nan.roll_backs import check_skips
 from resilient.ext.nan.skips import SkippedSteps
 from resilient.loop.call import TrainCall
@@ -62,7 +61,7 @@ class Skipping(CallExtension):
     def describe_restore(self, report: WorkerRestored) -> WorkerRestored:
         """Tell the leader which steps the checkpoint of an earlier start skips."""
         if self._place.resume_point.is_start and self._place.rank == 0:
-            return replace(report, inherited=self._skipped.loaded)
+            return InheritedSkips.update(report, inherited=self._skipped.loaded)
         return report
 
     def _allow_skips(self, optimizer: Optimizer) -> None:
