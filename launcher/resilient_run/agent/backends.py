@@ -29,10 +29,10 @@ async def open_rendezvous(
         ConfigError: the options are wrong, or the port of the endpoint is in use on this machine.
     """
     if options.backend == "etcd3":
-        from resilient_run.rendezvous.etcd import options as etcd_options
+        from resilient_run.rendezvous.etcd.connection import connect
 
         # Call this first, because its error names missing packages.
-        client = etcd_options.connect(options.etcd)
+        client = connect(options.etcd)
         from resilient_run.rendezvous.etcd import backend
 
         in_etcd = backend.EtcdRendezvous(

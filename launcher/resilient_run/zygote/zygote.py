@@ -81,7 +81,7 @@ _SPAWN_CODE = (
 """The program of a worker that is started in a fresh interpreter."""
 _AGAIN_CODE = (
     "import sys; sys.path[:] = sys.argv[4:];"
-    "from resilient_run.zygote.zygote import run_again; sys.exit(run_again())"
+    "from resilient_run.zygote.again import run_again; sys.exit(run_again())"
 )
 """The program of a zygote that takes the place of a lost one."""
 
@@ -304,7 +304,7 @@ def start(launch: Launch) -> tuple[int, socket.socket] | Handover:
         _enlarge_descriptor_table(ours.fileno())
         return pid, ours
     ours.close()
-    return _run(theirs, launch, agent_pid, is_first=True)
+    return run_zygote(theirs, launch, agent_pid, is_first=True)
 
 
 def start_again(launch: Launch, theirs: socket.socket) -> subprocess.Popen[bytes]:
@@ -320,19 +320,9 @@ def start_again(launch: Launch, theirs: socket.socket) -> subprocess.Popen[bytes
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def run_again() -> int:
-    """Be the zygote of `start_again`. In each of its workers, return the code of the script."""
-    fd, agent_pid, encoded = sys.argv[1:4]
-    launch = msgspec.msgpack.decode(bytes.fromhex(encoded), type=Launch)
-    scratch.keep(launch.scratch)
-    with without_threads():
-        from resilient_run.zygote import bootstrap
-
-    handover = _run(socket.socket(fileno=int(fd)), launch, int(agent_pid), is_first=False)
-    return bootstrap.run(launch, handover)
-
-
-def _run(channel: socket.socket, launch: Launch, agent_pid: int, *, is_first: bool) -> Handover:
+def run_zygote(
+    channel: socket.socket, launch: Launch, agent_pid: int, *, is_first: bool
+) -> Handover:
     """Be the zygote. This function returns only in its workers."""
     code = 1
     try:

@@ -23,13 +23,9 @@ import os
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from resilient.errors import ConfigError
 from resilient_run.rendezvous.conf import DEFAULT_TTL_S, ETCD_KEYS, parse_lease, whole_seconds
-
-if TYPE_CHECKING:
-    from resilient_run.rendezvous.etcd.client import EtcdClient
 
 DEFAULT_PORT = 2379
 DEFAULT_PREFIX = "/resilient"
@@ -101,27 +97,6 @@ def etcd_options(endpoint: str, conf: Mapping[str, str]) -> tuple[EtcdOptions, d
         remember_s=whole_seconds("remember", conf.get("remember", "0"), 0, MAX_REMEMBER_S),
     )
     return options, {key: value for key, value in conf.items() if key not in ETCD_KEYS}
-
-
-def connect(options: EtcdOptions) -> EtcdClient:
-    """Return a client, which connects at its first call.
-
-    This imports gRPC, which starts threads. So do not call it in a process that will be forked.
-
-    Raises:
-        ConfigError: grpcio or protobuf is not installed, or a certificate file cannot be read.
-    """
-    try:
-        from resilient_run.rendezvous.etcd.client import EtcdClient
-    except ImportError as error:
-        if (error.name or "").partition(".")[0] not in ("grpc", "google"):
-            raise
-        raise ConfigError(
-            f"etcd needs two more packages ({error}): pip install grpcio protobuf"
-        ) from None
-    return EtcdClient(
-        options.endpoints, tls=options.tls, user=options.user, password=options.password
-    )
 
 
 # ---------------------------------------------------------------- single options

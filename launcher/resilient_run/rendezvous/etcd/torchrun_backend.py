@@ -34,7 +34,8 @@ import msgspec
 from resilient.errors import ConfigError, RendezvousError
 from resilient.private_names import require
 from resilient.torch_private.names import NEEDED_BY_TORCHRUN
-from resilient_run.rendezvous.etcd.options import connect, etcd_options
+from resilient_run.rendezvous.etcd.connection import connect
+from resilient_run.rendezvous.etcd.options import etcd_options
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.rendezvous import RendezvousHandler, RendezvousParameters
