@@ -7,6 +7,8 @@ import re
 import pytest
 import torch
 
+from resilient import extensions
+from resilient.errors import ConfigError
 from resilient_run.commands import run
 from resilient_run.options import OPTIONS
 
@@ -35,3 +37,11 @@ def test_help_shows_the_common_options_and_help_all_shows_all(
     assert len(common) < 15 and {"--adapt", "--max-restarts", "--hang-timeout"} <= set(common)
     assert shown_by("-h") == shown_by("--help")
     assert shown_by("--help-all") == NAMES
+
+
+def test_the_option_of_a_deleted_extension_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    others = {**extensions.installed(extensions.LAUNCHER)}
+    del others["rehearsal"]
+    monkeypatch.setattr(extensions, "installed", lambda package: others)
+    with pytest.raises(ConfigError, match="--rehearse needs the extension rehearsal"):
+        run.parse(["--rehearse", __file__])
