@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import json
 import os
+from collections.abc import Callable
+from typing import Any
 
 import msgspec
 
@@ -78,6 +80,16 @@ class Handover(msgspec.Struct, frozen=True):
     @property
     def fds(self) -> tuple[int, ...]:
         return self.socket_fd, self.page_fd, self.stacks_fd, *self.continuation
+
+
+class ChildStart:
+    """An argument for a child process, which calls a function there when it is unpickled."""
+
+    def __init__(self, function: Callable[..., None], *arguments: Any) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
 
 
 def as_variable(message: WorkerSettings | Handover) -> dict[str, str]:

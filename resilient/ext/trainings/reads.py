@@ -17,7 +17,7 @@ from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ext.trainings import files
 from resilient.patches import around, patch
 from resilient.process.script import preamble
-from resilient.setup.read_files import changed_ns, descriptor_with
+from resilient.read_files import changed_ns, descriptor_with
 from resilient.state.encoding import decode, encode
 
 _NAME = f"{files.RESULTS}/reads"

@@ -36,7 +36,7 @@ from resilient.ext.updates.source_cache import (
 from resilient.ext.updates.version import MAX_FILE_BYTES, Folders, checksum
 from resilient.imports import is_library
 from resilient.patches import around, patch
-from resilient.setup.read_files import changed_ns, descriptor_with
+from resilient.read_files import changed_ns, descriptor_with
 
 KEPT, NEWER = " (kept)", " (newer)"
 """The ends of the names in `SetUpFiles.seen`."""

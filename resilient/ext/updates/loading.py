@@ -48,7 +48,7 @@ from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_f
 from resilient.imports import is_library
 from resilient.notices import warn
 from resilient.patches import around, patch
-from resilient.process.script.children import ChildStart
+from resilient.protocol.startup import ChildStart
 
 NOT_KEPT = "# resilient: read from disk"
 _ADVICE = f"If the script writes this file, give it the line `{NOT_KEPT}`"

@@ -27,7 +27,7 @@ from typing import Any
 
 from resilient.errors import ConfigError
 from resilient.patches import around, patch
-from resilient.protocol.startup import PID_MARK
+from resilient.protocol.startup import PID_MARK, ChildStart
 from resilient.stderr import say_directly
 
 _DIRECTORY = "RESILIENT_WORKER_DIRECTORY"
@@ -38,16 +38,6 @@ _NEEDS_GUARD = (
     "a data worker or another process of multiprocessing imports the script, which then calls the "
     'train function again: put this call under `if __name__ == "__main__":`'
 )
-
-
-class ChildStart:
-    """An argument for a child process, which calls a function there when it is unpickled."""
-
-    def __init__(self, function: Callable[..., None], *arguments: Any) -> None:
-        self._call = function, arguments
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return self._call
 
 
 def begin(directory: str, variables: Collection[str], stacks_fd: int, stacks_signal: int) -> None:
