@@ -285,15 +285,16 @@ def _moved(key: str, holder: str) -> str:
 def _values_to_6(values: Mapping[str, bytes], holder: str) -> dict[str, bytes]:
     """Move the attributes of the trainer, its callbacks and a `LightningModule` to one object."""
     new = {_moved(key, holder): data for key, data in values.items()}
-    for key, data in values.items() if holder == "means" else ():
-        if data and re.fullmatch(r"model\.(?!training$|requires_grad$|metric_state$)\w+", key):
-            node, tensors = decode(data)
-            if "" in (by_submodule := dict(items_in(node))):
-                # The record lacks the class of the module. "" stands for the first owner.
-                new[key.replace("model", "attributes.", 1)] = encode(
-                    [by_submodule.pop(""), tensors]
-                )
-                new[key] = encode([_node_of(by_submodule), tensors])
+    if holder == "means":
+        for key, data in values.items():
+            if data and re.fullmatch(r"model\.(?!training$|requires_grad$|metric_state$)\w+", key):
+                node, tensors = decode(data)
+                if "" in (by_submodule := dict(items_in(node))):
+                    # The record lacks the class of the module. "" stands for the first owner.
+                    new[key.replace("model", "attributes.", 1)] = encode(
+                        [by_submodule.pop(""), tensors]
+                    )
+                    new[key] = encode([_node_of(by_submodule), tensors])
     return new
 
 

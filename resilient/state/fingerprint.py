@@ -97,7 +97,7 @@ def is_in_host_memory(tensor: Tensor) -> bool:
 
 
 def _memory_of(tensor: Tensor) -> Any:
-    # After `tensor.numpy()`, the storage could neither be marked nor enter an arena.
+    # After `tensor.numpy()`, the storage could neither be marked nor outlive its process.
     address = tensor.const_data_ptr()  # type: ignore[attr-defined]
     return (ctypes.c_char * tensor.nbytes).from_address(address)
 

@@ -195,11 +195,8 @@ class Protected:
 
         self.live.known_writes.learn(late=any(rank.late_writes for rank in self.context.options))
         self.live.adopt(registry, restoration.placements, resume_point.step)
-        for optimizer in () if self.live.keeps_copy else registry.hooked:
-            self._hooks.append(optimizer.register_step_pre_hook(before_update(self._before_step)))
-            self._hooks.append(hook := optimizer.register_step_post_hook(self.live.count_step))
-            hooks: Any = hook.hooks_dict_ref()
-            hooks.move_to_end(hook.id, last=False)  # a hook of the script may make late writes
+        if not self.live.keeps_copy:
+            self._hook_into(registry)
         for extension in extensions:
             extension.divided(resume_point)
         if resume_point.is_start:
@@ -216,6 +213,14 @@ class Protected:
             self.memory.begin(resumption.needed, may_be_older=restoration.reads_orphan)
         self.replicas.compare_owners()
         return resume_point.step
+
+    def _hook_into(self, registry: ProtectedObjects) -> None:
+        """Let the optimizers tell when they change the state."""
+        for optimizer in registry.hooked:
+            self._hooks.append(optimizer.register_step_pre_hook(before_update(self._before_step)))
+            self._hooks.append(hook := optimizer.register_step_post_hook(self.live.count_step))
+            hooks: Any = hook.hooks_dict_ref()
+            hooks.move_to_end(hook.id, last=False)  # a hook of the script may make late writes
 
     def _reset_gradients(self, params: Mapping[str, Tensor], resume_point: ResumePoint) -> None:
         """Drop what an interrupted step has left in the gradients, but keep those of the set-up.

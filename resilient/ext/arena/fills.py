@@ -264,10 +264,11 @@ def try_out() -> None:
 
 def _run(func: Any, args: Any, kwargs: Any) -> Any:
     """Run a call that is not put off, after making up for the writes to the tensors it uses."""
-    for used in _tensors_in((args, kwargs)) if _unread else ():
-        storage = _storage_of(used)
-        for unread in list(_unread) if storage is None else [storage]:  # it may wrap any tensor
-            _make_up(unread)
+    if _unread:
+        for used in _tensors_in((args, kwargs)):
+            storage = _storage_of(used)
+            for unread in list(_unread) if storage is None else [storage]:  # it may wrap any tensor
+                _make_up(unread)
     return func(*args, **kwargs)
 
 

@@ -123,9 +123,10 @@ class NodeArenas(RegionFiles):
             pair = data[index * _PAIR_BYTES : (index + 1) * _PAIR_BYTES]
             newest, before = map(ArenaRecord.from_words, _RECORD.iter_unpack(pair))
             found[index] = newest._replace(is_sealed=False)
-            for record in (before, newest) if newest.is_sealed else ():
-                if record.is_sealed and record.ticket in (0, tickets[2 * index + record.side]):
-                    found[index] = record._replace(pid=newest.pid)
+            if newest.is_sealed:
+                for record in (before, newest):
+                    if record.is_sealed and record.ticket in (0, tickets[2 * index + record.side]):
+                        found[index] = record._replace(pid=newest.pid)
         return found
 
     def write(self, index: int, record: ArenaRecord, before: ArenaRecord | None = None) -> None:

@@ -104,7 +104,9 @@ class Anomalies(CallExtension):
         """Drop what a roll-back has given up, and raise Interrupted if one is still to be made."""
         place, memory = self._generation_context, self._protected.memory_checkpoints
         if self._orders.spike and memory is not None:
-            memory.give_up_after(place.resume_point.step)
+            node = memory.memory
+            if node.persisted_step > place.resume_point.step:  # that checkpoint was set aside
+                node.set_persisted(0)
         reads = place.rank == 0 or StorageSettings.of(self._context.settings).checkpoints is None
         if reads and not isinstance(self._context.client, NoAgent):
             self._steps.leave_with(self._roll_backs.unfinished())

@@ -137,11 +137,12 @@ def keep_for_ever(folder: Folder) -> None:
 
 def adopt_rule(directory: Location, keep_every: int) -> None:
     """Keep the steps for ever that this start keeps, although an earlier one has written them."""
-    for folder in folders_in(directory) if keep_every else []:
-        with suppress(CheckpointError, UnsupportedFormat):  # such a folder stays anyway
-            is_new = folder.step % keep_every == 0 and not folder.place.has(KEEP)
-            if is_new and read_index(folder.place).keep:
-                keep_for_ever(folder)
+    if keep_every:
+        for folder in folders_in(directory):
+            with suppress(CheckpointError, UnsupportedFormat):  # such a folder stays anyway
+                is_new = folder.step % keep_every == 0 and not folder.place.has(KEEP)
+                if is_new and read_index(folder.place).keep:
+                    keep_for_ever(folder)
 
 
 def set_aside(folders: Sequence[Folder], after_step: int) -> str:

@@ -23,9 +23,9 @@ REQUIRES = ("nan",)
 def call_extension(call: TrainCall) -> CallExtension | None:
     if call.is_dry_run or not VerifySettings.of(call.context.settings).verify_every:
         return None
-    from resilient.ext.verify.call import VerifyIfAgreed
+    from resilient.ext.verify.call import VerifiedCall
 
-    return VerifyIfAgreed(call)
+    return VerifiedCall(call)
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:

@@ -1,29 +1,24 @@
-"""Turns `--verify-every` on when the ranks have agreed on its value.
-
-The nodes may have been started with different values, so the value is known only after the restore.
-"""
+"""Adds the checks of `--verify-every` to a call of the train function."""
 
 from __future__ import annotations
 
-from resilient.ext.verify.state import verify_every
+from resilient.ext.verify.checks import RepeatedSteps, ReplicaChecks
+from resilient.ext.verify.state import Verification
 from resilient.loop.call import TrainCall
 from resilient.loop.extension import CallExtension, Objects
 from resilient.loop.protect import refuse_shards
 
 
-class VerifyIfAgreed(CallExtension):
-    """Adds the checks to one call of the train function, if any rank asks for them."""
+class VerifiedCall(CallExtension):
+    """Begins the checks when the state is restored."""
 
     def __init__(self, call: TrainCall) -> None:
         self._call = call
 
     def check_objects(self, objects: Objects) -> None:
-        if verify_every(self._call.context.protected):
-            refuse_shards(objects, "--verify-every")
+        refuse_shards(objects, "--verify-every")
 
     def restored(self, objects: Objects, step: int) -> None:
-        if every := verify_every(self._call.context.protected):
-            from resilient.ext.verify.checks import RepeatedSteps, ReplicaChecks
-
-            self._call.extensions.add(ReplicaChecks(self._call, every))
-            self._call.extensions.add(RepeatedSteps(self._call, every))
+        every = self._call.context.protected.extensions[Verification].every
+        self._call.extensions.add(ReplicaChecks(self._call, every))
+        self._call.extensions.add(RepeatedSteps(self._call, every))

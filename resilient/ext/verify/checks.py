@@ -60,7 +60,7 @@ class ReplicaChecks(CallExtension):
         """Raise Interrupted if the states of the ranks differ, although they are replicas."""
         live, verifier = self._protected.live, self._verifier
         if live.placement.is_whole:
-            mismatch = verifier.compare(self._steps.step, live.tensors_to_verify())
+            mismatch = verifier.compare(self._steps.step, live.common_tensors())
             self._steps.leave_with(mismatch and (verifier.script_error(mismatch) or mismatch))
         self._steps.check()
 

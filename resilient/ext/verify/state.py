@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from resilient.state.extension import StateExtension
-from resilient.state.protect import Protected
 
 
 class Verification(StateExtension):
@@ -26,9 +25,3 @@ class Verification(StateExtension):
         # After a mismatch, the job returns to a step that is divisible by the interval. A copy of
         # another step could displace the copy of that step.
         return step % self.every == 0
-
-
-def verify_every(protected: Protected) -> int:
-    """Return the value of `--verify-every`, or 0."""
-    verification = protected.extensions.get(Verification)
-    return 0 if verification is None else verification.every

@@ -206,7 +206,7 @@ class LiveState:
         """Return the parameters and the optimizer state with which the script trains."""
         return {} if self.committed is None else self.committed.tensors()
 
-    def tensors_to_verify(self) -> Tensors:
+    def common_tensors(self) -> Tensors:
         """Return the `tensors` that all ranks have. The attributes of optimizers are left out,
         because they may be scratch memory."""
         entries, owners = self._entries, self.placement.owners

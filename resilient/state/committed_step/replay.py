@@ -149,8 +149,9 @@ class Replay:
     def drop_added_groups(self) -> None:
         """Remove what the script has added to the optimizers after `protect`, because the code
         that adds it may run again. The `rewind` methods undo this."""
-        for entry in self._live.registry.optimizers if self._live.registry else ():
-            entry.drop_added()
+        if self._live.registry:
+            for entry in self._live.registry.optimizers:
+                entry.drop_added()
 
     def read_epoch_start(self, step: int) -> EpochStart:
         """Return the small state, because an epoch begins."""

@@ -176,7 +176,9 @@ class Replicas:
 
     def _say(self, lines: list[str]) -> None:
         """Say each line once. The other ranks run the same script."""
-        for line in lines if self._context.rank == 0 else ():
+        if self._context.rank != 0:
+            return
+        for line in lines:
             if line not in self._said:
                 self._said.add(line)
                 self._context.note(line)
@@ -350,6 +352,6 @@ def _differ(records: Iterable[Sequence[StateDigest]]) -> bool:
 
 def _unshardable(name: str) -> ConfigError:
     return ConfigError(
-        f"only some ranks have {name}, whose tensors could not be restored with diloco=: keep and "
-        "update it on all ranks"
+        f"only some ranks have {name}, whose tensors could not be restored, because this job cannot "
+        "give them a shard of their own: keep and update it on all ranks"
     )

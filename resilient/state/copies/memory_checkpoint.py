@@ -506,11 +506,6 @@ class MemoryCheckpoints:
         found = (image for image in self.memory.checkpoints() if image.label.num_shards == 1)
         return next((image for image in found if not image.label.sharding_id), None)
 
-    def give_up_after(self, step: int) -> None:
-        """Forget that a later step is on disk, because a roll-back has set it aside."""
-        if self.memory.persisted_step > step:
-            self.memory.set_persisted(0)
-
     def steps(self) -> list[int]:
         """Return the steps of the complete checkpoints."""
         return [checkpoint.step for checkpoint in self.memory.checkpoints()]

@@ -328,8 +328,9 @@ def _make_state(optimizer: ProtectedOptimizer, saved: OptimizerMetadata, old: La
     }
     made_as = dict(saved.made_as)
     for name, old_name in old_names.items():
-        for paths in saved.made_as.items() if name != old_name else ():
-            path, first = (with_parameter(f"{each}.", old_name, name)[:-1] for each in paths)
-            made_as[path] = first
+        if name != old_name:
+            for paths in saved.made_as.items():
+                path, first = (with_parameter(f"{each}.", old_name, name)[:-1] for each in paths)
+                made_as[path] = first
     optimizer.load_state_dict(saved)
     optimizer.write_state(replace(saved, state=state, made_as=made_as), make, {})

@@ -149,7 +149,7 @@ def by_rank(mesh: Mesh, world_size: int) -> ShardMap:
 
 
 def by_group(mesh: Mesh, groups: Pieces) -> ShardMap:
-    """Return the map of DiLoCo, where each group of ranks has its own optimizer state."""
+    """Return the map in which each group of ranks has its own optimizer state."""
     if not max(groups):
         return whole(mesh, len(groups), {})
     return ShardMap.of(mesh, StateDivision.BY_RANK, groups)

@@ -121,12 +121,13 @@ def find_difference(
     trained = {
         id(p) for optimizer in registry.hooked for g in optimizer.param_groups for p in g["params"]
     }
-    for name, param in registry.parameters.items() if is_first and not has_ddp else ():
-        if name in conflicts and id(param) in trained:
-            raise ConfigError(
-                f"{name} differs between the ranks: wrap the model in DistributedDataParallel. "
-                "For local steps, use its no_sync()"
-            )
+    if is_first and not has_ddp:
+        for name, param in registry.parameters.items():
+            if name in conflicts and id(param) in trained:
+                raise ConfigError(
+                    f"{name} differs between the ranks: wrap the model in DistributedDataParallel. "
+                    "For local steps, use its no_sync()"
+                )
     partial = (key for key, found in survey.items() if len(found) < group.size())
     name, (limit, _) = next(chain(conflicts, partial)), _limit(registry, survey, group.size())
     sentences = [shard_line(name, registry.of_some)]

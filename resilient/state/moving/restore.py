@@ -512,8 +512,9 @@ class Restoration:
         large = {record_of(one.metadata.record).rank: one for one in owned if one.metadata.fields}
         for shard in parts:
             parts[shard] = without(parts[shard], names)
-        for param in () if registry.is_sharded else registry.parameters.values():
-            allocate(param)  # a survivor without a mesh expects to keep its old memory
+        if not registry.is_sharded:
+            for param in registry.parameters.values():
+                allocate(param)  # a survivor without a mesh expects to keep its old memory
         world = self._group, self._link, self._nodes
         part = as_part(assemble(registry, parts, source, *world, give_up, note))
         if not self._old.owners:

@@ -392,9 +392,10 @@ def _post(message: _Message, boxes: Boxes, link: Link) -> tuple[Any, Tensor | No
     data, staged = _direct(message, boxes, kind), None
     if data is None:
         data = staged = torch.empty(message.num_bytes, dtype=torch.uint8, device=kind)
-        for part in message.parts if message.is_send else ():
-            source = boxes.source(part.name, part.box, part.held)
-            _view(staged, part, source.dtype, source.shape).copy_(source)
+        if message.is_send:
+            for part in message.parts:
+                source = boxes.source(part.name, part.box, part.held)
+                _view(staged, part, source.dtype, source.shape).copy_(source)
     return (backend.send if message.is_send else backend.recv)([data], message.peer, 0), staged
 
 

@@ -249,12 +249,13 @@ class AttributeWatch:
         keys = self._keys
         now = list(map(dict.get, self._owners_of_keys, self._names, repeat(_DELETED)))
         is_equal = all(map(is_, now, self._first_values))
-        for place in () if is_equal else compress(count(), map(is_not, now, self._first_values)):
-            key, value = keys[place], now[place]
-            if key not in self._changed and not is_same(self._first[key], value):
-                self._changed.add(key)
-                if value is _DELETED:  # a new attribute may have kept their number the same
-                    self._list_attributes()
+        if not is_equal:
+            for place in compress(count(), map(is_not, now, self._first_values)):
+                key, value = keys[place], now[place]
+                if key not in self._changed and not is_same(self._first[key], value):
+                    self._changed.add(key)
+                    if value is _DELETED:  # a new attribute may have kept their number the same
+                        self._list_attributes()
         waits = waits or self._must_wait()
         if self._joint.has_changed(waits=waits) or any(map(self._has_changed, self._apart)):
             self._take_mutated(list(filter(self._has_changed, self._watched)))
@@ -388,9 +389,10 @@ class Attributes(AttributeWatch, Fields):
 
     def _find_all(self) -> dict[_Key, Any]:
         found = super()._find_all()
-        for key in list(found) if self._settings else ():
-            if key[0] in self._settings and key[1].startswith("_"):
-                del found[key]
+        if self._settings:
+            for key in list(found):
+                if key[0] in self._settings and key[1].startswith("_"):
+                    del found[key]
         return found
 
     def _mutable(self) -> Iterator[tuple[_Key, Any]]:
@@ -771,10 +773,11 @@ class ModuleAttributes(Attributes):
         for key in [key for key in found if key[0] in self._further]:
             if _is_bookkeeping(self._further[key[0]], key[1]):
                 del found[key]
-        for path, owner in self.owners.items() if self._taken else ():
-            if id(owner) in self._taken:  # also those that it has got since `begin`
-                for name in vars(owner).keys() - {"training"}:
-                    found.pop((path, name), None)
+        if self._taken:
+            for path, owner in self.owners.items():
+                if id(owner) in self._taken:  # also those that it has got since `begin`
+                    for name in vars(owner).keys() - {"training"}:
+                        found.pop((path, name), None)
         return found
 
     def follow_module(self) -> None:
@@ -784,9 +787,10 @@ class ModuleAttributes(Attributes):
         self._find_parts()
         self._follow_owners()
         new = {path for path, owner in self.owners.items() if before.get(path) is not owner}
-        for path in new - self._further.keys() if self.has_committed else ():
-            if type(before.get(path)) is not type(self.owners[path]):
-                self.replaced.add(self.path_of((path, "")))
+        if self.has_committed:
+            for path in new - self._further.keys():
+                if type(before.get(path)) is not type(self.owners[path]):
+                    self.replaced.add(self.path_of((path, "")))
         # Only a constant can be compared with that of the submodule which was there before.
         now = {key: value for key, value in self._find_all().items() if key[0] in new}
         for key in [key for key in self._first if key[0] in new and key not in now]:

@@ -70,11 +70,14 @@ def with_nested(objects: Mapping[str, Any], unwrap: Callable[[Any], Any]) -> dic
             found[path] = inner
 
     for name, value in objects.items():
-        for path, part in _in_attributes(name, value) if isinstance(value, nn.Module) else ():
-            inner = filter(_has_state, attributes_of(part).values())
-            is_holder = any(not covered.issuperset(_ids_of_state(unwrap(value))) for value in inner)
-            if is_holder or _is_lifted(part):
-                add(path, part)
+        if isinstance(value, nn.Module):
+            for path, part in _in_attributes(name, value):
+                inner = filter(_has_state, attributes_of(part).values())
+                is_holder = any(
+                    not covered.issuperset(_ids_of_state(unwrap(value))) for value in inner
+                )
+                if is_holder or _is_lifted(part):
+                    add(path, part)
     for name, value in list(found.items()):
         if is_plain_object(value) and not has_state_dict(value):
             for path, part in _inside(name, value, set(map(id, found.values()))):

@@ -694,10 +694,11 @@ def with_driven(objects: Mapping[str, Any]) -> dict[str, Any]:
         if not isinstance(value, Optimizer):
             continue
         complete_optimizer(value)
-        for path, inner in driven_by(value).items() if keeper_of(value) is value else ():
-            if not any(inner is other for other in found.values()):
-                todo.append((key := f"{name}{path.replace('.', SEPARATOR)}", inner))
-                found[key] = inner
+        if keeper_of(value) is value:
+            for path, inner in driven_by(value).items():
+                if not any(inner is other for other in found.values()):
+                    todo.append((key := f"{name}{path.replace('.', SEPARATOR)}", inner))
+                    found[key] = inner
     return found
 
 

@@ -322,12 +322,13 @@ class ProtectedObjects:
         )
         if not (changed := sorted(key for key, _, _ in old ^ new)):
             return
-        for key, param in before.parameters.items() if old < new else ():
-            if self._names.get(id(param)) in changed:  # only its optimizer still has it
-                raise ConfigError(
-                    f"{key} was replaced after job.protect(), but an optimizer was built with the "
-                    "old tensor, which a recovery cannot repeat: copy the new values into it"
-                )
+        if old < new:
+            for key, param in before.parameters.items():
+                if self._names.get(id(param)) in changed:  # only its optimizer still has it
+                    raise ConfigError(
+                        f"{key} was replaced after job.protect(), but an optimizer was built with the "
+                        "old tensor, which a recovery cannot repeat: copy the new values into it"
+                    )
         raise ConfigError(
             f"{changed[0]} was added, removed or resized after job.protect(), which a recovery "
             "cannot repeat: create all parameters before job.protect()"
@@ -586,9 +587,10 @@ class ProtectedObjects:
             mine = local_tensor(self.read_buffers().get(key))
             if mine is not None and mine.shape == shape and mine.dtype == dtype:
                 return local_of(mine)
-        for optimizer in self.optimizers if entry.kind == "states" else ():
-            if key.startswith(f"{optimizer.name}."):
-                return optimizer.place(key, entry)
+        if entry.kind == "states":
+            for optimizer in self.optimizers:
+                if key.startswith(f"{optimizer.name}."):
+                    return optimizer.place(key, entry)
         return entry.empty()
 
     def restore(self, snapshot: StateSnapshot) -> None:

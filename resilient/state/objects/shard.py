@@ -171,8 +171,9 @@ def wrongly_derived(objects: Mapping[str, Any], saved: Tensors) -> list[str]:
 def _complete_derived(objects: Mapping[str, Any]) -> dict[str, list[Tensor]]:
     found: dict[str, list[Tensor]] = {}
     for name, shard in shards_in(objects).items():
-        for param in () if shard.derives_late else shard.derived():
-            found.setdefault(f"{name}.derived.{param.device.type}", []).append(param)
+        if not shard.derives_late:
+            for param in shard.derived():
+                found.setdefault(f"{name}.derived.{param.device.type}", []).append(param)
     return found
 
 

@@ -80,6 +80,7 @@ class ScriptHooks:
 
     def _of_script(self) -> Iterator[tuple[str, dict[int, Any], int]]:
         for path, table in zip(self._paths, self._all_tables(), strict=True):
-            for number, hook in list(table.items()) if table else ():
-                if is_of_script(inspect.unwrap(hook)):
-                    yield f"{path}.<hooks>", table, number
+            if table:
+                for number, hook in list(table.items()):
+                    if is_of_script(inspect.unwrap(hook)):
+                        yield f"{path}.<hooks>", table, number

@@ -147,10 +147,13 @@ class UnrestoredValues:
             unseen = now.variable - loaded
             self._suspect(unseen - call.saved_among(unseen, now), _UNSEEN)
             self._suspect(call.unseen(), _UNSEEN)
-        for optimizer in call.optimizers.values() if self._rank_state.early_hooks else ():
-            handle = optimizer.register_step_pre_hook(self._check_early_hooks)
-            table: Any = self._until_step.enter_context(handle).hooks_dict_ref()
-            table.move_to_end(handle.id, last=False)  # a later suspicion would miss this recovery
+        if self._rank_state.early_hooks:
+            for optimizer in call.optimizers.values():
+                handle = optimizer.register_step_pre_hook(self._check_early_hooks)
+                table: Any = self._until_step.enter_context(handle).hooks_dict_ref()
+                table.move_to_end(
+                    handle.id, last=False
+                )  # a later suspicion would miss this recovery
 
     def _check_early_hooks(self, *_: Any) -> None:
         if self._call is not None:
@@ -408,13 +411,16 @@ def _parameters_in(objects: Mapping[str, Any]) -> dict[str, Tensor]:
     """Return each parameter of the modules and of the optimizers under one path."""
     found: dict[int, tuple[str, Tensor]] = {}
     # The framework of a shard keeps its own things in the parameters and in their gradients.
-    for name, value in () if shards_in(objects) else objects.items():
-        if isinstance(value, nn.Module):
-            found |= {id(param): (f"{name}.{path}", param) for path, param in parameters_in(value)}
-        elif isinstance(value, Optimizer):
-            params = (param for group in value.param_groups for param in group["params"])
-            for index, param in enumerate(params):
-                found.setdefault(id(param), (f"{name}.param.{index}", param))
+    if not shards_in(objects):
+        for name, value in objects.items():
+            if isinstance(value, nn.Module):
+                found |= {
+                    id(param): (f"{name}.{path}", param) for path, param in parameters_in(value)
+                }
+            elif isinstance(value, Optimizer):
+                params = (param for group in value.param_groups for param in group["params"])
+                for index, param in enumerate(params):
+                    found.setdefault(id(param), (f"{name}.param.{index}", param))
     return dict(found.values())
 
 
