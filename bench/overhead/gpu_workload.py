@@ -155,13 +155,13 @@ def adapt_checkpoints() -> None:
     from resilient.protocol.node_memory import ledger
     from resilient.state.committed_step import memory
     from resilient.state.copies import copier, memory_checkpoint, slots
-    from resilient.state.copies.schedule import CopySchedule
+    from resilient.state.copies.schedule import MemorySchedule
 
     def work_s() -> float:
         reading = clock.read()
         return (reading["host_ns"] - reading["blocked_ns"]) / 1e9
 
-    def agree(self, step, *more, below=CopySchedule.agree, **options):
+    def agree(self, step, *more, below=MemorySchedule.agree, **options):
         before, agreement = self._agreed, below(self, step, *more, **options)
         if self._agreed is not before:  # it has chosen the next checkpoint
             facts["copies"].append(step)
@@ -178,7 +178,7 @@ def adapt_checkpoints() -> None:
     times = {"monotonic": lambda: clock.read()["host_ns"] / 1e9, "thread_time": work_s}
     memory_checkpoint.time = copier.time = memory.time = SimpleNamespace(**vars(time) | times)
     step_clock.time = memory.time  # it leaves out steps if they follow each other quickly
-    CopySchedule.agree, copier.Copy._run = agree, copy
+    MemorySchedule.agree, copier.Copy._run = agree, copy
     copier.ReadBack.torn = lambda *_, **__: set()  # another core would read the copy
     slots._SMALL_BYTES, ledger.retain = math.inf, lambda wishes, room: frozenset(wishes)
     allocate = os.posix_fallocate

@@ -352,6 +352,6 @@ def _differ(records: Iterable[Sequence[StateDigest]]) -> bool:
 
 def _unshardable(name: str) -> ConfigError:
     return ConfigError(
-        f"only some ranks have {name}, whose tensors could not be restored, because this job cannot "
-        "give them a shard of their own: keep and update it on all ranks"
+        f"only some ranks have {name}, whose tensors could not be restored, because this job "
+        "cannot give them a shard of their own: keep and update it on all ranks"
     )

@@ -4,7 +4,7 @@ At intervals, the first rank of each shard on a node copies the committed state 
 the agent holds. `wait_for_copies` waits for the end of the copy before anything changes the state.
 A checkpoint on disk also begins as such a copy, which the writer process then writes to disk.
 
-`MemoryCheckpoints` joins three parts: the `CopySchedule` decides when, the `CopySlots` have the
+`MemoryCheckpoints` joins three parts: the `MemorySchedule` decides when, the `CopySlots` have the
 memory, and the `Copier` has the threads that copy.
 
 The budget of the node may shrink between two commits, as in an evaluation. So a thread watches it
@@ -46,7 +46,7 @@ from resilient.state.copies.schedule import (
     FAILED,
     NOT_SENT,
     SENDING,
-    CopySchedule,
+    MemorySchedule,
     Readiness,
 )
 from resilient.state.copies.slots import CopySlots
@@ -122,7 +122,7 @@ class MemoryCheckpoints:
     ) -> None:
         self.memory, self.every, self.is_aborted = memory, every, is_aborted
         self.training_thread_s = 0.0
-        self.schedule = CopySchedule()
+        self.schedule = MemorySchedule()
         self.copier = Copier(is_aborted)
         self._slots = CopySlots(memory, self.copier, note, persists=persists)
         self._note = note

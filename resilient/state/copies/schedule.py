@@ -95,7 +95,7 @@ class CopyAgreement(NamedTuple):
     interval: CopyInterval | None
 
 
-class CopySchedule:
+class MemorySchedule:
     """The steps of the memory checkpoints. All ranks come to the same results.
 
     Attributes:

@@ -326,8 +326,9 @@ class ProtectedObjects:
             for key, param in before.parameters.items():
                 if self._names.get(id(param)) in changed:  # only its optimizer still has it
                     raise ConfigError(
-                        f"{key} was replaced after job.protect(), but an optimizer was built with the "
-                        "old tensor, which a recovery cannot repeat: copy the new values into it"
+                        f"{key} was replaced after job.protect(), but an optimizer was built with "
+                        "the old tensor, which a recovery cannot repeat: copy the new values into "
+                        "it"
                     )
         raise ConfigError(
             f"{changed[0]} was added, removed or resized after job.protect(), which a recovery "

@@ -34,7 +34,7 @@ TAIL = "job.record"
 """The name of the tail among the tensors of a snapshot; see `without_waiting`."""
 
 
-class Delivery(NamedTuple):
+class TailDelivery(NamedTuple):
     """A ticket and a tail on their way to an area of the page."""
 
     area: mmap.mmap
@@ -63,7 +63,7 @@ class OpenRecord:
         self.has_holes = draft.has_holes
         self.draft = draft if self.has_holes else Draft(record_from(draft))
         self.verdict = None if verdict is None or verdict.poll() else verdict
-        self.delivery: Delivery | None = None
+        self.delivery: TailDelivery | None = None
         self._delivered = b""
         self._lock = threading.Lock()
         self._filled = None if self.has_holes else self.draft

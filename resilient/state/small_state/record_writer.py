@@ -24,7 +24,7 @@ from torch import Tensor
 
 from resilient.protocol.page import TICKET_BYTES, Page
 from resilient.protocol.peer_page import SEND_TIMEOUT_S, RecordSender
-from resilient.state.small_state.open_record import Delivery, OpenRecord
+from resilient.state.small_state.open_record import OpenRecord, TailDelivery
 from resilient.state.threads import beside_captures, start_thread
 from resilient.torch_private import waits
 
@@ -45,7 +45,7 @@ class RecordWriter:
         self._page = page
         self.sender: RecordSender | None = None
         self._areas: _DeviceAreas | None = None
-        self._deliveries: dict[int, tuple[Delivery, weakref.ref[OpenRecord]]] = {}  # by area
+        self._deliveries: dict[int, tuple[TailDelivery, weakref.ref[OpenRecord]]] = {}  # by area
         self._courier: _Courier | None = None
 
     def write(self, step: int, record: OpenRecord) -> None:
@@ -107,7 +107,7 @@ class RecordWriter:
         words[0].copy_(ticket, non_blocking=True)
         arrival = torch.cuda.Event(blocking=True)  # a thread that waits for it takes no core
         arrival.record(torch.cuda.current_stream(device.index))
-        record.delivery = delivery = Delivery(memory, num_bytes, arrival)
+        record.delivery = delivery = TailDelivery(memory, num_bytes, arrival)
         self._deliveries[area] = delivery, weakref.ref(record)
         return area
 
