@@ -190,7 +190,7 @@ NO_PATCHES = {
     "steps.py: torch.save.__module__",
     *("by_value.py: pickler.reducer_override", "vllm_server.py: self._client.group_port"),
     *("stopping.py: steps.votes.flag", "huggingface.py: self._loader.to_device"),
-    *("steps.py: self._protected.context.settle", "disk_trigger.py: self._steps.votes.request"),
+    *("protect.py: self.context.verdict", "disk_trigger.py: self._steps.votes.request"),
     "averaging.py: reducer.check",
     "internals.py: _listeners[id(owner)]",
     "record_writer.py: weakref.finalize(self, _unregister, words).atexit",

@@ -20,7 +20,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from resilient.errors import ConfigError
 from resilient.ext.nan.messages import NanSettings
 from resilient.ext.nan.poison import PoisonCheck
-from resilient.ext.storage.messages import CheckpointOptions
+from resilient.ext.storage.messages import CheckpointOptions, StorageSettings
 from resilient.protocol.messages import extras
 from resilient.protocol.model import ResumeKind, ResumePoint
 from resilient.protocol.startup import WorkerSettings
@@ -72,9 +72,8 @@ def same_bits(one, other):
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_survivor_and_a_new_process_keep_the_bits_of_plain_torch(kind, tmp_path):
     notes, point = [], BEGINNING
-    settings = WorkerSettings(
-        CheckpointOptions(str(tmp_path), 0), extras=extras(NanSettings(checks_finite=True))
-    )
+    storage = StorageSettings(checkpoints=CheckpointOptions(str(tmp_path), 0))
+    settings = WorkerSettings(extras=extras(storage, NanSettings(checks_finite=True)))
     options = {"note": notes.append, "settings": settings}
     protected = Protected(**options)
     for stop, is_new_process in ((3, False), (5, True), (7, False), (8, True), (11, False)):
