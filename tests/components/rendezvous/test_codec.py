@@ -20,6 +20,7 @@ from resilient.ext.services.messages import ServiceUse
 from resilient.protocol import events as ev
 from resilient.protocol import installed
 from resilient.protocol.mesh.parallel import Parallel
+from resilient.protocol.messages import Extra, extras
 from resilient.protocol.model import (
     Config,
     Member,
@@ -183,8 +184,6 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
              Spans: _spans, type(None): st.none()}  # fmt: skip
     if hint in known:
         return known[hint]
-    if hint == installed.Extras:  # `_any` of a holder adds the values that belong to it
-        return st.just(())
     if hint is ev.Alike:
         copies = st.tuples(_any(StateCopy))
         groups = _spans.flatmap(
@@ -215,7 +214,16 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
         return st.builds(hint, _any(int), _any(int), _any(float))
     assert issubclass(hint, msgspec.Struct), hint
     hints = get_type_hints(hint)
-    return st.builds(hint, **{f.name: _any(hints[f.name]) for f in structs.fields(hint)})
+    return st.builds(hint, **{name: _field(hint, hints[name]) for name in hint.__struct_fields__})
+
+
+def _field(holder: type, hint: Any) -> st.SearchStrategy[Any]:
+    """Any value of a field. Of the extensions, only those add theirs that name this holder."""
+    if hint != installed.Extras:
+        return _any(hint)
+    kinds = [kind for kind in installed.subclasses(Extra) if holder in kind.holders()]
+    values = st.lists(st.one_of(*map(_any, kinds)), max_size=2) if kinds else st.just([])
+    return values.map(lambda some: extras(*some))
 
 
 _event = _any(installed.Event)

@@ -81,8 +81,10 @@ def test_a_harmful_value_ends_each_start_until_it_is_handled(launcher, tmp_path)
 def test_a_clock_is_no_difference_and_does_not_hide_that_of_a_metric(launcher, arguments):
     run = run_job(launcher, f"{KILL} --inject=kill:rank=0,step=22", f"--clock {arguments}")
     assert_right(run)
-    runs = [plan.resume_point.precautions.running_recomputation for plan in run.plans()]
-    assert [its.step for its in runs if its] == [14, 14, 14, 22], "the job remembers the clock"
+    runs = [plan.resume_point.precautions.replayed_step for plan in run.plans()]
+    assert [step for step in runs if step is not None] == [14, 14, 14, 22], (
+        "the job remembers the clock"
+    )
     run = run_job(launcher, KILL, f"--clock --effect=metric {arguments}")
     assert_refused(run, "another result for stats.total.")
     assert torch.load(run.out / "total.pt") == sum(range(13)), "a repeated step has replaced it"
@@ -214,7 +216,7 @@ def test_another_number_of_ranks_allows_no_comparison(launcher):
 def test_each_check_of_verify_every_is_a_recovery_that_may_lose_values(launcher):
     run = run_job(launcher, "--verify-every=8")
     assert_right(run)
-    assert any(plan.resume_point.precautions.running_recomputation for plan in run.plans())
+    assert any(plan.resume_point.precautions.replayed_step is not None for plan in run.plans())
 
 
 @pytest.mark.slow
