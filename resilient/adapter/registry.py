@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     from resilient.data.loader import JobLoader
 
 _IMPORTED_IN_CALLS = [
-    ("lightning.fabric", "resilient.frameworks.fabric:LightningSupport"),
-    ("lightning_fabric", "resilient.frameworks.fabric:LightningSupport"),
-    ("accelerate", "resilient.frameworks.accelerate:AccelerateSupport"),
-    ("transformers.trainer", "resilient.frameworks.accelerate:AccelerateSupport"),
+    ("lightning.fabric", "resilient.frameworks.lightning.support:LightningSupport"),
+    ("lightning_fabric", "resilient.frameworks.lightning.support:LightningSupport"),
+    ("accelerate", "resilient.frameworks.huggingface_support:HuggingFaceSupport"),
+    ("transformers.trainer", "resilient.frameworks.huggingface_support:HuggingFaceSupport"),
     ("trl", "resilient.frameworks.vllm_server:VllmSupport"),
     ("vllm", "resilient.frameworks.vllm_server:VllmSupport"),
 ]

@@ -15,7 +15,7 @@ import gc
 import os
 import shutil
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -28,7 +28,6 @@ from resilient.adapter import (
     Loop,
     Program,
     Replicated,
-    around,
     note_timeout,
     patch,
     require,
@@ -48,9 +47,6 @@ from resilient.frameworks.directories import absolute, follow
 from resilient.frameworks.names import (
     ACCELERATE,
     ARGUMENTS,
-    SUMS_OF_TRL,
-    TRAINER,
-    packages_of,
     require_release,
 )
 from resilient.frameworks.stand_ins import preparing_inside, put_back
@@ -60,7 +56,7 @@ _accelerators: list[Any] = []
 
 
 class AccelerateSupport(Adapter):
-    """The adapter of Accelerate, and of Hugging Face's `Trainer`, which builds on it."""
+    """The adapter of Accelerate."""
 
     def begin_call(self, place: CallPlace) -> None:
         _forget_ranks(place.device)
@@ -88,33 +84,6 @@ class AccelerateSupport(Adapter):
 
     def attach(self, program: Program) -> None:
         when_imported("accelerate.state", lambda module: _note_timeouts(module.PartialState))
-        settings = "args.output_dir", "args.learning_rate", "args.seed"
-        when_imported(
-            "transformers.trainer",
-            lambda module: program.adapt_before(module.Trainer, "train", settings),
-        )
-
-    def matches(self, trainer: Any) -> bool:
-        return isinstance(trainer, getattr(sys.modules.get("transformers.trainer"), "Trainer", ()))
-
-    def adapt(self, loop: Loop, trainer: Any) -> None:
-        require_release("transformers")
-        require_release("accelerate")
-        require({**TRAINER, **ACCELERATE})
-        if "trl" in packages_of(trainer):
-            SUMS_OF_TRL.is_usable()
-        from resilient.frameworks.huggingface import HuggingFaceAdapter
-
-        HuggingFaceAdapter(loop, trainer)
-
-    def observe(self, trainer: Any, record: Callable[[dict[str, Any]], None]) -> None:
-        from resilient.frameworks.huggingface import trained_objects
-
-        def begin(below: Any, *args: Any, **kwargs: Any) -> Any:
-            record(trained_objects(trainer))
-            return below(*args, **kwargs)
-
-        patch(trainer.callback_handler, "on_train_begin", around(begin))
 
 
 def _forget_ranks(device: torch.device) -> None:

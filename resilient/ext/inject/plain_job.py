@@ -39,7 +39,7 @@ from resilient.data.sampling import Shuffler
 from resilient.devices import groups
 from resilient.ext.inject.check_records import TRIAL_SEED, TrialRun, read_trial
 from resilient.ext.inject.recorder import Recorder, simplify_layers
-from resilient.frameworks import fabric
+from resilient.frameworks.lightning import fabric
 from resilient.loop.epochs import AlreadyReturned
 from resilient.patches import patch
 from resilient.setup.build import modules_in

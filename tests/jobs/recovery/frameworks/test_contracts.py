@@ -20,7 +20,7 @@ from torch import nn
 from torch.utils.data import DataLoader, SequentialSampler
 
 import resilient
-from resilient.frameworks.lightning import _check_strategy
+from resilient.frameworks.lightning.trainer import _check_strategy
 from resilient.frameworks.names import TRAINER
 from resilient.state.objects.walk import script_values_in
 from tests.components.harness import run_alone

@@ -11,27 +11,23 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.data import BatchSampler, RandomSampler
 
 from resilient.adapter import (
     Adapter,
     CallPlace,
-    Loop,
-    Program,
     note_timeout,
     patch,
     require,
-    when_imported,
 )
 from resilient.adapter.data import Division, EpochSampler, Hooks, Indexed, JobLoader
-from resilient.frameworks import lightning_files
-from resilient.frameworks.names import of_fabric, of_lightning, packages_of, require_release
+from resilient.frameworks.lightning import files
+from resilient.frameworks.names import of_fabric
 from resilient.frameworks.stand_ins import preparing_inside
 
 _device = torch.device("cpu")
@@ -50,86 +46,36 @@ def _packages() -> list[Any]:
     return list(filter(None, map(sys.modules.get, ("lightning.fabric", "lightning_fabric"))))
 
 
-class LightningSupport(Adapter):
-    """The adapter of Fabric, and of Lightning's `Trainer`, which builds on it."""
+class FabricSupport(Adapter):
+    """The adapter of Fabric."""
 
     def begin_call(self, place: CallPlace) -> None:
         """Tell Lightning the rank. It has read it at its import, maybe in a spare."""
         global _device
         _device = place.device
-        _watch()
-        lightning_files.keep_rows(continues=place.step > 0)
+        watch_loaders()
+        files.keep_rows(continues=place.step > 0)
         for package in _packages():
             package.utilities.rank_zero_only.rank = place.rank
 
     def end_call(self) -> None:
-        lightning_files.release_callbacks()
+        files.release_callbacks()
 
     def unwrap(self, value: Any, first_world_size: int) -> Any:
         return unwrap(value)
 
     def add_loader(self, loader: JobLoader, hooks: Hooks) -> None:
-        _watch()
+        watch_loaders()
 
     def accept_kept_loaders(self) -> None:
-        _watch()
-
-    def attach(self, program: Program) -> None:
-        def watch(package: Any) -> None:
-            _watch()
-            lightning_files.keep_rows(continues=program.step > 0)
-            program.adapt_before(
-                package.Trainer, "fit", ("default_root_dir", "max_epochs", "max_steps")
-            )
-
-        for name in ("lightning.pytorch", "pytorch_lightning"):
-            when_imported(name, watch)
-
-    def matches(self, trainer: Any) -> bool:
-        return bool(_package_of(trainer)) and hasattr(trainer, "fit_loop")
-
-    def adapt(self, loop: Loop, trainer: Any) -> None:
-        require_release(package := _package_of(trainer))
-        require(of_lightning(package))
-        from resilient.frameworks.lightning import LightningAdapter
-
-        LightningAdapter(loop, trainer)
-
-    def observe(self, trainer: Any, record: Callable[[dict[str, Any]], None]) -> None:
-        def before_step(*_: Any) -> None:  # the trainer has created its optimizers by now
-            if not found:
-                found.update(
-                    {f"optimizer{i}": optimizer for i, optimizer in enumerate(trainer.optimizers)}
-                )
-                record({"model": trainer.lightning_module, **found})
-
-        def begin(below: Any) -> None:  # the hook would run in the middle of an engine's step
-            record({"engine": trainer.strategy.model})
-            below()
-
-        found: dict[str, Any] = {}
-        if has_deepspeed(trainer):
-            patch(trainer.fit_loop, "on_run_start", lambda below: lambda: begin(below))
-        else:
-            register_optimizer_step_pre_hook(before_step)
+        watch_loaders()
 
 
 def has_deepspeed(trainer: Any) -> bool:
     return hasattr(type(trainer.strategy), "deepspeed_engine")
 
 
-def _package_of(trainer: Any) -> str:
-    return next(
-        (
-            package
-            for package in packages_of(trainer)
-            if package in ("lightning", "pytorch_lightning")
-        ),
-        "",
-    )
-
-
-def _watch() -> None:
+def watch_loaders() -> None:
     """Let Fabric handle the loaders of the job, if the script has imported Lightning."""
     for package in _packages():
         _adapt(package)

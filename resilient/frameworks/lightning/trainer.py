@@ -33,8 +33,8 @@ from resilient.adapter import (
 )
 from resilient.adapter.data import KeptFrameworkLoader, skip_first_draw
 from resilient.frameworks.attributes import NAME, by_class, script_attributes
-from resilient.frameworks.fabric import Devices, global_seed, has_deepspeed
-from resilient.frameworks.lightning_files import SavedModels, keep_versions
+from resilient.frameworks.lightning.fabric import Devices, global_seed, has_deepspeed
+from resilient.frameworks.lightning.files import SavedModels, keep_versions
 
 _CKPT_PATH = 4
 """The place of this argument of `Trainer.fit`."""
