@@ -27,6 +27,7 @@ NEEDED_WHILE_OFF = {
     # A factory recognizes its argument of `@resilient.train` by this type.
     "resilient.ext.diloco.options",
     # A script may call `job.wait` without any option.
+    "resilient.ext.services.page_rows",
     "resilient.ext.services.worker",
     "resilient_run.ext.services.agent",
     "resilient_run.ext.services.excuses",
