@@ -59,9 +59,10 @@ from resilient_run.builtin.assembly import create_services
 from resilient_run.commands import run as run_command
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.ext.machines.agent import MachineService
+from resilient_run.journal.lines import FILE_NAME
 from resilient_run.output.console import Console
 from resilient_run.rendezvous.etcd import client
-from resilient_run.report.journal import FILE_NAME, read_journal
+from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
 from resilient_run.workers.process import ZygoteChannel
 from resilient_run.zygote import zygote as zg

@@ -29,6 +29,7 @@ from resilient.protocol.model import Phase, Plan
 from resilient_run import rendezvous as rdzv
 from resilient_run.decisions.cluster import liveness
 from resilient_run.ext.machines.slow_ranks import MAX_PAUSE_S, MAX_SENT_PER_S
+from resilient_run.journal.lines import FILE_NAME
 from resilient_run.network import peers
 from resilient_run.rendezvous import codec
 from resilient_run.rendezvous.etcd import client as etcd
@@ -36,7 +37,7 @@ from resilient_run.rendezvous.etcd.backend import EtcdRendezvous
 from resilient_run.rendezvous.etcd.keys import Keys, NodeValue, encoded
 from resilient_run.rendezvous.etcd.mail import MAX_PUTS
 from resilient_run.rendezvous.tcp.handshake import job_key
-from resilient_run.report.journal import FILE_NAME, read_journal
+from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
 from tests.components.rendezvous.etcd.etcd_server import etcd_cluster
 

@@ -13,6 +13,8 @@ Only decisions/ decides about a job. The other packages observe, and carry out i
     zygote/        the process from which workers are forked, and the start of a script in them
     helpers/       the program of the writer process
     network/       the name and the address of this node, and its connections to other agents
-    output/        the journal, the console, the status, the live page and the metrics
+    journal/       the lines of the journal, and how an agent writes them
+    health/        the public types for the health checks of users
+    output/        the console, the status, the live page and the metrics
     report/        the numbers and the texts that follow from a journal
 """

@@ -21,6 +21,7 @@ class AgentOptions:
     """The checked values for one node. An attribute with the name of an option has its value.
 
     Attributes:
+        program_runner: see `WorkerSettings`.
         log_suffix: follows `run_id` in the name of the log directory.
         node: the name of the node, which is unique in the job.
         held_name: the `NodeName` that reserves this name on the host.
@@ -60,6 +61,7 @@ class AgentOptions:
     error_file: str = ""
     new_processes: bool = False
     adapt: bool = False
+    program_runner: str = ""
 
     @property
     def node_config(self) -> NodeConfig:

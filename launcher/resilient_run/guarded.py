@@ -58,7 +58,8 @@ def _wait_answer(
     timeout_s: float,
     stopped: socket.socket | None,
 ) -> tuple[int, str, str] | None:
-    """Return the exit code, the output and the errors of the command. None: it has not ended in time.
+    """Return the exit code, the output and the errors of the command. None: it has not ended in
+    time.
 
     Only the beginning and the end of the output are kept. A command with a lot of output must not
     fill the memory of this process, on which the job depends.

@@ -34,6 +34,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         interrupt_timeout_s, kill_timeout_s: see `Config`.
         new_processes: no process calls the train function twice.
         adapts: the main module is the train function.
+        program_runner: the module whose `run` then calls it, or "".
         resizing_option: the option with which the number of ranks may change, or "".
         max_nodes, num_slots: the largest number of nodes, and the slots of this one. 0: not known.
         job_directory: the temporary directory of the job on this node. "": there is none.
@@ -45,6 +46,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     grace_s: float = 30.0
     new_processes: bool = False
     adapts: bool = False
+    program_runner: str = ""
     resizing_option: str = ""
     max_nodes: int = 0
     num_slots: int = 0

@@ -29,16 +29,8 @@ from resilient.protocol.model import Plan
 from resilient.stderr import printable, say
 from resilient_run.decisions.job import coordinator, failover
 from resilient_run.decisions.state import Decision
-from resilient_run.report.journal import (
-    GaveUp,
-    InBucket,
-    Journal,
-    Record,
-    StepSeen,
-    TookOver,
-    find_journal,
-    read_journal,
-)
+from resilient_run.journal.lines import GaveUp, InBucket, Record, StepSeen, TookOver
+from resilient_run.report.journal import Journal, find_journal, read_journal
 from resilient_run.report.text import counted
 
 TEXTS = frozenset({"reason", "note"})

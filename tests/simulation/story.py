@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from resilient.protocol.model import Config
-from resilient_run.report import flat_json
+from resilient_run.journal import flat_json
 from tests.simulation.faults.families import FAMILIES
 from tests.simulation.faults.kinds import InjectedFault, Settings, settings
 from tests.simulation.run import Result, run

@@ -81,7 +81,7 @@ def import_once() -> None:
 
     # This process collapses the heap once. A zygote would copy most of it again for a short job.
     zygote.collapse_heap = lambda: None
-    for name in (*zygote.DEFAULT_PRELOAD, *PRELOADED_MODULES):
+    for name in (*zygote.DEFAULT_PRELOAD, "resilient.api.program", *PRELOADED_MODULES):
         with contextlib.suppress(ImportError):  # some are optional
             importlib.import_module(name)
     with contextlib.suppress(ImportError):  # each process that saves a model would build this table

@@ -13,7 +13,7 @@ from resilient_run.agent.pump import EventPump
 from resilient_run.agent.service import AgentService
 from resilient_run.agent.stores import Stores
 from resilient_run.decisions.cluster.node_state import NodeState
-from resilient_run.output.journal import JournalWriter
+from resilient_run.journal.writer import JournalWriter
 from resilient_run.waits import Reminder
 from resilient_run.workers.heartbeats import HeartbeatMonitor
 from resilient_run.workers.memory import MemoryKeeper

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from resilient_run.output.status import OwnSocket
+from resilient_run.network.status import OwnSocket
 
 SOCKET_NAME = "control.sock"
 

@@ -14,9 +14,9 @@ from resilient_run.agent.stores import Stores
 from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.job import failover
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.output.journal import JournalWriter
-from resilient_run.output.warnings import JobWarnings
-from resilient_run.report.journal import StepSeen
+from resilient_run.journal.lines import StepSeen
+from resilient_run.journal.warnings import JobWarnings
+from resilient_run.journal.writer import JournalWriter
 from resilient_run.workers.heartbeats import HeartbeatMonitor
 
 

@@ -43,11 +43,10 @@ from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.cluster.parts import PlanPart
 from resilient_run.exit_codes import SUCCESSFUL, exit_code
-from resilient_run.output.journal import JournalWriter, digest_of
-from resilient_run.output.warnings import NodeWarnings
-from resilient_run.report.journal import VERSION, Header
+from resilient_run.journal.lines import VERSION, Header
+from resilient_run.journal.warnings import NodeWarnings
+from resilient_run.journal.writer import JournalWriter, digest_of
 from resilient_run.waits import Reminder
-from resilient_run.workers.diagnostics import write_error_file
 from resilient_run.workers.logs import Logs
 from resilient_run.workers.pool import PoolCallbacks, WorkerPool
 
@@ -260,10 +259,6 @@ class Agent:
         result = AgentResult(end, code, self._has_seen_end, self._was_stopped, leads)
         for service in self.services:
             service.report(result)
-        if has_failed and not self._host.goes_on:
-            logs = self.context.processes.logs.get(end.cause.worker) if end.cause else None
-            source = logs.error_file if logs is not None else ""
-            write_error_file(self._options.error_file, end.reason, end.cause, source)
         for service in reversed(self.services):
             result = await service.finish(result)
         return result

@@ -16,7 +16,7 @@ from resilient.protocol import events as ev
 from resilient_run.decisions.cluster import node
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.node_state import NodeState
-from resilient_run.output.warnings import NodeWarnings
+from resilient_run.journal.warnings import NodeWarnings
 
 _LAST_EVENTS = (ev.WorkerFinished, ev.WorkerFailed, ev.WorkerInterrupted, ev.WorkerExited)
 

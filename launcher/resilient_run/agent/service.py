@@ -18,8 +18,7 @@ from resilient.protocol import events as ev
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.decisions.cluster.analysis import Analysis
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.report.copies import NodeCopies
-from resilient_run.report.journal import Header
+from resilient_run.journal.lines import Header
 from resilient_run.workers.hooks import PoolHooks
 
 Handlers = Mapping[type[Any], Callable[[Any], None]]
@@ -131,10 +130,6 @@ class AgentService(PoolHooks):
 
     def add_to_status(self, status: dict[str, Any]) -> None:
         """Add JSON values to what `resilient status`, the dashboard and the metrics show."""
-
-    def add_to_copies(self, copies: NodeCopies) -> NodeCopies:
-        """Return the copies of the state on this node, with those that this service knows."""
-        return copies
 
     # ------------------------------------------------------------ the end
 

@@ -19,9 +19,9 @@ import msgspec
 from resilient.protocol.model import StateCopy
 from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentService
+from resilient_run.network.status import OwnSocket
 from resilient_run.options import Options
-from resilient_run.output.status import OwnSocket
-from resilient_run.report.copies import JobCopies, NodeCopies, job_copies
+from resilient_run.report.copies import CopyKeeper, JobCopies, NodeCopies, job_copies
 
 QUESTION = "copies"
 SOCKET_NAME = "copies.sock"
@@ -83,7 +83,8 @@ class CopySurvey(AgentService):
             shortage=memory.budget.shortage,
         )
         for service in agent.services:
-            found = service.add_to_copies(found)
+            if isinstance(service, CopyKeeper):
+                found = service.add_to_copies(found)
         generation, first = plan.generation, plan.resume_point.step
         labels = [one for one in found.labels if one.generation == generation or one.step <= first]
         return msgspec.structs.replace(found, labels=labels)

@@ -12,7 +12,7 @@ from resilient_run.agent.service import AgentService
 from resilient_run.decisions.cluster.node_state import NodeState
 from resilient_run.decisions.job.readiness import readiness
 from resilient_run.decisions.state import JobState
-from resilient_run.output.status import StatusServer
+from resilient_run.network.status import StatusServer
 
 
 class StatusService(AgentService):

@@ -18,6 +18,7 @@ from resilient_run.decisions.state import Decision, JobState
 from resilient_run.exit_codes import SUCCESSFUL
 from resilient_run.options import Options
 from resilient_run.output.console import Console
+from resilient_run.output.error_file import write_error_file
 from resilient_run.report import features
 from resilient_run.report.text import fault_text, place_text
 
@@ -104,6 +105,13 @@ class TerminalService(AgentService):
                 say(f"FAILED: {fault_text(end.cause, with_message=True)}")
                 say(place_text(end.cause))
             say(end.reason)
+        if end.outcome not in SUCCESSFUL and not agent.host.goes_on:
+            self._write_error_file(end)
+
+    def _write_error_file(self, end: nm.End) -> None:
+        logs = self._agent.processes.logs.get(end.cause.worker) if end.cause else None
+        source = logs.error_file if logs is not None else ""
+        write_error_file(self._options.error_file, end.reason, end.cause, source)
 
     def _written_step(self) -> int:
         """Return the newest step on disk, which can be newer than the one in the journal."""

@@ -32,7 +32,8 @@ from resilient.resolver import without_name_servers
 from resilient.stderr import one_line, say
 from resilient_run.commands import doctor, run
 from resilient_run.ext.machines import node_test
-from resilient_run.ext.machines.health.checks import Check, HealthVerdict, text_of
+from resilient_run.ext.machines.health.checks import text_of
+from resilient_run.health.checks import Check, HealthVerdict
 from resilient_run.network.addresses import listen
 from resilient_run.network.endpoints import join_host_port, split_host_port
 from resilient_run.rendezvous import NodeArrived

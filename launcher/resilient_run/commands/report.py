@@ -24,16 +24,11 @@ import psutil
 from resilient.errors import ConfigError
 from resilient.stderr import one_line, printable
 from resilient_run import values
+from resilient_run.journal.lines import FILE_NAME
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.copies import JobCopies
 from resilient_run.report.history import History
-from resilient_run.report.journal import (
-    FILE_NAME,
-    UNREADABLE,
-    find_journal,
-    newest_journal,
-    read_header,
-)
+from resilient_run.report.journal import UNREADABLE, find_journal, newest_journal, read_header
 from resilient_run.report.live import curve_data, page, page_data
 from resilient_run.report.metrics import curve_of
 from resilient_run.report.summary import Summary, time_of_day

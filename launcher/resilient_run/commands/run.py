@@ -46,9 +46,9 @@ from resilient_run.exit_codes import EXIT_CODES, CannotBegin
 from resilient_run.network import addresses, nccl_files
 from resilient_run.network.names import NodeName
 from resilient_run.network.nccl_variables import retry_s
+from resilient_run.output.error_file import write_error_file
 from resilient_run.rendezvous import secret
 from resilient_run.waits import Reminder
-from resilient_run.workers.diagnostics import write_error_file
 from resilient_run.zygote import affinity, scratch, sources, zygote
 
 if TYPE_CHECKING:
@@ -56,6 +56,8 @@ if TYPE_CHECKING:
     from resilient_run.options import Options
 
 DEFAULT_GRACE_S = 30.0
+PROGRAM_RUNNER = "resilient.api.program"
+"""The module for `--adapt`. It imports the public API, so the zygote preloads it in each job."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -292,6 +294,7 @@ def _make_options(args: argparse.Namespace) -> Options:
         ports=args.port_range,
         interface=interface,
         rendezvous=replace(rendezvous, spec=spec),
+        program_runner=PROGRAM_RUNNER if args.adapt else "",
         may_use_cuda=_may_use_cuda(args),
         error_file=os.environ.get("TORCHELASTIC_ERROR_FILE", ""),
     )
@@ -299,7 +302,9 @@ def _make_options(args: argparse.Namespace) -> Options:
     # The library may lack an extension that the launcher has, because it requires a deleted one.
     named = (module for modules in of_extensions for module in modules)
     own_modules = tuple(module for module in named if extensions.is_installed(module.split(".")[2]))
-    return replace(options, launch=structs.replace(launch, own_modules=own_modules))
+    return replace(
+        options, launch=structs.replace(launch, own_modules=(PROGRAM_RUNNER, *own_modules))
+    )
 
 
 def _read_services_and_faults(args: argparse.Namespace) -> None:

@@ -1,1 +1,1 @@
-"""Everything that the agent writes for people and for their tools. Begin to read at journal.py."""
+"""Everything that the agent writes for people and for their tools. Begin to read at console.py."""

@@ -39,12 +39,13 @@ from resilient_run.decisions.faults.verdict import CONFIG_ERRORS, explain, root_
 from resilient_run.decisions.members.placement import advice
 from resilient_run.decisions.policy import policies
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.output.journal import JournalWriter
+from resilient_run.journal.lines import Record
+from resilient_run.journal.writer import JournalWriter
 from resilient_run.output.narrator import Narrator
 from resilient_run.output.nonblocking_stderr import NonblockingStream
 from resilient_run.report import features
 from resilient_run.report.history import History
-from resilient_run.report.journal import Record, read_journal
+from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import Recovery, Summarizer, Summary, summarize
 from resilient_run.report.text import (
     counted,

@@ -8,7 +8,7 @@ the newest copies of its shards.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -41,6 +41,14 @@ class NodeCopies(Struct, frozen=True):
     shortage: str = ""
     disk_options: features.storage.CheckpointOptions | None = None
     disk_cost_s: float = 0.0
+
+
+@runtime_checkable
+class CopyKeeper(Protocol):
+    """A service of the agent that knows further copies of the state."""
+
+    def add_to_copies(self, copies: NodeCopies) -> NodeCopies:
+        """Return the copies on this node, with those that this service knows."""
 
 
 class JobCopies(Struct, frozen=True):

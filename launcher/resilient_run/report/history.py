@@ -27,13 +27,10 @@ from msgspec import structs
 from resilient.errors import ConfigError
 from resilient.protocol import events as ev
 from resilient.protocol.model import Fault, Plan
+from resilient_run.journal.lines import Header, Record, TookOver, lines_of
 from resilient_run.report.journal import (
-    Header,
     Journal,
-    Record,
-    TookOver,
     journals_in,
-    lines_of,
     parse_record,
     read_header,
     read_journal,

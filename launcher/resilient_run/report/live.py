@@ -14,15 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from resilient.protocol.model import Config
+from resilient_run.journal.lines import VERSION, GrowingFile, Header
 from resilient_run.report.as_json import summary_to_json
-from resilient_run.report.journal import (
-    VERSION,
-    GrowingFile,
-    Header,
-    Journal,
-    parse_header,
-    parse_record,
-)
+from resilient_run.report.journal import Journal, parse_header, parse_record
 from resilient_run.report.metrics import Curve, LoggedValues
 from resilient_run.report.summary import Summarizer, Summary
 

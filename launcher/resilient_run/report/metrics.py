@@ -9,15 +9,14 @@ import json
 import os
 from collections.abc import Iterator, Mapping
 
-from resilient_run.report.journal import (
+from resilient_run.journal.lines import (
     FILE_NAME,
     MAX_LINE_BYTES,
     METRICS_FOLDER,
-    UNREADABLE,
     GrowingFile,
-    find_journal,
     lines_of,
 )
+from resilient_run.report.journal import UNREADABLE, find_journal
 
 MAX_POINTS = 1000
 

@@ -64,8 +64,9 @@ from resilient.protocol.steps import StepSpans, describe_steps, has_steps, joine
 from resilient_run.decisions.faults import hangs
 from resilient_run.decisions.faults.verdict import root_cause
 from resilient_run.decisions.members.placement import is_chosen, show
+from resilient_run.journal.lines import GaveUp, InBucket, Record, StepSeen, TookOver
 from resilient_run.report import features
-from resilient_run.report.journal import GaveUp, InBucket, Journal, Record, StepSeen, TookOver
+from resilient_run.report.journal import Journal
 from resilient_run.report.pace import PaceCurve, PaceMarks
 
 _VERIFIED = (

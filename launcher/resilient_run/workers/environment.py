@@ -8,7 +8,7 @@ from resilient.protocol import startup
 from resilient.protocol.model import Member, Slot
 from resilient_run.agent_options import AgentOptions
 from resilient_run.decisions.cluster.parts import NodePlan, NodeRanks
-from resilient_run.report.journal import METRICS_FOLDER
+from resilient_run.journal.lines import METRICS_FOLDER
 
 OF_A_RANK = (
     "RANK",
@@ -104,6 +104,7 @@ def settings(options: AgentOptions, run_directory: str, memory_fd: int) -> start
         grace_s=options.config.grace_s,
         new_processes=options.new_processes or options.adapt,
         adapts=options.adapt,
+        program_runner=options.program_runner,
         resizing_option=_resizing_option(options),
         max_nodes=options.config.max_nodes,
         num_slots=options.num_slots,

@@ -289,10 +289,8 @@ def _execute(launch: Launch, handover: startup.Handover) -> Exception | None:
     try:
         execute = _prepare(launch, handover.local_rank)
         set_process_title(title_of_rank(int(rank)) if rank else f"spare: {' '.join(sys.argv)}")
-        if startup.read_settings().adapts:
-            from resilient.api import program
-
-            program.run(execute)
+        if runner := startup.read_settings().program_runner:
+            importlib.import_module(runner).run(execute)
         else:
             execute()
     except (Exception, SystemExit) as error:

@@ -70,7 +70,6 @@ DEFAULT_PRELOAD = (
     "encodings.idna",  # for the first name of a host
     "pdb",  # each worker patches it
     "resilient.process.script.first_step",
-    "resilient.api.program",
 )
 MAX_DATAGRAM_BYTES = 200_000
 _PR_SET_PDEATHSIG = 1

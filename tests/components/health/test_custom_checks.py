@@ -16,14 +16,15 @@ from resilient.errors import ConfigError
 from resilient_run import guarded
 from resilient_run.commands import tools as tools_command
 from resilient_run.ext.machines.health import custom_checks
-from resilient_run.ext.machines.health.checks import Check, HealthVerdict
+from resilient_run.health.checks import Check, HealthVerdict
 from tests.support import commands
 from tests.support.calls import wait_result
 from tests.support.waiting import ENDLESS_S, wait_until
 
 FUNCTIONS = """
 import os, sys, time
-from resilient_run.ext.machines.health.checks import Check, HealthVerdict
+from resilient_run.health.checks import Check
+from resilient_run.health.checks import HealthVerdict
 
 def fit(): return None
 def yes(): return True

@@ -19,7 +19,7 @@ from resilient.protocol import installed
 from resilient.protocol.model import Copies, Plan
 from resilient.protocol.ranks import from_spans, iterate
 from resilient.protocol.resume_point import copies_of
-from resilient_run.report import flat_json
+from resilient_run.journal import flat_json
 from tests.jobs.launcher.harness import Launcher, event_of, wait_steps_to_the_end
 from tests.jobs.launcher.harness import Run as Agent
 from tests.support.waiting import wait_until

@@ -9,16 +9,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from resilient_run.ext.machines.health.checks import (
-    Check,
-    HealthVerdict,
-    Standing,
-    is_fit,
-    standings,
-    unread,
-    worst,
-)
+from resilient_run.ext.machines.health.checks import Standing, is_fit, standings, unread, worst
 from resilient_run.ext.machines.health.host_verdicts import Host, judge
+from resilient_run.health.checks import Check, HealthVerdict
 
 READINGS = json.loads(
     (Path(__file__).parents[2] / "components/health/data" / "host.json").read_text()

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from resilient_run.ext.machines.health.checks import HealthVerdict, is_fit
+from resilient_run.ext.machines.health.checks import is_fit
 from resilient_run.ext.machines.health.gpu_verdicts import (
     Device,
     complete,
@@ -21,6 +21,7 @@ from resilient_run.ext.machines.health.gpu_verdicts import (
     visible,
 )
 from resilient_run.ext.machines.health.xid import XIDS, xid
+from resilient_run.health.checks import HealthVerdict
 
 READINGS = json.loads(
     (Path(__file__).parents[2] / "components/health/data" / "gpu.json").read_text()

@@ -12,7 +12,7 @@ from resilient.ext.nan.messages import NanConfig
 from resilient.protocol import installed
 from resilient.protocol.messages import Extra
 from resilient.protocol.model import Config
-from resilient_run.report import flat_json
+from resilient_run.journal import flat_json
 
 CONFIG = MachineConfig(5.0).into(NanConfig.update(Config(), max_skips=3))
 

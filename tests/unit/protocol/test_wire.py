@@ -51,8 +51,9 @@ from resilient.protocol.model import (
     StateCopy,
     Worker,
 )
-from resilient_run.report import flat_json
-from resilient_run.report.journal import Record, parse_record
+from resilient_run.journal import flat_json
+from resilient_run.journal.lines import Record
+from resilient_run.report.journal import parse_record
 from resilient_run.workers.process import WorkerProcess
 from tests.unit.decisions.test_coordinator import EXAMPLES
 

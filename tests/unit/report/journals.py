@@ -16,8 +16,8 @@ from resilient.protocol.mesh.parallel import Parallel
 from resilient.protocol.model import Config, ErrorInfo, Phase, StateCopy, Worker
 from resilient_run.decisions.job import coordinator
 from resilient_run.decisions.state import JobState
-from resilient_run.report import flat_json
-from resilient_run.report.journal import VERSION, Header, Record
+from resilient_run.journal import flat_json
+from resilient_run.journal.lines import VERSION, Header, Record
 from tests.support import commands
 from tests.support.configs import with_options
 

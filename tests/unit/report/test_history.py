@@ -17,10 +17,10 @@ from resilient.protocol.model import Config, ErrorInfo, Outcome, Status, WorkerR
 from resilient_run.decisions.cluster.log import Published
 from resilient_run.decisions.job import failover
 from resilient_run.ext.storage.last_write import LastWrite
+from resilient_run.journal.lines import GaveUp, Record, StepSeen, TookOver
 from resilient_run.report import history
 from resilient_run.report.history import History
 from resilient_run.report.incidents import incidents_of
-from resilient_run.report.journal import GaveUp, Record, StepSeen, TookOver
 from resilient_run.report.text import summary_text
 from tests.support.incidents import incident_rows
 from tests.unit.report.journals import HEADER, Job, line

@@ -13,8 +13,9 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import Config, Outcome, Phase, Status, Worker, WorkerReport
 from resilient_run.decisions.cluster import leader
 from resilient_run.decisions.job import failover
-from resilient_run.report import flat_json
-from resilient_run.report.journal import Journal, Record, TookOver, parse_record
+from resilient_run.journal import flat_json
+from resilient_run.journal.lines import Record, TookOver
+from resilient_run.report.journal import Journal, parse_record
 from resilient_run.report.summary import summarize
 from tests.components.rendezvous.test_codec import archive, plan, seeds
 from tests.simulation.run import run

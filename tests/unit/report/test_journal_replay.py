@@ -26,7 +26,8 @@ from resilient.protocol.model import (
 )
 from resilient_run.commands import tools
 from resilient_run.decisions.job import coordinator
-from resilient_run.report.journal import VERSION, Record, read_journal
+from resilient_run.journal.lines import VERSION, Record
+from resilient_run.report.journal import read_journal
 from tests.simulation.mutants import resume_too_early
 from tests.simulation.replay import brief, main
 from tests.unit.report.journals import HEADER, Job, line

@@ -19,6 +19,6 @@ def launcher_of(
     return [
         "torch.distributed.run",
         *options,
-        *["-m", "resilient_run.helpers.plain_program"] * adapts,
+        *["-m", "resilient_run.commands.adapt.plain_program"] * adapts,
         *script,
     ]

@@ -40,8 +40,8 @@ from resilient_run.ext.machines.record_access import MachineRecords
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.ext.machines.slowness import SlownessAnalysis, slow_ranks_of
 from resilient_run.ext.machines.work import WorkMeter
+from resilient_run.journal.lines import StepSeen
 from resilient_run.options import Options
-from resilient_run.report.journal import StepSeen
 
 UNFIT_S = 3.0  # between two health checks of a node that waits until it may train
 

@@ -62,7 +62,8 @@ class WorkMeter:
         return found
 
     def _queued_share(self, process: WorkerProcess) -> float:
-        """Return which share of the time since the last call the worker has waited for a processor."""
+        """Return which share of the time since the last call the worker has waited for a
+        processor."""
         then_s, before_s = self._queue_readings.get(process.worker, (-math.inf, 0.0))
         now_s, queued_s = time.monotonic(), diagnostics.queued_s(process.pid)
         self._queue_readings[process.worker] = now_s, queued_s

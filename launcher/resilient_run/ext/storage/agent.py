@@ -36,10 +36,10 @@ from resilient_run.exit_codes import SUCCESSFUL, exit_code
 from resilient_run.ext.storage import access
 from resilient_run.ext.storage.copies import CheckpointCopies
 from resilient_run.ext.storage.node_policy import ProbeWriters, WritersProbed
+from resilient_run.journal.lines import Header
+from resilient_run.journal.writer import digest_of
 from resilient_run.options import Options
-from resilient_run.output.journal import digest_of
 from resilient_run.report.copies import NodeCopies
-from resilient_run.report.journal import Header
 from resilient_run.threads import in_thread
 from resilient_run.workers import probe
 from resilient_run.workers.hooks import LastReport

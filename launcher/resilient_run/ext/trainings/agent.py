@@ -31,9 +31,9 @@ from resilient_run.agent.context import AgentContext
 from resilient_run.agent.service import AgentResult, AgentService, Handlers
 from resilient_run.decisions.cluster import node_messages as nm
 from resilient_run.exit_codes import EXIT_CODES
+from resilient_run.journal.lines import Header
+from resilient_run.journal.writer import digest_of
 from resilient_run.options import Options
-from resilient_run.output.journal import digest_of
-from resilient_run.report.journal import Header
 from resilient_run.threads import in_thread
 from resilient_run.workers.process import WorkerProcess
 

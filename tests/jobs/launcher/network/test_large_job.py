@@ -11,9 +11,10 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import Config
 from resilient_run.decisions.cluster import leader
 from resilient_run.decisions.cluster import log as ch
-from resilient_run.output.journal import JournalWriter
+from resilient_run.journal.lines import VERSION, Header
+from resilient_run.journal.writer import JournalWriter
 from resilient_run.rendezvous import codec
-from resilient_run.report.journal import VERSION, Header, read_journal
+from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
 from tests.support import commands
 from tests.support.waiting import ENDLESS_S

@@ -21,8 +21,8 @@ from resilient.protocol import events as ev
 from resilient.protocol.model import Wait, WaitKind
 from resilient.stderr import say
 from resilient_run.decisions.state import Decision
+from resilient_run.network.status import SOCKET_NAME, StatusServer
 from resilient_run.output.console import Console
-from resilient_run.output.status import SOCKET_NAME, StatusServer
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
 from resilient_run.report.text import summary_text

@@ -20,7 +20,8 @@ from tests.support.waiting import WAIT_S, wait_until
 
 CHECK = """
 import json, pathlib
-from resilient_run.ext.machines.health.checks import Check, HealthVerdict
+from resilient_run.health.checks import Check
+from resilient_run.health.checks import HealthVerdict
 
 def look():
     told = json.loads(pathlib.Path({path!r}).read_text())

@@ -33,9 +33,9 @@ import msgspec
 
 from resilient.errors import ConfigError
 from resilient_run import subprocess_guard, values
-from resilient_run.ext.machines.health.checks import Check, HealthVerdict
 from resilient_run.ext.machines.health.plugins import PREFIX
 from resilient_run.guarded import MAX_KEPT_BYTES, run_guarded
+from resilient_run.health.checks import Check, HealthVerdict
 from resilient_run.threads import in_thread
 
 TIMEOUT_S = 10.0

@@ -24,7 +24,6 @@ from pathlib import Path
 
 import msgspec
 
-from resilient_run.ext.machines.health.checks import Check, HealthVerdict
 from resilient_run.ext.machines.health.gpu_verdicts import (
     Device,
     complete,
@@ -36,6 +35,7 @@ from resilient_run.ext.machines.health.gpu_verdicts import (
     visible,
 )
 from resilient_run.ext.machines.health.probes import nvml_probe
+from resilient_run.health.checks import Check, HealthVerdict
 from resilient_run.lifeline import Lifeline
 
 TIMEOUT_S = 1.8

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from resilient_run.ext.machines.health.checks import Check, HealthVerdict, worst
+from resilient_run.ext.machines.health.checks import worst
 from resilient_run.ext.machines.health.xid import xid
+from resilient_run.health.checks import Check, HealthVerdict
 
 _HOT_K = 5  # warn if the device is this close to the temperature at which it slows down
 _GIB = 1 << 30

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from resilient_run.ext.machines.health.checks import Check, HealthVerdict
+from resilient_run.health.checks import Check, HealthVerdict
 
 GIB = 1 << 30
 

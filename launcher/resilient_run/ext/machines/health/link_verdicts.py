@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 
-from resilient_run.ext.machines.health.checks import Check, HealthVerdict
+from resilient_run.health.checks import Check, HealthVerdict
 from resilient_run.network.nccl_variables import allows
 
 NUM_FLAPS, FLAP_S = 3, 600.0

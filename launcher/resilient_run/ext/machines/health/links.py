@@ -13,13 +13,13 @@ from pathlib import Path
 
 import psutil
 
-from resilient_run.ext.machines.health.checks import Check
 from resilient_run.ext.machines.health.link_verdicts import (
     LinkHistory,
     LinkReading,
     judge,
     used_links,
 )
+from resilient_run.health.checks import Check
 from resilient_run.network import nccl_files
 from resilient_run.network.addresses import is_reachable
 from resilient_run.network.nccl_variables import retry_s

@@ -36,8 +36,6 @@ from resilient.protocol.model import Slot
 from resilient_run.ext.machines.health import plugins
 from resilient_run.ext.machines.health.checks import (
     NUM_BAD,
-    Check,
-    HealthVerdict,
     Standing,
     is_fit,
     standings,
@@ -46,6 +44,7 @@ from resilient_run.ext.machines.health.checks import (
 )
 from resilient_run.ext.machines.health.host import read_host
 from resilient_run.ext.machines.health.host_verdicts import Host, judge
+from resilient_run.health.checks import Check, HealthVerdict
 from resilient_run.options import Options
 from resilient_run.threads import in_thread
 

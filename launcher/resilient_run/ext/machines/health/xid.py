@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from resilient_run.ext.machines.health.checks import HealthVerdict
+from resilient_run.health.checks import HealthVerdict
 
 
 class Xid(NamedTuple):

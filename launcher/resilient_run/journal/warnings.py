@@ -14,7 +14,7 @@ import msgspec
 
 from resilient.notices import FILE_NAME
 from resilient.protocol.events import Warned
-from resilient_run.report.journal import GrowingFile
+from resilient_run.journal.lines import GrowingFile
 
 MAX_KINDS = 100
 """A node reports no more kinds than this, and a leader keeps no more."""

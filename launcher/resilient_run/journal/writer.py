@@ -23,9 +23,8 @@ from resilient.protocol.events import Event
 from resilient.protocol.model import Outcome
 from resilient_run.decisions.job.failover import FailoverInputs
 from resilient_run.decisions.state import Decision, JobState
-from resilient_run.rendezvous.codec import serialize
-from resilient_run.report import flat_json
-from resilient_run.report.journal import (
+from resilient_run.journal import flat_json
+from resilient_run.journal.lines import (
     FILE_NAME,
     GaveUp,
     Header,
@@ -34,6 +33,7 @@ from resilient_run.report.journal import (
     StepSeen,
     TookOver,
 )
+from resilient_run.rendezvous.codec import serialize
 from resilient_run.threads import in_thread
 
 MAX_UNWRITTEN_BYTES = 16 << 20
