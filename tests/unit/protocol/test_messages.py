@@ -12,6 +12,7 @@ from resilient.ext.nan.messages import NanConfig
 from resilient.protocol import installed
 from resilient.protocol.messages import Extra
 from resilient.protocol.model import Config
+from resilient.protocol.startup import WorkerSettings
 from resilient_run.journal import flat_json
 
 CONFIG = MachineConfig(5.0).into(NanConfig.update(Config(), max_skips=3))
@@ -39,9 +40,9 @@ def test_the_journal_has_the_fields_among_those_of_the_holder() -> None:
 
 
 def test_no_two_fields_of_a_holder_have_the_same_name() -> None:
-    """The journal could not tell them apart."""
+    """The journal could not tell them apart. The settings of a worker are never in it."""
     kinds = installed.subclasses(Extra)
-    holders = {holder for kind in kinds for holder in kind.holders()}
+    holders = {holder for kind in kinds for holder in kind.holders()} - {WorkerSettings}
     assert Config in holders
     for holder in holders:
         added = [kind for kind in kinds if holder in kind.holders()]
