@@ -14,9 +14,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from resilient.ext.nan.messages import NanPrecautions
 from resilient.ext.storage.messages import Persist
 from resilient.protocol import events as ev
-from resilient.protocol.model import Outcome, Phase, Precautions, WaitKind
+from resilient.protocol.model import Outcome, Phase, WaitKind
 from resilient_run.decisions.cluster import leader
 from resilient_run.decisions.cluster import log as ch
 from resilient_run.decisions.cluster.node_state import NodeState
@@ -152,7 +153,7 @@ def two_commands_drain_one_node(patch: pytest.MonkeyPatch) -> None:
 @story(Outcome.DONE)
 def the_leader_is_lost_while_the_ranks_go_back(patch: pytest.MonkeyPatch) -> None:
     """A checkpoint with the spike counts as rolled back, because the plan skips its steps."""
-    patch.setattr(Precautions, "skipped_from", lambda self, step: self.all_skipped)
+    patch.setattr(NanPrecautions, "skipped_from", lambda self, step: self.all_skipped)
 
 
 @story(Outcome.NOT_SAVED)
