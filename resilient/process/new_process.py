@@ -54,6 +54,7 @@ class _Continuation(msgspec.Struct, frozen=True):
     step: int
     generators: Generators | None
     records: list[tuple[int, bytes]]
+    open_steps: set[int]
     image: HeldImage
 
 
@@ -97,8 +98,15 @@ def start_again(
                 holder = context.protected.context.holder
                 image_fd, image = holder.write(ImageKind.CONTINUATION, parts, progress)
                 files.callback(os.close, image_fd)
-            records = context.protected.rank_state.borrowed
-            rest = _Continuation(wire.encode(order), context.step, generators, records, image)
+            rank_state = context.protected.rank_state
+            rest = _Continuation(
+                order=wire.encode(order),
+                step=context.step,
+                generators=generators,
+                records=rank_state.borrowed,
+                open_steps=rank_state.open_steps,
+                image=image,
+            )
             file = files.enter_context(open(memfd_create("resilient-continuation"), "wb"))
             file.write(encode(rest))
             file.flush()
@@ -182,6 +190,7 @@ def continue_order(
     start = wire.decode_from_agent(rest.order)
     assert isinstance(start, wire.Start)
     context.protected.rank_state.borrowed.extend(rest.records)
+    context.protected.rank_state.open_steps = rest.open_steps
     context.protected.sources.borrowed = rest.image.open(fds[1])
     for fd in fds[:2]:
         os.close(fd)

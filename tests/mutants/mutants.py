@@ -191,7 +191,7 @@ MUTANTS = {
         old="0 if of_all.was_open else ",
         new="",
         killer=BODY
-        + "test_the_record_of_a_lost_rank_shows_no_end_of_a_step_that_was_open[commit_early]",
+        + "test_the_record_of_a_lost_rank_shows_no_end_of_a_step_that_was_open[commit_early-False]",
     ),
     "a rank without its record gets new random numbers": Mutant(
         "resilient/state/small_state/rank_state.py",
@@ -246,8 +246,8 @@ MUTANTS = {
     ),
     "a restored cycle begins with its first batch": Mutant(
         "resilient/data/beside/passes.py",
-        old="self._due.rotate(-(self._first or 0))",
-        new="pass",
+        old="self._lacks_earlier = first or 0,",
+        new="self._lacks_earlier = 0,",
         killer=BESIDE + "test_each_step_has_the_batches_of_plain_torch[cycled-True]",
     ),
     # ------------------------------------------------------------ the gradients

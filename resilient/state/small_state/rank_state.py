@@ -201,7 +201,7 @@ class RankState:
         self._newest = self._previous = OpenRecord(Draft())  # of the last two commits
         self._records: dict[int, OpenRecord] = {}  # of the last steps
         self._finished: Ranks = 0  # see `note_finished`
-        self._open_steps: set[int] = set()  # see `note_open`
+        self.open_steps: set[int] = set()  # see `note_open`
         self._differing: frozenset[str] = frozenset()
         self._rank, self._generation = 0, -1
         self._layout: tuple[int, ...] = ()
@@ -419,7 +419,7 @@ class RankState:
     def note_open(self, step: int) -> None:
         """Note that the body of the loop goes on after the commit of a step. The record of a lost
         rank then does not show that this rank has finished the step."""
-        self._open_steps = {step} | (self._open_steps & {step - 1})
+        self.open_steps = {step} | (self.open_steps & {step - 1})
 
     def take_back(self) -> None:
         """Undo the newest commit if its verdict is bad."""
@@ -777,7 +777,7 @@ class RankState:
         else:
             values = _without_buffers(own.values)
             summary = _Summary({key: zlib.crc32(its) for key, its in values.items()}, known)
-        was_open = bool(unreported) and step in self._open_steps
+        was_open = bool(unreported) and step in self.open_steps
         summary = replace(summary, finished=spans(self._finished & from_spans(unreported)))
         summary = replace(summary, is_flagged=self.flag(), was_open=was_open)
         of_all = self._exchange(None if summary == _EMPTY else summary, group)

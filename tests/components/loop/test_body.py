@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import nullcontext, suppress
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -14,6 +16,8 @@ from torch.distributed.fsdp import fully_shard
 import resilient
 from resilient.errors import ConfigError, Interrupted
 from resilient.loop.between_steps.call_sites import site_of_error
+from resilient.process import new_process
+from resilient.protocol import wire
 from resilient.protocol.model import ResumePoint
 from resilient.state.small_state.rank_state import RecordsLost
 from tests.components.loop.test_steps import DATA, Process, train_on
@@ -114,8 +118,21 @@ def test_a_rank_that_ends_in_the_next_pass_has_finished_the_last_step(place):
         assert job._call.steps.body.is_open(1, site_of_error(caught.value)) == (place == "tail")
 
 
+def renewed(process: Process, point: ResumePoint) -> Process:
+    """Return the new process that takes over from this one."""
+    client, new, fds = mock.Mock(**{"is_aborted.return_value": False}), Process(), []
+    client.has_order.return_value = False
+    client.ask_for_new_process = lambda variables, files: fds.extend(map(os.dup, files))
+    order = wire.Start(1, 0, 0, 1, "", 0, point, {})
+    with mock.patch.object(os, "_exit"):
+        new_process.start_again(client, process.context, order, None, with_all=True)
+    new_process.continue_order(fds, new.context)
+    return new
+
+
+@pytest.mark.parametrize("is_renewed", [False, True])
 @pytest.mark.parametrize("end", [commit_last, commit_early])
-def test_the_record_of_a_lost_rank_shows_no_end_of_a_step_that_was_open(end):
+def test_the_record_of_a_lost_rank_shows_no_end_of_a_step_that_was_open(end, is_renewed):
     """The record has left at the commit, and the node may have been lost in the code after it."""
     process, is_lost = Process(), True
     with process.enter() as job:
@@ -123,6 +140,8 @@ def test_the_record_of_a_lost_rank_shows_no_end_of_a_step_that_was_open(end):
         end(job, [])
     process.steps_offered()
     point = replace(ResumePoint.in_memory(1, (0,)), unreported=((0, 0),))
+    if is_renewed:
+        process = renewed(process, point)
     with suppress(RecordsLost), process.enter(point) as job:
         protect(job)
         is_lost = False
