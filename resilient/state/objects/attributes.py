@@ -896,7 +896,9 @@ def _names_of_ddp() -> frozenset[str]:
 def _is_bookkeeping(owner: Any, name: str) -> bool:
     """Return whether Python or torch has given an attribute to a class, a parameter or DDP."""
     if isinstance(owner, DistributedDataParallel):
-        return name in _names_of_ddp()
+        # After a forward pass without gradients, DDP skips its next broadcast of the buffers.
+        is_state = name == "require_forward_param_sync" and next(owner.buffers(), None) is not None
+        return name in _names_of_ddp() and not is_state
     return name.startswith("__" if isinstance(owner, type) else _OF_TORCH)
 
 

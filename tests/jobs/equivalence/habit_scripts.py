@@ -13,7 +13,7 @@ from torch.optim.swa_utils import AveragedModel, update_bn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from tests.jobs.equivalence.parts import Points, adam, fit, loss_of, net, parallel, update
-from tests.jobs.equivalence.recording import note_samples, reached
+from tests.jobs.equivalence.recording import device, note_samples, reached
 from tests.jobs.equivalence.table import row
 
 # ------------------------------------------------------------ the arguments of `optimizer.step`
@@ -238,6 +238,22 @@ def more_data_workers_in_each_epoch(job):
         own.num_workers = (own.num_workers + 1) % 3
 
     return fit(job, DDP(net()), job.loader(own), before_epoch=change)
+
+
+@row("rank=1,step=5 rank=0,step=15", without=("fewer",))
+def forward_pass_without_gradients(job):
+    """DDP does not broadcast the buffers after such a pass, so each rank keeps its statistics."""
+    model = DDP(net(nn.BatchNorm1d(8)))
+    optimizer, loader, means = adam(model), job.loader(Points(), 4), []
+    job.protect(model=model, optimizer=optimizer, loader=loader, means=means)
+    for _ in job.epochs(2):
+        for batch in loader:
+            loss_of(model, batch).backward()
+            update(optimizer)
+            means.append(model.module[2].running_mean.sum().item())
+            with torch.no_grad():
+                model(batch[1].to(device()))
+    return {"model": model, "optimizer": optimizer, "means": means}
 
 
 def fit_and_update_statistics(job, loader):
