@@ -155,6 +155,8 @@ def stored(*nodes: ast.AST) -> Names:
             found.add(node.id)
         elif isinstance(node, ast.arg):
             found.add(node.arg)
+        elif isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)):
+            found.add(node.name)
         elif not isinstance(node, FUNCTIONS + _COMPREHENSIONS):
             found.update(*map(stored, ast.iter_child_nodes(node)))
     return frozenset(found)

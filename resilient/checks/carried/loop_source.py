@@ -103,6 +103,8 @@ def _uses(name: str, nodes: Iterable[ast.AST]) -> Iterator[ast.Name]:
     for node in nodes:
         if isinstance(node, ast.Name) and node.id == name:
             yield node
+        elif isinstance(node, FUNCTIONS) and name in stored(node):
+            yield ast.Name(name, ast.Store())
         elif isinstance(node, (ast.Assign, ast.NamedExpr)):
             yield from _uses(name, reversed(list(ast.iter_child_nodes(node))))
         elif name in read_by(node) | stored(node) and not isinstance(node, FUNCTIONS):
@@ -299,6 +301,12 @@ def is_result(name: str, statements: Iterable[ast.stmt]) -> bool:
     return not called or not all(map(_REFERS.fullmatch, called))
 
 
+def is_from_tensor(name: str, statements: Iterable[ast.stmt]) -> bool:
+    """Return whether a variable gets the numbers of a tensor, as in `labels = best.tolist()`."""
+    given = (value for top in statements for its, value in written_in(top) if name in stored(its))
+    return any(ast.unparse(its).endswith((".tolist()", ".item()")) for its in given)
+
+
 def unsteady_caches(loop: Loop, models: Names) -> set[str]:
     """Return the caches that a loop fills with random numbers or from these models. To fill them
     again may give other values."""
@@ -312,6 +320,8 @@ def unsteady_caches(loop: Loop, models: Names) -> set[str]:
 def _reads_weights(node: ast.AST, models: Names) -> bool:
     if isinstance(node, ast.Attribute) and node.attr in FORMS:
         return False
+    if isinstance(node, (ast.ListComp, ast.GeneratorExp)) and _is_form(node.elt):
+        return False
     if isinstance(node, ast.Attribute) and node.attr in _WEIGHTS and read_by(node) & models:
         return True
     if isinstance(node, ast.Call):
@@ -319,6 +329,11 @@ def _reads_weights(node: ast.AST, models: Names) -> bool:
         if any(ast.unparse(its).removesuffix(".module") in models for its in parts):
             return True
     return any(_reads_weights(its, models) for its in ast.iter_child_nodes(node))
+
+
+def _is_form(node: ast.expr) -> bool:
+    """Return whether this is code such as `param.numel()`, which no training changes."""
+    return getattr(node.func if isinstance(node, ast.Call) else node, "attr", "") in FORMS
 
 
 def _value_of(name: str, node: Any) -> str:

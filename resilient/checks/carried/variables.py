@@ -30,7 +30,7 @@ from collections.abc import Callable, Collection, Iterable
 from types import FrameType, FunctionType, SimpleNamespace
 from typing import Any
 
-from numpy import ndarray
+from numpy import floating, ndarray
 from torch import Tensor, nn
 
 from resilient.checks.carried import loop_source, source_writes
@@ -334,7 +334,7 @@ class CarriedVariables:
         before = [its for its in around if (its.end_lineno or 0) < loop.lineno]
         for name in loop_source.from_weights(before, self._models_in(values)):
             is_read = name in live.in_loops.get(loop, ()) and name not in stored(loop)
-            if is_read and self._has_own_numbers(values.get(name)):
+            if is_read and self._is_lost_result(name, before, values):
                 self._findings.note(name, place, Correction.STATE, "None")
 
     def _note_from_newer_weights(
@@ -352,7 +352,7 @@ class CarriedVariables:
             used = live.in_loops.get(loop, frozenset()) - stored(loop)
             for name in filter(used.__contains__, loop_source.from_weights(before, models)):
                 if loop is loops[0]:
-                    if self._has_own_numbers(values.get(name)):
+                    if self._is_lost_result(name, before, values):
                         self._findings.note(name, place, Correction.COMPUTE_EARLY)
                 elif id(values.get(name)) not in self._ids and loop_source.is_result(name, before):
                     self._findings.note(name, place, Correction.STATE, "None")
@@ -364,16 +364,25 @@ class CarriedVariables:
         is_module = issubclass(type(value), nn.Module)
         return is_module and any(id(its) in self._ids for its in module_parts(value))
 
+    def _is_lost_result(self, name: str, code: list[ast.stmt], values: dict[str, Any]) -> bool:
+        """Return whether a variable that this code computes from a model depends on its weights."""
+        value = values.get(name)
+        # Other integers are usually sizes, such as the number of parameters.
+        may_have_integers = type(value) is int or (type(value) is list and self._is_open(value))
+        if may_have_integers and loop_source.is_from_tensor(name, code):
+            return True
+        return self._has_own_numbers(value)
+
     def _has_own_numbers(self, value: Any, depth: int = 2) -> bool:
-        """Return whether a value has floats that a restore does not change."""
+        """Return whether a value has floats, tensors or arrays that a restore does not change."""
         if issubclass(type(value), nn.Module):
             parts = module_parts(value)
             return any(isinstance(it, Tensor) and id(it) not in self._ids for it in parts)
-        if issubclass(type(value), Tensor):
-            return value.is_floating_point() and self._is_open(value)
+        if issubclass(type(value), (Tensor, ndarray)):
+            return self._is_open(value)
         if type(value) in (list, tuple, dict, OrderedDict) and depth and self._is_open(value):
             return any(self._has_own_numbers(its, depth - 1) for its in items_of(value)[:8])
-        return type(value) is float
+        return issubclass(type(value), (float, floating))
 
     def _note_harmless(self, code: ast.AST, clocks: Names, values: dict[str, Any]) -> None:
         for name, key, is_harmless in source_writes.writes_into(code, clocks):

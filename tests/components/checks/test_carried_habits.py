@@ -364,6 +364,30 @@ def a_second_phase(job, model):
         history.append(total)
 
 
+@expect("labels scores limit order")
+def results_of_the_model_in_other_types(job, model):
+    job.protect(loader=(loader := job.loader()))
+    labels = model(DATA[0]).argmax()
+    scores = model(DATA[0]).detach().numpy()
+    limit, order = scores.max(), labels.view(1).tolist()
+    sizes = torch.tensor([param.numel() for param in model.parameters()])
+    for _ in job.epochs(2):
+        for x in loader:
+            model(x * labels * float(scores[0] > limit) * order[0] / sizes[0])
+
+
+@expect()
+def a_closure_of_each_step(job, model):
+    loader = job.loader()
+    for _ in job.epochs(2):
+        for x in loader:
+
+            def closure(x=x):
+                return model(x)
+
+            closure()
+
+
 @expect("start teacher score", advice="Compute start before job.protect()")
 def copies_of_restored_weights(job, model):
     first, loader = copy.deepcopy(model), Batches(job)
