@@ -334,8 +334,8 @@ class CarriedVariables:
         before = [its for its in around if (its.end_lineno or 0) < loop.lineno]
         for name in loop_source.from_weights(before, self._models_in(values)):
             is_read = name in live.in_loops.get(loop, ()) and name not in stored(loop)
-            if is_read and self._is_lost_result(name, before, values):
-                self._findings.note(name, place, Correction.STATE, "None")
+            if is_read:
+                self._note_result(name, before, values.get(name), place, Correction.STATE)
 
     def _note_from_newer_weights(
         self, loops: list[Loop], live: LiveVariables, values: dict[str, Any], path: str
@@ -352,8 +352,8 @@ class CarriedVariables:
             used = live.in_loops.get(loop, frozenset()) - stored(loop)
             for name in filter(used.__contains__, loop_source.from_weights(before, models)):
                 if loop is loops[0]:
-                    if self._is_lost_result(name, before, values):
-                        self._findings.note(name, place, Correction.COMPUTE_EARLY)
+                    value = values.get(name)
+                    self._note_result(name, before, value, place, Correction.COMPUTE_EARLY)
                 elif id(values.get(name)) not in self._ids and loop_source.is_result(name, before):
                     self._findings.note(name, place, Correction.STATE, "None")
 
@@ -364,14 +364,26 @@ class CarriedVariables:
         is_module = issubclass(type(value), nn.Module)
         return is_module and any(id(its) in self._ids for its in module_parts(value))
 
-    def _is_lost_result(self, name: str, code: list[ast.stmt], values: dict[str, Any]) -> bool:
-        """Return whether a variable that this code computes from a model depends on its weights."""
-        value = values.get(name)
-        # Other integers are usually sizes, such as the number of parameters.
+    def _note_result(
+        self, name: str, code: list[ast.stmt], value: Any, place: str, correction: Correction
+    ) -> None:
+        """Note a variable that this code computes from a model. Numbers depend on the weights. Any
+        other result may, such as a fitted estimator or a list of indices, so it is a suspicion."""
         may_have_integers = type(value) is int or (type(value) is list and self._is_open(value))
-        if may_have_integers and loop_source.is_from_tensor(name, code):
-            return True
-        return self._has_own_numbers(value)
+        if self._has_own_numbers(value) or (
+            may_have_integers and loop_source.is_from_tensor(name, code)
+        ):
+            self._findings.note(name, place, correction, "None")
+        elif self._may_be_result(value) and loop_source.is_result(name, code):
+            what = "reads it, and a recovery computes it from newer weights"
+            self._findings.suspect(name, place, what, correction)
+
+    def _may_be_result(self, value: Any) -> bool:
+        """Return False for a value that is restored, or that only refers to restored values."""
+        if type(value) in (list, tuple, dict, OrderedDict):
+            return self._is_open(value) and any(map(self._may_be_result, items_of(value)[:8]))
+        is_restored = self._restored.has(value) or self._is_restored(value)
+        return not (value is None or is_restored or issubclass(type(value), nn.Module))
 
     def _has_own_numbers(self, value: Any, depth: int = 2) -> bool:
         """Return whether a value has floats, tensors or arrays that a restore does not change."""

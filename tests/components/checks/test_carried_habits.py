@@ -376,6 +376,21 @@ def results_of_the_model_in_other_types(job, model):
             model(x * labels * float(scores[0] > limit) * order[0] / sizes[0])
 
 
+def easy_samples(model):
+    return [index for index, x in enumerate(DATA) if model(x).sum() > -9]
+
+
+@expect(suspected="easy mood")
+def results_of_the_model_that_are_no_tensors(job, model):
+    job.protect(loader=(loader := job.loader()))
+    easy = easy_samples(model)
+    mood = str(model(DATA[0]).sum() > 0)
+    trained = [param for param in model.parameters() if param.requires_grad]
+    for _ in job.epochs(2):
+        for x in loader:
+            model(x * len(easy) * len(mood) * trained[0].sum())
+
+
 @expect()
 def a_closure_of_each_step(job, model):
     loader = job.loader()
