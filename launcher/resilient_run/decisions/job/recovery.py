@@ -585,6 +585,8 @@ def _scanner(state: JobState, chosen: Membership) -> Worker | None:
 def _for_newer_step(state: JobState, now_s: float, found: Found, by_s: float) -> Wait | None:
     if evidence.needs_no_lost_node(state, found.resume_point):
         return None
+    if found.resume_point is None and state.has_anomaly and _has_had_no_copy(state):
+        return None  # the job has given up all copies but checkpoints, and no node has one
     return _for_lost_nodes(state, now_s, found, by_s)
 
 
