@@ -263,6 +263,8 @@ class HuggingFaceAdapter(TrainerCallback):
         if is_prepared and (is_rebalanced or args.accelerator_config.split_batches):
             option = "batch_rebalance" if is_rebalanced else "split_batches"
             raise ConfigError(f"a loader with {option} cannot be rebuilt: remove rebuild=True")
+        if is_prepared and getattr(plain, "batch_size", None):
+            plain.batch_sampler.sampler = plain.sampler  # Accelerate has put its own sampler there
         self._loader = self._job.make_loader(
             plain,
             accumulate=args.gradient_accumulation_steps,

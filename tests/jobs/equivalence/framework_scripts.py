@@ -147,6 +147,7 @@ def fit_with_trainer(job, model, data, held_out=None, rebuild=None, kind=None, *
             trainer.get_train_dataloader = lambda: data
         job.adapt(trainer, rebuild=rebuild)
         trainer.train()
+        torch.distributed.barrier()  # all ranks read the directory of rank 0 until their end
     return {"model": model, "optimizer": trainer.optimizer, "steps": trainer.state.global_step}
 
 

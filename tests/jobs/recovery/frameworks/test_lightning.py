@@ -49,11 +49,11 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, unbroken, arg
     assert logged(run) == logged(expected)
 
 
-def test_a_rank_that_has_lost_its_sums_takes_part_in_the_logging(launch, unbroken):
+def test_the_job_goes_back_for_the_lost_sums_of_a_rank(launch, unbroken):
     expected = reference(unbroken, "lightning", "--no-dropout")
     run = finish(launch, "lightning", "--no-dropout", "--lose-node", "--die=1@end")
-    assert "the state of rank 1 is gone" in run.stderr, run.text()
-    assert logged(run).keys() == logged(expected).keys()
+    assert "no node has the state of rank 1" in run.stderr, run.text()
+    assert logged(run) == logged(expected)
     assert_same_state(run, expected)
 
 
