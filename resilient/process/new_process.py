@@ -53,6 +53,7 @@ class _Continuation(msgspec.Struct, frozen=True):
     step: int
     generators: Generators | None
     records: list[tuple[int, bytes]]
+    open_steps: set[int]
     image: HeldImage
 
 
@@ -100,8 +101,14 @@ def start_again(
                 image_fd, image = holder.write(ImageKind.CONTINUATION, parts, progress)
                 files.callback(os.close, image_fd)
             log = context.protected.records
-            records = log.borrowed
-            rest = _Continuation(wire.encode(order), context.step, generators, records, image)
+            rest = _Continuation(
+                order=wire.encode(order),
+                step=context.step,
+                generators=generators,
+                records=log.borrowed,
+                open_steps=log.open_steps,
+                image=image,
+            )
             file = files.enter_context(open(memfd_create("resilient-continuation"), "wb"))
             file.write(encode(rest))
             file.flush()
@@ -187,6 +194,7 @@ def continue_order(
     assert isinstance(start, wire.Start)
     context.protected.borrow_records(rest.records)
     context.protected.borrow_parts(rest.image.open(fds[1]))
+    context.protected.records.open_steps = rest.open_steps
     for fd in fds[:2]:
         os.close(fd)
     return start, Page(fds[2]) if fds[2:] else None

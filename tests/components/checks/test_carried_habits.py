@@ -364,6 +364,45 @@ def a_second_phase(job, model):
         history.append(total)
 
 
+@expect("labels scores limit order")
+def results_of_the_model_in_other_types(job, model):
+    job.protect(loader=(loader := job.loader()))
+    labels = model(DATA[0]).argmax()
+    scores = model(DATA[0]).detach().numpy()
+    limit, order = scores.max(), labels.view(1).tolist()
+    sizes = torch.tensor([param.numel() for param in model.parameters()])
+    for _ in job.epochs(2):
+        for x in loader:
+            model(x * labels * float(scores[0] > limit) * order[0] / sizes[0])
+
+
+def easy_samples(model):
+    return [index for index, x in enumerate(DATA) if model(x).sum() > -9]
+
+
+@expect(suspected="easy mood")
+def results_of_the_model_that_are_no_tensors(job, model):
+    job.protect(loader=(loader := job.loader()))
+    easy = easy_samples(model)
+    mood = str(model(DATA[0]).sum() > 0)
+    trained = [param for param in model.parameters() if param.requires_grad]
+    for _ in job.epochs(2):
+        for x in loader:
+            model(x * len(easy) * len(mood) * trained[0].sum())
+
+
+@expect()
+def a_closure_of_each_step(job, model):
+    loader = job.loader()
+    for _ in job.epochs(2):
+        for x in loader:
+
+            def closure(x=x):
+                return model(x)
+
+            closure()
+
+
 @expect("start teacher score", advice="Compute start before job.protect()")
 def copies_of_restored_weights(job, model):
     first, loader = copy.deepcopy(model), Batches(job)

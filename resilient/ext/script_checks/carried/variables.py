@@ -30,7 +30,7 @@ from collections.abc import Callable, Collection, Iterable
 from types import FrameType, FunctionType, SimpleNamespace
 from typing import Any
 
-from numpy import ndarray
+from numpy import floating, ndarray
 from torch import Tensor, nn
 
 from resilient.checks.liveness import (
@@ -350,8 +350,8 @@ class CarriedVariables:
         before = [statement for statement in around if (statement.end_lineno or 0) < loop.lineno]
         for name in loop_source.from_weights(before, self._models_in(values)):
             is_read = name in live.in_loops.get(loop, ()) and name not in stored(loop)
-            if is_read and self._has_own_numbers(values.get(name)):
-                self._findings.note(name, place, Correction.STATE, "None")
+            if is_read:
+                self._note_result(name, before, values.get(name), place, Correction.STATE)
 
     def _note_from_newer_weights(
         self, loops: list[Loop], live: LiveVariables, values: dict[str, Any], path: str
@@ -373,8 +373,8 @@ class CarriedVariables:
             used = live.in_loops.get(loop, frozenset()) - stored(loop)
             for name in filter(used.__contains__, loop_source.from_weights(before, models)):
                 if loop is loops[0]:
-                    if self._has_own_numbers(values.get(name)):
-                        self._findings.note(name, place, Correction.COMPUTE_EARLY)
+                    value = values.get(name)
+                    self._note_result(name, before, value, place, Correction.COMPUTE_EARLY)
                 elif id(values.get(name)) not in self._ids and loop_source.is_result(name, before):
                     self._findings.note(name, place, Correction.STATE, "None")
 
@@ -385,16 +385,37 @@ class CarriedVariables:
         is_module = issubclass(type(value), nn.Module)
         return is_module and any(id(part) in self._ids for part in module_parts(value))
 
+    def _note_result(
+        self, name: str, code: list[ast.stmt], value: Any, place: str, correction: Correction
+    ) -> None:
+        """Note a variable that this code computes from a model. Numbers depend on the weights. Any
+        other result may, such as a fitted estimator or a list of indices, so it is a suspicion."""
+        may_have_integers = type(value) is int or (type(value) is list and self._is_open(value))
+        if self._has_own_numbers(value) or (
+            may_have_integers and loop_source.is_from_tensor(name, code)
+        ):
+            self._findings.note(name, place, correction, "None")
+        elif self._may_be_result(value) and loop_source.is_result(name, code):
+            what = "reads it, and a recovery computes it from newer weights"
+            self._findings.suspect(name, place, what, correction)
+
+    def _may_be_result(self, value: Any) -> bool:
+        """Return False for a value that is restored, or that only refers to restored values."""
+        if type(value) in (list, tuple, dict, OrderedDict):
+            return self._is_open(value) and any(map(self._may_be_result, items_of(value)[:8]))
+        is_restored = self._restored.has(value) or self._is_restored(value)
+        return not (value is None or is_restored or issubclass(type(value), nn.Module))
+
     def _has_own_numbers(self, value: Any, depth: int = 2) -> bool:
-        """Return whether a value has floats that a restore does not change."""
+        """Return whether a value has floats, tensors or arrays that a restore does not change."""
         if issubclass(type(value), nn.Module):
             parts = module_parts(value)
             return any(isinstance(it, Tensor) and id(it) not in self._ids for it in parts)
-        if issubclass(type(value), Tensor):
-            return value.is_floating_point() and self._is_open(value)
+        if issubclass(type(value), (Tensor, ndarray)):
+            return self._is_open(value)
         if type(value) in (list, tuple, dict, OrderedDict) and depth and self._is_open(value):
             return any(self._has_own_numbers(item, depth - 1) for item in items_of(value)[:8])
-        return type(value) is float
+        return issubclass(type(value), (float, floating))
 
     def _note_harmless(self, code: ast.AST, clocks: Names, values: dict[str, Any]) -> None:
         for name, key, is_harmless in source_writes.writes_into(code, clocks):
