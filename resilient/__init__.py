@@ -1,5 +1,5 @@
 """The part of fault-tolerant PyTorch training that runs in a training process. Begin to read at
-loop/steps.py.
+core/loop/steps.py.
 
 The training continues in the same processes when a rank dies, hangs or raises an error. Everything
 that runs outside of these processes is in the package `resilient_run`.
@@ -35,12 +35,12 @@ from resilient.errors import (
 if TYPE_CHECKING:
     from resilient.api.job import Job
     from resilient.api.train import train
+    from resilient.core.protocol.mesh.parallel import Parallel
+    from resilient.core.state.objects.plain import State
+    from resilient.core.state.objects.protectable import Protectable
     from resilient.ext.diloco.options import DiLoCo
     from resilient.ext.services.orders import Service
     from resilient.ext.services.versions import Versions, WeightVersion
-    from resilient.protocol.mesh.parallel import Parallel
-    from resilient.state.objects.plain import State
-    from resilient.state.objects.protectable import Protectable
     from resilient_run.commands.launch.local import launch
     from resilient_run.commands.launch.on_ray import launch_on_ray
 
@@ -78,10 +78,10 @@ __all__ = [
 _MODULES = {
     "DiLoCo": "resilient.ext.diloco.options",
     "Job": "resilient.api.job",
-    "Parallel": "resilient.protocol.mesh.parallel",
-    "Protectable": "resilient.state.objects.protectable",
+    "Parallel": "resilient.core.protocol.mesh.parallel",
+    "Protectable": "resilient.core.state.objects.protectable",
     "Service": "resilient.ext.services.orders",
-    "State": "resilient.state.objects.plain",
+    "State": "resilient.core.state.objects.plain",
     "Versions": "resilient.ext.services.versions",
     "WeightVersion": "resilient.ext.services.versions",
     "launch": "resilient_run.commands.launch.local",
@@ -93,8 +93,8 @@ _MODULES = {
 
 def _check_torch() -> None:
     """End the script with one line, because the imports would fail with a traceback."""
-    from resilient.stderr import say_directly
-    from resilient.torch_private.names import check_torch
+    from resilient.core.stderr import say_directly
+    from resilient.core.torch_private.names import check_torch
 
     try:
         check_torch()

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from resilient.api import program
-from resilient.stderr import say_directly
+from resilient.core.stderr import say_directly
 
 
 def main() -> None:

@@ -8,7 +8,7 @@ release, so they have none.
 Most functions take the bytes of a file and its version, and return the bytes that this release
 would have written. They use plain lists and dicts, and spell out each name, because the classes and
 constants of today will change again. Some facts of format 5 make sense only together with the
-objects of the script. resilient/state/moving/format_5.py has these, and a restore calls it.
+objects of the script. resilient/core/state/moving/format_5.py has these, and a restore calls it.
 
 Nothing here touches a file or imports torch. CONTRIBUTING.md says how to change a stored form.
 """

@@ -16,8 +16,8 @@ import logging
 import os
 from contextlib import suppress
 
-from resilient.protocol import startup
-from resilient.stderr import log, logger, one_line, shortened
+from resilient.core.protocol import startup
+from resilient.core.stderr import log, logger, one_line, shortened
 
 FILE_NAME = "warnings.jsonl"
 """Each line is a list with the fields of the event `Warned`."""

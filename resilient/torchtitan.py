@@ -7,9 +7,9 @@ from functools import partial
 from typing import Any
 
 import resilient
+from resilient.core.protocol.startup import read_settings
+from resilient.core.stderr import say_directly
 from resilient.frameworks.names import require_release
-from resilient.protocol.startup import read_settings
-from resilient.stderr import say_directly
 
 
 def train(job: resilient.Job) -> None:

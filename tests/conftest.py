@@ -116,7 +116,7 @@ def _order(item: pytest.Item) -> int:
 def pytest_collection_finish() -> None:
     # A forked child must not destroy a process group that an earlier test has left behind.
     if "torch" in sys.modules:
-        from resilient.torch_private.gloo import freeze_gc_in_forked_children
+        from resilient.core.torch_private.gloo import freeze_gc_in_forked_children
 
         freeze_gc_in_forked_children()
     prepare_to_fork()

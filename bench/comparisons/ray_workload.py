@@ -23,7 +23,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
-from resilient.devices.heap import keep_freed_memory
+from resilient.core.devices.heap import keep_freed_memory
 
 SYSTEM, NUM_LAYERS = sys.argv[1], int(sys.argv[2])
 OUT = Path(os.environ["OUT"])

@@ -24,7 +24,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import resilient
 from bench.workloads.transformer_model import Transformer
-from resilient.devices.heap import keep_freed_memory
+from resilient.core.devices.heap import keep_freed_memory
 
 SYSTEM, OUT = sys.argv[1], Path(sys.argv[2])
 NUM_LAYERS, NUM_RANKS = map(int, sys.argv[3:])

@@ -29,9 +29,9 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from resilient.devices.heap import keep_freed_memory
+from resilient.core.devices.heap import keep_freed_memory
+from resilient.core.gradients.batches import GlobalBatch, Microbatch
 from resilient.ext.exact.averaging import DeterministicReducer
-from resilient.gradients.batches import GlobalBatch, Microbatch
 
 NUM_LAYERS = 8
 SIZES = {"1M": 360, "20M": 1600}  # width of the layers

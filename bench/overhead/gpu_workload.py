@@ -151,11 +151,11 @@ def train(device: torch.device, model, optimizer, scheduler, loader: Iterable) -
 
 def adapt_checkpoints() -> None:
     """Let the memory checkpoints use hollow slots and the emulator's clock, and come more often."""
-    from resilient.devices import step_clock
-    from resilient.protocol.node_memory import ledger
-    from resilient.state.committed_step import memory
-    from resilient.state.copies import copier, memory_checkpoint, slots
-    from resilient.state.copies.schedule import MemorySchedule
+    from resilient.core.devices import step_clock
+    from resilient.core.protocol.node_memory import ledger
+    from resilient.core.state.committed_step import memory
+    from resilient.core.state.copies import copier, memory_checkpoint, slots
+    from resilient.core.state.copies.schedule import MemorySchedule
 
     def work_s() -> float:
         reading = clock.read()

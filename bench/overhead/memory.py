@@ -26,7 +26,7 @@ from bench.harness import (
     start,
     stop,
 )
-from resilient.protocol.events import StartWorker, WorkerReady
+from resilient.core.protocol.events import StartWorker, WorkerReady
 from resilient_run.report.journal import find_journal, read_journal
 
 NUM_RANKS = 4

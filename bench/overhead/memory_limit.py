@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.harness import OUTPUT, TRANSFORMER, command_of, logged_events, parser_for, run, scratch
-from resilient.host_memory import memory_cgroups
+from resilient.core.host_memory import memory_cgroups
 
 MIB = 1 << 20
 

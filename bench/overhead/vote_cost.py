@@ -17,9 +17,9 @@ from types import SimpleNamespace
 import torch
 import torch.distributed as dist
 
-from resilient.devices import groups
-from resilient.loop.context import NoAgent
-from resilient.loop.votes import Votes
+from resilient.core.devices import groups
+from resilient.core.loop.context import NoAgent
+from resilient.core.loop.votes import Votes
 
 WARMUP_STEPS = 10
 

@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import resilient
 from bench.harness import Event
 from bench.workloads.transformer_model import Transformer
-from resilient.devices.heap import keep_freed_memory
+from resilient.core.devices.heap import keep_freed_memory
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--plain", action="store_true", help="the script for torchrun")

@@ -1,7 +1,7 @@
 """How survivors get out of a blocked collective and into a new process group: our way and torch's.
 
 Since torch 2.14, a gloo group that was created with `enable_reconfigure=True` can be given new
-members. This compares `_reconfigure` with resilient/torch_private/gloo.py. Three ranks call
+members. This compares `_reconfigure` with resilient/core/torch_private/gloo.py. Three ranks call
 `all_reduce` without a pause. Then rank 2 is killed, or frozen with SIGSTOP. The time runs from the
 signal until both survivors have the result of an `all_reduce` between the two of them.
 
@@ -27,8 +27,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from resilient.devices import groups
-from resilient.torch_private import gloo
+from resilient.core.devices import groups
+from resilient.core.torch_private import gloo
 
 LIMIT_S = 5.0
 VICTIM, RANKS, SURVIVORS = 2, (0, 1, 2), (0, 1)

@@ -27,7 +27,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bench.harness import OUTPUT, parser_for, scratch, start, wait_for
-from resilient.protocol import page
+from resilient.core.protocol import page
 
 NUM_RANKS, TIMEOUT_S = 2, 120.0
 CHECKS = "generators", "early value", "late value"

@@ -27,13 +27,13 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Shard
 
-from resilient.state.boxes import Even
-from resilient.state.manifest import entry_of
-from resilient.state.moving import reshard
-from resilient.state.moving.reshard_plan import Grid, Holders, TensorLayout, World, plan, whole
-from resilient.state.moving.sharding import exchange
-from resilient.state.parts import Part, as_part
-from resilient.state.snapshot import StateSnapshot
+from resilient.core.state.boxes import Even
+from resilient.core.state.manifest import entry_of
+from resilient.core.state.moving import reshard
+from resilient.core.state.moving.reshard_plan import Grid, Holders, TensorLayout, World, plan, whole
+from resilient.core.state.moving.sharding import exchange
+from resilient.core.state.parts import Part, as_part
+from resilient.core.state.snapshot import StateSnapshot
 
 # ---------------------------------------------------------------- the transfer
 

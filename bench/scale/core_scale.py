@@ -14,13 +14,13 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping
 
-from resilient.protocol import events as ev
-from resilient.protocol.mesh.layout import MeshLayout, Refusal, choose
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.model import Config, Phase, Plan, StateCopy, Worker
-from resilient.protocol.ranks import from_ranks, full, spans
-from resilient_run.decisions.job import coordinator
-from resilient_run.decisions.state import Decision, JobState
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.mesh.layout import MeshLayout, Refusal, choose
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.model import Config, Phase, Plan, StateCopy, Worker
+from resilient.core.protocol.ranks import from_ranks, full, spans
+from resilient_run.core.decisions.job import coordinator
+from resilient_run.core.decisions.state import Decision, JobState
 
 NUM_NODES, NUM_SLOTS, NUM_STANDBY = 12_500, 8, 50
 DECISION_S = 0.5

@@ -45,27 +45,27 @@ import grpc._common
 from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 
 from bench.harness import parser_for
+from resilient.core.extensions import ByType
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
+from resilient.core.protocol.model import StateCopy, Status, Worker
+from resilient.core.system_calls import pidfd_open
 from resilient.ext.storage.messages import Persisted, ScanCheckpoints
-from resilient.extensions import ByType
-from resilient.protocol import events as ev
-from resilient.protocol import wire
-from resilient.protocol.model import StateCopy, Status, Worker
-from resilient.system_calls import pidfd_open
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.host import AgentHost
-from resilient_run.agent.loop import Agent
-from resilient_run.agent.service import AgentService
 from resilient_run.builtin.assembly import create_services
 from resilient_run.commands import run as run_command
-from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.host import AgentHost
+from resilient_run.core.agent.loop import Agent
+from resilient_run.core.agent.service import AgentService
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.journal.lines import FILE_NAME
+from resilient_run.core.rendezvous.etcd import client
+from resilient_run.core.workers.process import ZygoteChannel
+from resilient_run.core.zygote import zygote as zg
 from resilient_run.ext.machines.agent import MachineService
-from resilient_run.journal.lines import FILE_NAME
 from resilient_run.output.console import Console
-from resilient_run.rendezvous.etcd import client
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
-from resilient_run.workers.process import ZygoteChannel
-from resilient_run.zygote import zygote as zg
 from tests.components.rendezvous.etcd.etcd_server import etcd_cluster
 
 NUM_SLOTS = 8

@@ -22,21 +22,21 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 from bench.scale.many_nodes import NUM_SLOTS, RUN_ID, LargeJob, interrupted, processor_s, run_agents
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Phase, Plan
 from resilient.ext.machines.messages import RankWork, WorkMeasured
 from resilient.ext.storage.messages import Persisted, ScanCheckpoints
-from resilient.protocol import events as ev
-from resilient.protocol.model import Phase, Plan
-from resilient_run import rendezvous as rdzv
-from resilient_run.decisions.cluster import liveness
+from resilient_run.core import rendezvous as rdzv
+from resilient_run.core.decisions.cluster import liveness
+from resilient_run.core.journal.lines import FILE_NAME
+from resilient_run.core.network import peers
+from resilient_run.core.rendezvous import codec
+from resilient_run.core.rendezvous.etcd import client as etcd
+from resilient_run.core.rendezvous.etcd.backend import EtcdRendezvous
+from resilient_run.core.rendezvous.etcd.keys import Keys, NodeValue, encoded
+from resilient_run.core.rendezvous.etcd.mail import MAX_PUTS
+from resilient_run.core.rendezvous.tcp.handshake import job_key
 from resilient_run.ext.machines.slow_ranks import MAX_PAUSE_S, MAX_SENT_PER_S
-from resilient_run.journal.lines import FILE_NAME
-from resilient_run.network import peers
-from resilient_run.rendezvous import codec
-from resilient_run.rendezvous.etcd import client as etcd
-from resilient_run.rendezvous.etcd.backend import EtcdRendezvous
-from resilient_run.rendezvous.etcd.keys import Keys, NodeValue, encoded
-from resilient_run.rendezvous.etcd.mail import MAX_PUTS
-from resilient_run.rendezvous.tcp.handshake import job_key
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
 from tests.components.rendezvous.etcd.etcd_server import etcd_cluster

@@ -133,7 +133,7 @@ class Log:
 
     def hide_waits(self) -> None:
         """Keep the other workload's turns from the job, which measures what its copies cost."""
-        from resilient.state.copies import copier, memory_checkpoint
+        from resilient.core.state.copies import copier, memory_checkpoint
 
         times = {"monotonic": lambda: time.monotonic() - self.waited_s}
         memory_checkpoint.time = copier.time = SimpleNamespace(**vars(time) | times)
@@ -236,7 +236,7 @@ def load(path: Path, model: nn.Module, optimizer: torch.optim.Optimizer) -> int:
 
 def run_plain() -> None:
     if args.transformer:
-        from resilient.devices.heap import keep_freed_memory
+        from resilient.core.devices.heap import keep_freed_memory
 
         keep_freed_memory()  # as resilient-run does
     dist.init_process_group("gloo", timeout=timedelta(seconds=args.timeout_s))

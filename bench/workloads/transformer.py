@@ -33,7 +33,7 @@ from torch.utils.data import DataLoader, DistributedSampler, StackDataset
 import resilient
 from bench.harness import Event
 from bench.workloads.transformer_model import Transformer
-from resilient.devices.heap import keep_freed_memory
+from resilient.core.devices.heap import keep_freed_memory
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--kind", choices=("ddp", "fsdp", "trainer"), required=True)

@@ -52,11 +52,11 @@ You need these names only to [write an adapter](../frameworks/adapters.md) for a
 API = (
     ("resilient/api/train.py", "train", "resilient.train"),
     ("resilient/api/job.py", "Job", "resilient.Job"),
-    ("resilient/data/loader.py", "JobLoader", "The loader"),
-    ("resilient/state/objects/plain.py", "State", "resilient.State"),
-    ("resilient/state/objects/protectable.py", "Protectable", "resilient.Protectable"),
-    ("resilient/protocol/mesh/parallel.py", "Parallel", "resilient.Parallel"),
-    ("resilient/gradients/pipeline.py", "Pipeline", "The pipeline"),
+    ("resilient/core/data/loader.py", "JobLoader", "The loader"),
+    ("resilient/core/state/objects/plain.py", "State", "resilient.State"),
+    ("resilient/core/state/objects/protectable.py", "Protectable", "resilient.Protectable"),
+    ("resilient/core/protocol/mesh/parallel.py", "Parallel", "resilient.Parallel"),
+    ("resilient/core/gradients/pipeline.py", "Pipeline", "The pipeline"),
     ("resilient/ext/services/versions.py", "Versions", "resilient.Versions"),
     ("resilient/ext/services/versions.py", "WeightVersion", "resilient.WeightVersion"),
     ("resilient/ext/services/orders.py", "Service", "resilient.Service"),
@@ -72,9 +72,9 @@ API = (
 
 ADAPTER_API = (
     ("resilient/adapter/base.py", "Adapter", "resilient.adapter.Adapter"),
-    ("resilient/state/objects/shard.py", "Shard", "resilient.adapter.Shard"),
-    ("resilient/state/objects/shard.py", "OptimizerView", "resilient.adapter.OptimizerView"),
-    ("resilient/state/objects/plain.py", "Fields", "resilient.adapter.Fields"),
+    ("resilient/core/state/objects/shard.py", "Shard", "resilient.adapter.Shard"),
+    ("resilient/core/state/objects/shard.py", "OptimizerView", "resilient.adapter.OptimizerView"),
+    ("resilient/core/state/objects/plain.py", "Fields", "resilient.adapter.Fields"),
     ("resilient/adapter/loop.py", "Loop", "resilient.adapter.Loop"),
 )
 

@@ -24,17 +24,19 @@ from torch.distributed.argparse_util import env
 from torch.distributed.elastic.multiprocessing import Std
 from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
 
-from resilient import __version__, extensions
+from resilient import __version__
+from resilient.core import extensions
+from resilient.core.protocol.steps import StepSpans, describe_steps, joined_steps
+from resilient.core.torch_private.elastic import logs_specs_class
 from resilient.errors import ConfigError
-from resilient.protocol.steps import StepSpans, describe_steps, joined_steps
-from resilient.torch_private.elastic import logs_specs_class
-from resilient_run import rendezvous_options, values
-from resilient_run.agent_options import AgentOptions
-from resilient_run.durations import EXAMPLES, seconds_in
-from resilient_run.network import addresses
-from resilient_run.network.endpoints import split_host_port
+from resilient_run import values
+from resilient_run.core import rendezvous_options
+from resilient_run.core.agent_options import AgentOptions
+from resilient_run.core.durations import EXAMPLES, seconds_in
+from resilient_run.core.network import addresses
+from resilient_run.core.network.endpoints import split_host_port
+from resilient_run.core.zygote.zygote import die_with_parent
 from resilient_run.values import positive_time_s, time_s
-from resilient_run.zygote.zygote import die_with_parent
 
 if TYPE_CHECKING:
     from resilient_run.ext.services.specs import InstanceSpec, ServiceFault

@@ -18,10 +18,10 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from resilient.core.protocol.model import Outcome
+from resilient.core.stderr import write
 from resilient.errors import ConfigError
-from resilient.protocol.model import Outcome
-from resilient.stderr import write
-from resilient_run.exit_codes import EXIT_CODES, of_status
+from resilient_run.core.exit_codes import EXIT_CODES, of_status
 from resilient_run.slurm_step import NEXT_JOB, ask
 
 SRUN_OPTIONS = ("--ntasks-per-node=1", "--no-kill", "--kill-on-bad-exit=0", "--wait=0")

@@ -14,8 +14,8 @@ import subprocess
 from argparse import Namespace
 from collections.abc import Mapping
 
+from resilient.core.stderr import one_line, write
 from resilient.errors import ConfigError
-from resilient.stderr import one_line, write
 
 FIRST_PORT, NUM_PORTS = 20000, 9000
 """The job id selects one of these ports, because two jobs may share a node. They lie below the

@@ -10,7 +10,7 @@ import os
 import re
 from argparse import ArgumentTypeError
 
-from resilient_run.durations import EXAMPLES, seconds_in
+from resilient_run.core.durations import EXAMPLES, seconds_in
 
 
 def one_of(choices: list[str], text: str) -> str:

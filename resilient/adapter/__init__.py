@@ -8,21 +8,21 @@ from __future__ import annotations
 
 from resilient.adapter.base import Adapter, CallPlace, Program, check_release, note_untested
 from resilient.adapter.loop import Loop, OpenSection
-from resilient.devices.timeouts import note as note_timeout
+from resilient.core.devices.timeouts import note as note_timeout
+from resilient.core.imports import when_imported
+from resilient.core.patches import around, patch
+from resilient.core.private_names import Feature, Names, require
+from resilient.core.state.gather import gather
+from resilient.core.state.objects.attributes import Attributes
+from resilient.core.state.objects.plain import Fields
+from resilient.core.state.objects.protectable import Protectable, Replicated
+from resilient.core.state.objects.shard import OptimizerView, Shard
+from resilient.core.state.objects.values import dump, load
+from resilient.core.state.small_state.internals import Internals
+from resilient.core.state.threads import start_thread
+from resilient.core.stderr import say
+from resilient.core.torch_private.tensors import local_tensor, look_into
 from resilient.errors import ConfigError
-from resilient.imports import when_imported
-from resilient.patches import around, patch
-from resilient.private_names import Feature, Names, require
-from resilient.state.gather import gather
-from resilient.state.objects.attributes import Attributes
-from resilient.state.objects.plain import Fields
-from resilient.state.objects.protectable import Protectable, Replicated
-from resilient.state.objects.shard import OptimizerView, Shard
-from resilient.state.objects.values import dump, load
-from resilient.state.small_state.internals import Internals
-from resilient.state.threads import start_thread
-from resilient.stderr import say
-from resilient.torch_private.tensors import local_tensor, look_into
 
 __all__ = [
     "Adapter",

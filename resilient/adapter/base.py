@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 
 from resilient.adapter.loop import Loop
-from resilient.data.interfaces import Hooks
+from resilient.core.data.interfaces import Hooks
+from resilient.core.patches import patch
 from resilient.errors import ConfigError
 from resilient.notices import warn
-from resilient.patches import patch
 
 if TYPE_CHECKING:
-    from resilient.data.loader import JobLoader
+    from resilient.core.data.loader import JobLoader
 
 
 class CallPlace(NamedTuple):

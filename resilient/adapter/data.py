@@ -6,14 +6,14 @@ An adapter that protects the position of its loader by itself needs none of them
 from __future__ import annotations
 
 from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
-from resilient.data.base import StandIn
-from resilient.data.indexed import Indexed
-from resilient.data.interfaces import Division, Hooks
-from resilient.data.kept import KeptLoader
-from resilient.data.kinds import arguments_of, is_stream, plain_sampler_of
-from resilient.data.loader import FrameworkLoader, JobLoader, Normalization
-from resilient.data.processes import skip_first_draw
-from resilient.data.sampling import EpochSampler
+from resilient.core.data.base import StandIn
+from resilient.core.data.indexed import Indexed
+from resilient.core.data.interfaces import Division, Hooks
+from resilient.core.data.kept import KeptLoader
+from resilient.core.data.kinds import arguments_of, is_stream, plain_sampler_of
+from resilient.core.data.loader import FrameworkLoader, JobLoader, Normalization
+from resilient.core.data.processes import skip_first_draw
+from resilient.core.data.sampling import EpochSampler
 
 __all__ = [
     "AnyFrameworkLoader",

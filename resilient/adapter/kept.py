@@ -11,14 +11,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from resilient.data.base import LoaderContext, StandIn
-from resilient.data.kept import KeptLoader
-from resilient.data.loader import FrameworkLoader
-from resilient.data.reader import END, ReadError
+from resilient.core.data.base import LoaderContext, StandIn
+from resilient.core.data.kept import KeptLoader
+from resilient.core.data.loader import FrameworkLoader
+from resilient.core.data.reader import END, ReadError
+from resilient.core.gradients.batches import GlobalBatch
+from resilient.core.state.objects.values import dump, load
+from resilient.core.state.small_state.rng import RandomState
 from resilient.errors import ConfigError
-from resilient.gradients.batches import GlobalBatch
-from resilient.state.objects.values import dump, load
-from resilient.state.small_state.rng import RandomState
 
 
 class KeptFrameworkLoader(KeptLoader):

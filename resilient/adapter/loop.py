@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 if TYPE_CHECKING:
     from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
-    from resilient.data.loader import FrameworkLoader
+    from resilient.core.data.loader import FrameworkLoader
 
 
 class OpenSection(Protocol):

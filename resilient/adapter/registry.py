@@ -9,14 +9,14 @@ from importlib.metadata import entry_points
 from typing import TYPE_CHECKING, Any, cast
 
 from resilient.adapter.base import Adapter, CallPlace, Program
-from resilient.data.base import BaseLoader
-from resilient.data.interfaces import Hooks
+from resilient.core.data.base import BaseLoader
+from resilient.core.data.interfaces import Hooks
+from resilient.core.imports import when_imported
+from resilient.core.state.objects.nested import with_parts
 from resilient.errors import ConfigError
-from resilient.imports import when_imported
-from resilient.state.objects.nested import with_parts
 
 if TYPE_CHECKING:
-    from resilient.data.loader import JobLoader
+    from resilient.core.data.loader import JobLoader
 
 _IMPORTED_IN_CALLS = [
     ("lightning.fabric", "resilient.frameworks.lightning.support:LightningSupport"),

@@ -10,22 +10,22 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
-from resilient import extensions
 from resilient.adapter import registry as adapters
-from resilient.data.kinds import is_standard, plain_sampler_of
-from resilient.devices import nccl
+from resilient.core import extensions
+from resilient.core.data.kinds import is_standard, plain_sampler_of
+from resilient.core.devices import nccl
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.protect import protect
+from resilient.core.loop.sections import Section
+from resilient.core.protocol.model import ResumeKind
+from resilient.core.state.committed_step.settings import differences
+from resilient.core.stderr import say
 from resilient.errors import ConfigError
-from resilient.loop.call import TrainCall
-from resilient.loop.protect import protect
-from resilient.loop.sections import Section
 from resilient.notices import warn
-from resilient.protocol.model import ResumeKind
-from resilient.state.committed_step.settings import differences
-from resilient.stderr import say
 
 if TYPE_CHECKING:
     from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
-    from resilient.data.loader import FrameworkLoader
+    from resilient.core.data.loader import FrameworkLoader
     from resilient.ext.services.call import Services
 
 
@@ -130,7 +130,7 @@ class FrameworkLoop:
         )
 
     def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> FrameworkLoader:
-        from resilient.data.loader import FrameworkLoader
+        from resilient.core.data.loader import FrameworkLoader
 
         if getattr(plain, "batch_sampler", None) is None:
             raise ConfigError(

@@ -1,6 +1,6 @@
 """The `Job` object, which gives a train function its rank, its data, and its recovery from faults.
 
-This file has only the public calls and their documentation. resilient/loop and the extensions have
+This file has only the public calls and their documentation. resilient/core/loop and the extensions have
 the work behind them. A method imports its extension only when it is called.
 
 If the generation is aborted, the next call of a method raises `Interrupted`, which ends the train
@@ -23,23 +23,23 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.api.framework_loop import FrameworkLoop, adapt, is_exact, services_of
-from resilient.checks import suspicions
-from resilient.data.kinds import in_own_loader, is_builtin_iterator, is_own_loader, is_standard
+from resilient.core.checks import suspicions
+from resilient.core.data.kinds import in_own_loader, is_builtin_iterator, is_own_loader, is_standard
+from resilient.core.loop.between_steps.call_sites import site_of
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.protect import protect
+from resilient.core.loop.sections import Task
+from resilient.core.setup.build import name_of
 from resilient.errors import ConfigError
-from resilient.loop.between_steps.call_sites import site_of
-from resilient.loop.call import TrainCall
-from resilient.loop.protect import protect
-from resilient.loop.sections import Task
-from resilient.setup.build import name_of
 
 if TYPE_CHECKING:
-    from resilient.data.kept import KeptLoader
-    from resilient.data.loader import JobLoader
+    from resilient.core.data.kept import KeptLoader
+    from resilient.core.data.loader import JobLoader
 
     AnyLoader = JobLoader | KeptLoader
+    from resilient.core.gradients.pipeline import Pipeline
     from resilient.ext.services.orders import Service
     from resilient.ext.services.versions import Versions, WeightVersion
-    from resilient.gradients.pipeline import Pipeline
 
 Result = TypeVar("Result")
 
@@ -226,7 +226,7 @@ class Job:
         if has_arguments:
             dataset = in_own_loader(dataset, batch_size, shuffle, options)
         if not rebuild and is_own_loader(dataset, has_arguments):
-            from resilient.data.kept import KeptIterator, KeptLoader
+            from resilient.core.data.kept import KeptIterator, KeptLoader
 
             return call.loader(
                 KeptIterator if is_builtin_iterator(dataset) else KeptLoader,
@@ -237,7 +237,7 @@ class Job:
                 state_every=state_every,
                 allows_same=allows_same,
             )
-        from resilient.data.loader import JobLoader
+        from resilient.core.data.loader import JobLoader
 
         options |= {
             "shuffle": shuffle,
@@ -274,8 +274,8 @@ class Job:
             loss_fn: function of an output and a target that returns the mean loss of the samples.
             loader: the loader of the training.
         """
-        from resilient.gradients.pipeline import Pipeline
-        from resilient.protocol.mesh.parallel import Parallel
+        from resilient.core.gradients.pipeline import Pipeline
+        from resilient.core.protocol.mesh.parallel import Parallel
 
         steps, parallel = self._call.steps, self._call.context.parallel or Parallel()
         steps.check()

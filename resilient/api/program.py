@@ -12,15 +12,15 @@ from typing import Any
 
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from resilient import extensions
 from resilient.adapter import Program
 from resilient.adapter import registry as adapters
 from resilient.api.job import Job, call_of
 from resilient.api.train import runs_under_check, train
+from resilient.core import extensions
+from resilient.core.loop.epochs import AlreadyReturned
+from resilient.core.process import failure
 from resilient.errors import ConfigError
-from resilient.loop.epochs import AlreadyReturned
 from resilient.notices import warn
-from resilient.process import failure
 
 
 def run(execute: Callable[[], object]) -> None:

@@ -15,23 +15,23 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
 
-from resilient import extensions, imports
 from resilient.adapter import registry as adapters
 from resilient.api.framework_loop import FrameworkLoop
 from resilient.api.job import Job
-from resilient.data import libraries
-from resilient.devices import heap
+from resilient.core import extensions, imports
+from resilient.core.data import libraries
+from resilient.core.devices import heap
+from resilient.core.extensions import ByType
+from resilient.core.loop.call import TrainCall
+from resilient.core.process import failure, run
+from resilient.core.process.script import children, preamble
+from resilient.core.process.training import TrainingSpec
+from resilient.core.protocol import startup
+from resilient.core.protocol.mesh.axes import MeshFunction, list_meshes
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.stderr import say_directly
+from resilient.core.torch_private.tensors import deterministic_kernels
 from resilient.errors import ConfigError
-from resilient.extensions import ByType
-from resilient.loop.call import TrainCall
-from resilient.process import failure, run
-from resilient.process.script import children, preamble
-from resilient.process.training import TrainingSpec
-from resilient.protocol import startup
-from resilient.protocol.mesh.axes import MeshFunction, list_meshes
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.stderr import say_directly
-from resilient.torch_private.tensors import deterministic_kernels
 
 if TYPE_CHECKING:
     from resilient.ext.diloco.options import DiLoCo

@@ -8,7 +8,7 @@ from multiprocessing import process, set_start_method
 
 import pytest
 
-from resilient_run.zygote import scratch
+from resilient_run.core.zygote import scratch
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -22,15 +22,15 @@ from typing import Any
 
 import msgspec
 
-from resilient import imports
+from resilient.core import imports
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import startup, wire
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol.page import Page
+from resilient.core.resolver import without_name_servers
 from resilient.ext.inject.messages import InjectSettings, InjectStart
-from resilient.protocol import events as ev
-from resilient.protocol import startup, wire
-from resilient.protocol.messages import extras
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.protocol.page import Page
-from resilient.resolver import without_name_servers
 from tests.support.clock import Deadline
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer

@@ -13,8 +13,8 @@ from multiprocessing.connection import Client
 
 import pytest
 
+from resilient.core.transient_errors import transient_cause_in_traceback, transient_cause_of
 from resilient.errors import CheckpointUnreadable, ConfigError
-from resilient.transient_errors import transient_cause_in_traceback, transient_cause_of
 
 
 def stale() -> OSError:
@@ -42,7 +42,7 @@ def found_on_each_way(error: Exception) -> set[bool]:
     """Return the answers for the error itself, for its text, and for both kinds of data workers."""
     from torch._utils import ExceptionWrapper
 
-    from resilient.data.processes import sendable
+    from resilient.core.data.processes import sendable
 
     with pytest.raises(Exception, match="Caught") as of_torch:
         ExceptionWrapper((type(error), error, error.__traceback__)).reraise()

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from resilient.core.protocol.model import Outcome
+from resilient.core.protocol.page import Page
 from resilient.ext.storage.messages import CheckpointOptions
-from resilient.protocol.model import Outcome
-from resilient.protocol.page import Page
 from tests.generated.grammar import Script, text_of
 from tests.generated.node import Broken, Life, Node, wait
 from tests.generated.ranks import AT_FAULT, DIE, GO_ON, RAISE, WAIT, RankProcess

@@ -22,7 +22,7 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from resilient_run.zygote.zygote import die_with_parent
+from resilient_run.core.zygote.zygote import die_with_parent
 from tests.generated.grammar import MEANS, Script, draw, text_of
 from tests.generated.verdicts import EQUAL, FAILED, REFUSED, RIGHT, judge
 from tests.support.seeds import SEED

@@ -24,23 +24,23 @@ from typing import Any
 import torch.distributed as dist
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import startup, wire
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import Config, Plan, ResumeKind, WaitKind, Worker
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol.page import Page
+from resilient.core.protocol.resume_point import in_runs
+from resilient.core.resolver import without_name_servers
 from resilient.ext.arena.messages import ArenaSettings
 from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.nan.messages import NanSettings
 from resilient.ext.storage.messages import CheckpointOptions, LeaveRandom, Persist, ScanCheckpoints
 from resilient.ext.trainings.messages import TrainingSettings
-from resilient.protocol import events as ev
-from resilient.protocol import startup, wire
-from resilient.protocol.messages import extras
-from resilient.protocol.model import Config, Plan, ResumeKind, WaitKind, Worker
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.protocol.page import Page
-from resilient.protocol.resume_point import in_runs
-from resilient.resolver import without_name_servers
-from resilient_run.decisions.cluster.parts import NodePlans
-from resilient_run.decisions.job import coordinator
-from resilient_run.workers.rank_pages import RankPages
-from resilient_run.workers.table import exit_event
+from resilient_run.core.decisions.cluster.parts import NodePlans
+from resilient_run.core.decisions.job import coordinator
+from resilient_run.core.workers.rank_pages import RankPages
+from resilient_run.core.workers.table import exit_event
 from tests.components.state.writing import writer_of
 from tests.generated.ranks import STACKS_SIGNAL, WAIT, RankProcess
 from tests.support.clock import Deadline

@@ -29,21 +29,22 @@ from typing import Any, NoReturn
 
 import torch
 
-from resilient import imports, notices
-from resilient.checks import suspicions
-from resilient.devices import nccl
+from resilient import notices
+from resilient.core import imports
+from resilient.core.checks import suspicions
+from resilient.core.devices import nccl
+from resilient.core.process import worker
+from resilient.core.process.agent_client import AgentClient
+from resilient.core.process.watcher import Watcher
+from resilient.core.protocol import startup
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.state.protect import Protected
+from resilient.core.system_calls import memfd_create
 from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.storage.messages import MayPersist
 from resilient.ext.trainings.jobs import SEQUENCE
 from resilient.ext.trainings.sequence import Trainings
-from resilient.process import worker
-from resilient.process.agent_client import AgentClient
-from resilient.process.watcher import Watcher
-from resilient.protocol import startup
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.state.protect import Protected
-from resilient.system_calls import memfd_create
-from resilient_run.zygote.zygote import die_with_parent
+from resilient_run.core.zygote.zygote import die_with_parent
 from tests.generated import inside
 from tests.generated.plain import PlainRank
 from tests.support.waiting import ENDLESS_S

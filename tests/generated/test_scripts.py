@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from resilient.protocol.model import Outcome
+from resilient.core.protocol.model import Outcome
 from tests.generated import grammar
 from tests.generated.campaign import FIRST_SEED, Report, describe, summary
 from tests.generated.grammar import Script, draw

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
-from resilient.protocol.model import Outcome
+from resilient.core.protocol.model import Outcome
 from tests.generated.grammar import HABITS, NUM_STEPS_IN_EPOCH, TENSOR_STATE, Script
 
 if TYPE_CHECKING:

@@ -12,15 +12,15 @@ import torch
 from torch import nn
 
 import resilient
-from resilient.loop.metrics import LineQueue
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.page import Page
-from resilient.protocol.peer_page import RecordReceiver, RecordSender
-from resilient.state.objects.optimizers import hyperparameters_in
-from resilient.state.protect import Protected
-from resilient.state.small_state.open_record import closed_part, without_waiting
-from resilient.state.small_state.record import RankRecord, record_of
-from resilient.state.verdict import Verdict
+from resilient.core.loop.metrics import LineQueue
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.page import Page
+from resilient.core.protocol.peer_page import RecordReceiver, RecordSender
+from resilient.core.state.objects.optimizers import hyperparameters_in
+from resilient.core.state.protect import Protected
+from resilient.core.state.small_state.open_record import closed_part, without_waiting
+from resilient.core.state.small_state.record import RankRecord, record_of
+from resilient.core.state.verdict import Verdict
 from tests.support.waiting import wait_until
 
 

@@ -9,15 +9,15 @@ from collections.abc import Callable, Iterator
 import pytest
 import torch
 
+from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.state.copies import pinning
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.copies.part_files import PartImage, view_of
+from resilient.core.state.encoding import encode
+from resilient.core.state.protect import Protected
+from resilient.core.state.snapshot import ToHost
 from resilient.ext.storage.checkpoint_files import DiskRequest
-from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.state.copies import pinning
-from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
-from resilient.state.copies.part_files import PartImage, view_of
-from resilient.state.encoding import encode
-from resilient.state.protect import Protected
-from resilient.state.snapshot import ToHost
 from tests.components.state.objects.test_attributes import Rank
 from tests.components.state.writing import part_of
 from tests.gpu import IS_EMULATED
@@ -243,7 +243,7 @@ def test_a_buffer_from_after_protect_returns_from_the_host_to_its_device() -> No
 @pytest.mark.gpu
 def test_one_launch_gives_the_sums_of_the_host(python):
     python("""
-        from resilient.state import sums, watch
+        from resilient.core.state import sums, watch
         from tests.components.state.test_watch import FORMS, WIDTH, num_lines_in
         gpu, row = torch.device("cuda", 0), 8 * WIDTH
         assert sums.kernel_of(gpu) and sums.compiled_for(8, 0) != sums.compiled_for(10, 0)

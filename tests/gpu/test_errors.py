@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import torch
 
-from resilient.devices.device import harm_of
-from resilient.protocol.model import Harm
+from resilient.core.devices.device import harm_of
+from resilient.core.protocol.model import Harm
 from tests.components.devices.test_device import accelerator_error
 from tests.gpu.conftest import Figure, only_emulated
 
@@ -21,7 +21,7 @@ def test_a_device_side_assert_stays_and_out_of_memory_does_not(python: Any, figu
     said = python(
         """
         import os, sys, time, torch
-        from resilient.devices import device
+        from resilient.core.devices import device
         where = torch.device("cuda", 0)
         torch.cuda.set_device(where)
 

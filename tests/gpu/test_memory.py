@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.devices.nccl import COMMUNICATOR_BYTES
+from resilient.core.devices.nccl import COMMUNICATOR_BYTES
 from tests.gpu import IS_EMULATED
 from tests.gpu.conftest import needs_gpus
 from tests.jobs.recovery.harness import Run

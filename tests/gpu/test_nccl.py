@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
 from resilient.ext.storage.messages import Persisted
-from resilient.protocol import events as ev
-from resilient.protocol import wire
 from tests.components.harness import Agent
 from tests.gpu import IS_EMULATED, emulator
 from tests.gpu.conftest import IS_NEW, IS_PREVIEW, Figure, needs_gpus, only_emulated
@@ -38,11 +38,11 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from resilient.protocol import events as ev
-from resilient.protocol import wire
-from resilient.devices import groups
-from resilient.devices import nccl
-from resilient.process.agent_client import AgentClient
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
+from resilient.core.devices import groups
+from resilient.core.devices import nccl
+from resilient.core.process.agent_client import AgentClient
 from tests.support.waiting import ENDLESS_S
 
 OUT = Path(os.environ["OUT"])
@@ -169,8 +169,8 @@ def test_an_abort_with_nobody_blocked_and_a_second_one(python: Any) -> None:
     python(
         """
         import os, torch, torch.distributed as dist
-        from resilient.devices import groups
-        from resilient.devices import nccl
+        from resilient.core.devices import groups
+        from resilient.core.devices import nccl
         device = groups.pick_device(0)
         for kind in ("abort", "abort", "orderly"):
             groups.join_alone(device)
@@ -192,7 +192,7 @@ def test_messages_arrive_after_an_abort_has_interrupted_a_batch_of_them(python: 
     python(
         """
         import torch.distributed as dist
-        from resilient.devices import groups, nccl
+        from resilient.core.devices import groups, nccl
         from tests.support.waiting import ENDLESS_S
         device = groups.pick_device(0)
 
@@ -221,7 +221,7 @@ def test_the_votes_notice_each_kind_of_operation(python: Any) -> None:
         """
         import torch.distributed as dist
         import torch.distributed._functional_collectives as functional
-        from resilient.devices import groups, nccl
+        from resilient.core.devices import groups, nccl
         device = groups.pick_device(0)
         nccl.take_over_groups(device, lambda: False)
         groups.join_alone(device)
@@ -252,9 +252,9 @@ def test_an_abort_spoils_a_vote_that_is_queued_behind_another_stream(python: Any
     python(
         f"""
         import ctypes, threading, torch.distributed as dist
-        from resilient import cuda_driver
-        from resilient.devices import groups, nccl
-        from resilient.devices.words import DeviceWords, word_of
+        from resilient.core import cuda_driver
+        from resilient.core.devices import groups, nccl
+        from resilient.core.devices.words import DeviceWords, word_of
         from tests.support.waiting import wait_until
         device = groups.pick_device(0)
         nccl.take_over_groups(device, lambda: False)
@@ -286,8 +286,8 @@ def test_a_script_can_abort_only_confirmed_operations_without_harm(python: Any) 
         """
         import datetime, torch.distributed as dist
         from unittest import mock
-        from resilient.devices import groups, nccl
-        from resilient.devices.words import DeviceWords, word_of
+        from resilient.core.devices import groups, nccl
+        from resilient.core.devices.words import DeviceWords, word_of
         nccl.take_over_groups(device := groups.pick_device(0), lambda: False)
         groups.join_alone(device)
         x = torch.ones(1, device=device)
@@ -324,10 +324,10 @@ def test_a_gate_gives_the_bits_of_torch_or_changes_nothing(python: Any) -> None:
         import functools
         from torch.distributed.fsdp import fully_shard
         from torch.optim import SGD, Adam, AdamW
-        from resilient.devices import groups
-        from resilient.devices.gate import Gate, has_gate
-        from resilient.state.snapshot import local_of
-        from resilient.state.verdict import Verdict
+        from resilient.core.devices import groups
+        from resilient.core.devices.gate import Gate, has_gate
+        from resilient.core.state.snapshot import local_of
+        from resilient.core.state.verdict import Verdict
         groups.join_alone(device := groups.pick_device(0))
 
         def train(make, wrap, scales, *steps):
@@ -367,7 +367,7 @@ def test_a_communicator_that_a_cuda_graph_uses_is_not_revoked(python: Any) -> No
     python(
         f"""
         import torch.distributed as dist
-        from resilient.devices import groups, libnccl, nccl
+        from resilient.core.devices import groups, libnccl, nccl
         device, revoked = groups.pick_device(0), []
         nccl.take_over_groups(device, lambda: False)
         libnccl.revoke = revoked.append
@@ -391,7 +391,7 @@ def test_a_message_that_nccl_refuses_holds_back_no_later_operation(python: Any) 
     python(
         """
         import torch.distributed as dist
-        from resilient.devices import groups
+        from resilient.core.devices import groups
         device = groups.pick_device(0)
         groups.join_alone(device)
         sent, received = torch.ones(3, device=device), torch.zeros(3, device=device)
@@ -416,8 +416,8 @@ def test_the_watchdog_of_torch_neither_aborts_nor_ends_the_process(
     python(
         f"""
         import datetime, torch.distributed as dist
-        from resilient.devices import groups, nccl
-        from resilient.process.failure import is_in_collective
+        from resilient.core.devices import groups, nccl
+        from resilient.core.process.failure import is_in_collective
         from tests.support.waiting import wait_until
         peer = os.fork()
         rank = int(peer == 0)

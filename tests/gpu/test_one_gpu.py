@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from resilient.devices.nccl import COMMUNICATOR_BYTES
+from resilient.core.devices.nccl import COMMUNICATOR_BYTES
 from tests.components.devices.mesh_results import compare
 from tests.gpu import IS_EMULATED
 from tests.gpu.test_recoveries import KILL, on_mesh, unbroken_on_mesh
@@ -35,8 +35,8 @@ def test_the_costs_of_pinning_and_of_a_communicator(python, figure):
     output = python(
         f"""
         import json, mmap, time, torch.distributed as dist
-        from resilient.devices import groups
-        from resilient.state.copies import pinning
+        from resilient.core.devices import groups
+        from resilient.core.state.copies import pinning
 
         def seconds(call, *arguments):
             began_s = time.perf_counter()

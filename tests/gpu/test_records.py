@@ -34,7 +34,7 @@ def test_a_garbage_collection_may_unpin_memory_during_a_capture(python):
     python(
         """
         import mmap
-        from resilient.state.small_state import record_writer
+        from resilient.core.state.small_state import record_writer
         words = torch.frombuffer(mmap.mmap(-1, 1 << 16), dtype=torch.int64)
         count = torch.zeros((), device="cuda")
         assert not int(torch.cuda.cudart().cudaHostRegister(words.data_ptr(), words.nbytes, 0))

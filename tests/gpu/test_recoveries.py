@@ -105,7 +105,7 @@ def test_the_same_holds_for_each_group_of_a_mesh(launch, emulated_gpus, parallel
 FIRST_USES = """
 import json, os, torch, torch.distributed as dist, resilient
 import torch.distributed._functional_collectives as functional
-from resilient.devices import nccl
+from resilient.core.devices import nccl
 from tests.gpu import emulator
 
 def create(*args, create=nccl._create):
@@ -189,7 +189,7 @@ if "unmodified" in sys.argv:
     print("NVLS:", os.environ.get("NCCL_NVLS_ENABLE"))
     sys.exit(dist.destroy_process_group())
 import resilient
-from resilient.devices import nccl
+from resilient.core.devices import nccl
 
 def die(*args):
     os.kill(os.getpid(), signal.SIGKILL)
@@ -409,8 +409,8 @@ def test_a_captured_optimizer_step_gets_a_line(launch, launcher):
 
 CAPTURES = """
 import threading, torch, resilient
-from resilient.state.copies import slots
-from resilient.state.copies import pinning
+from resilient.core.state.copies import slots
+from resilient.core.state.copies import pinning
 from tests.support.waiting import wait_at_gate
 
 slots._SMALL_BYTES = 0  # as with a real model, a thread pins the memory

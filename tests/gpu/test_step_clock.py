@@ -9,9 +9,9 @@ from contextlib import closing
 import pytest
 import torch
 
-from resilient.devices import step_clock
-from resilient.devices.step_clock import StepClock
-from resilient.protocol.page import Page
+from resilient.core.devices import step_clock
+from resilient.core.devices.step_clock import StepClock
+from resilient.core.protocol.page import Page
 from tests.gpu.conftest import only_hardware
 
 

@@ -93,6 +93,28 @@ from typing import Any
 
 from msgspec.structs import fields, replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import (
+    Config,
+    ErrorInfo,
+    Fault,
+    Harm,
+    LostRecords,
+    Outcome,
+    Phase,
+    Precautions,
+    RankStack,
+    Rereading,
+    ResumePoint,
+    Slot,
+    StateCopy,
+    Status,
+    Worker,
+    WorkerReport,
+)
+from resilient.core.protocol.ranks import from_ranks, from_spans, iterate, spans
+from resilient.core.protocol.steps import describe_steps
 from resilient.ext.machines.messages import (
     ClearMachine,
     CountFault,
@@ -156,30 +178,8 @@ from resilient.ext.verify.messages import (
     VerifyInfo,
     VerifyPrecautions,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.messages import extras
-from resilient.protocol.model import (
-    Config,
-    ErrorInfo,
-    Fault,
-    Harm,
-    LostRecords,
-    Outcome,
-    Phase,
-    Precautions,
-    RankStack,
-    Rereading,
-    ResumePoint,
-    Slot,
-    StateCopy,
-    Status,
-    Worker,
-    WorkerReport,
-)
-from resilient.protocol.ranks import from_ranks, from_spans, iterate, spans
-from resilient.protocol.steps import describe_steps
-from resilient_run.decisions.job import coordinator
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.job import coordinator
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines.inquiry import TestedNodes
 from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.ext.updates.messages import CodeHistory

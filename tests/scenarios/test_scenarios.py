@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import WaitKind
 from resilient.ext.machines.messages import NodeTested
 from resilient.ext.storage.messages import Persisted
-from resilient.protocol import events as ev
-from resilient.protocol.model import WaitKind
-from resilient_run.decisions.job import coordinator
-from resilient_run.decisions.state import Decision, JobState
+from resilient_run.core.decisions.job import coordinator
+from resilient_run.core.decisions.state import Decision, JobState
 from tests.scenarios import scenario
 
 FILES = sorted(Path(__file__).parent.glob("*/*.txt"))

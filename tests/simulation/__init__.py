@@ -1,1 +1,1 @@
-"""A simulated cluster, which runs `resilient_run.decisions` under random faults."""
+"""A simulated cluster, which runs `resilient_run.core.decisions` under random faults."""

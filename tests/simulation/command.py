@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
 
+from resilient.core.stderr import say
 from resilient.errors import ConfigError
-from resilient.stderr import say
 from tests.simulation.faults.families import FAMILIES
 from tests.simulation.run import Result, run
 from tests.simulation.show import show

@@ -3,7 +3,7 @@
 `python -m tests.simulation.mutants [NAME...]` prints which check finds each mistake, and after
 how many seeds.
 
-A mistake is a function that stands in for one in launcher/resilient_run/decisions, and is given the
+A mistake is a function that stands in for one in launcher/resilient_run/core/decisions, and is given the
 right one as its first argument. Its name is the mutation's, its docstring says what was programmed
 wrong.
 """
@@ -24,11 +24,9 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from resilient.ext.nan.messages import NanConfig, NanInfo, NanPrecautions
-from resilient.ext.storage.messages import BadCheckpoint, Persisted
-from resilient.protocol import events as ev
-from resilient.protocol import resume_point as resume_points
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import resume_point as resume_points
+from resilient.core.protocol.model import (
     Copies,
     Group,
     Outcome,
@@ -42,22 +40,24 @@ from resilient.protocol.model import (
     WaitKind,
     Worker,
 )
-from resilient.protocol.ranks import Ranks, from_spans, spans
-from resilient_run.decisions.cluster import leader, node
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.node_state import NodeConfig, NodeState, StopRequest
-from resilient_run.decisions.cluster.parts import OrderPart
-from resilient_run.decisions.cluster.rules import (
+from resilient.core.protocol.ranks import Ranks, from_spans, spans
+from resilient.ext.nan.messages import NanConfig, NanInfo, NanPrecautions
+from resilient.ext.storage.messages import BadCheckpoint, Persisted
+from resilient_run.core.decisions.cluster import leader, node
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.node_state import NodeConfig, NodeState, StopRequest
+from resilient_run.core.decisions.cluster.parts import OrderPart
+from resilient_run.core.decisions.cluster.rules import (
     node_fence,
     node_orders,
     node_reports,
     node_rules,
     node_stop,
 )
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults import progress
-from resilient_run.decisions.faults import verdict as policy
-from resilient_run.decisions.job import (
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.faults import progress
+from resilient_run.core.decisions.faults import verdict as policy
+from resilient_run.core.decisions.job import (
     completion,
     coordinator,
     ending,
@@ -67,11 +67,11 @@ from resilient_run.decisions.job import (
     stop_requests,
     transitions,
 )
-from resilient_run.decisions.members import donors, membership, next_members, standby, waits
-from resilient_run.decisions.members.membership import Membership
-from resilient_run.decisions.policy import FaultVerdict
-from resilient_run.decisions.records import NodeRecords
-from resilient_run.decisions.state import Ending, JobState, WorkerState
+from resilient_run.core.decisions.members import donors, membership, next_members, standby, waits
+from resilient_run.core.decisions.members.membership import Membership
+from resilient_run.core.decisions.policy import FaultVerdict
+from resilient_run.core.decisions.records import NodeRecords
+from resilient_run.core.decisions.state import Ending, JobState, WorkerState
 from resilient_run.ext.machines import blame as machines
 from resilient_run.ext.machines import exchange, inspection, node_test, trials
 from resilient_run.ext.machines.messages import OpenTrials

@@ -23,13 +23,13 @@ from enum import Enum
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Plan
+from resilient.core.stderr import printable, say
 from resilient.errors import ConfigError
-from resilient.protocol import events as ev
-from resilient.protocol.model import Plan
-from resilient.stderr import printable, say
-from resilient_run.decisions.job import coordinator, failover
-from resilient_run.decisions.state import Decision
-from resilient_run.journal.lines import GaveUp, InBucket, Record, StepSeen, TookOver
+from resilient_run.core.decisions.job import coordinator, failover
+from resilient_run.core.decisions.state import Decision
+from resilient_run.core.journal.lines import GaveUp, InBucket, Record, StepSeen, TookOver
 from resilient_run.report.journal import Journal, find_journal, read_journal
 from resilient_run.report.text import counted
 

@@ -12,9 +12,9 @@ import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from resilient.core.protocol.model import Outcome
 from resilient.ext.machines.messages import MachineConfig
 from resilient.ext.nan.messages import NanConfig
-from resilient.protocol.model import Outcome
 from tests.simulation.checks.checkers import CheckFailed
 from tests.simulation.faults.families import FAMILIES
 from tests.simulation.faults.kinds import InjectedFault, Settings, draw_all, settings

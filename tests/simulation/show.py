@@ -9,10 +9,7 @@ from typing import Any
 
 from msgspec import Struct, structs
 
-from resilient.ext.nan.messages import NanInfo
-from resilient.ext.storage.messages import StoragePoint
-from resilient.ext.verify.messages import VerifyInfo
-from resilient.protocol.model import (
+from resilient.core.protocol.model import (
     ErrorInfo,
     Plan,
     Precautions,
@@ -21,8 +18,11 @@ from resilient.protocol.model import (
     Worker,
     WorkerReport,
 )
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.state import Durable
+from resilient.ext.nan.messages import NanInfo
+from resilient.ext.storage.messages import StoragePoint
+from resilient.ext.verify.messages import VerifyInfo
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.state import Durable
 from tests.simulation.faults.kinds import Settings
 
 

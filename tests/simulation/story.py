@@ -21,8 +21,8 @@ from typing import Any
 
 import msgspec
 
-from resilient.protocol.model import Config
-from resilient_run.journal import flat_json
+from resilient.core.protocol.model import Config
+from resilient_run.core.journal import flat_json
 from tests.simulation.faults.families import FAMILIES
 from tests.simulation.faults.kinds import InjectedFault, Settings, settings
 from tests.simulation.run import Result, run

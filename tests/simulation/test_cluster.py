@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import Outcome, Plan, ResumeKind, ResumePoint
-from resilient_run.decisions.cluster import leader
-from resilient_run.decisions.cluster.rules import node_rules
-from resilient_run.decisions.job import ending, transitions
-from resilient_run.decisions.members import next_members, waits
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Outcome, Plan, ResumeKind, ResumePoint
+from resilient_run.core.decisions.cluster import leader
+from resilient_run.core.decisions.cluster.rules import node_rules
+from resilient_run.core.decisions.job import ending, transitions
+from resilient_run.core.decisions.members import next_members, waits
 from tests.simulation.faults import kinds as fl
 from tests.simulation.run import Result, run
 from tests.simulation.world.cluster import Cluster

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.protocol.model import Outcome, Plan, ResumeKind, ResumePoint
+from resilient.core.protocol.model import Outcome, Plan, ResumeKind, ResumePoint
 from tests.simulation import command
 from tests.simulation.command import main
 from tests.simulation.faults import kinds as faults

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from resilient.protocol.model import Outcome
+from resilient.core.protocol.model import Outcome
 from tests.simulation.faults.kinds import FOR_EVER_S, MESHES, InjectedFault
 from tests.simulation.run import run
 from tests.simulation.test_cluster import describe

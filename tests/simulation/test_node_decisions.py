@@ -14,15 +14,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.model import Config, Outcome
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import node
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.liveness import Liveness
-from resilient_run.decisions.cluster.node_state import NodeState
-from resilient_run.decisions.cluster.parts import PlanPart
-from resilient_run.decisions.cluster.rules import node_lease, node_reports, node_stop
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.model import Config, Outcome
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.cluster import node
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.liveness import Liveness
+from resilient_run.core.decisions.cluster.node_state import NodeState
+from resilient_run.core.decisions.cluster.parts import PlanPart
+from resilient_run.core.decisions.cluster.rules import node_lease, node_reports, node_stop
 from resilient_run.ext.machines import slow_ranks
 from resilient_run.ext.storage.node_policy import (
     DiskPolicy,

@@ -14,17 +14,22 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Outcome, Phase, WaitKind
 from resilient.ext.nan.messages import NanPrecautions
 from resilient.ext.storage.messages import Persist
-from resilient.protocol import events as ev
-from resilient.protocol.model import Outcome, Phase, WaitKind
-from resilient_run.decisions.cluster import leader
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster.node_state import NodeState
-from resilient_run.decisions.cluster.rules import node_orders, node_reports, node_rules, node_stop
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults import progress
-from resilient_run.decisions.job import (
+from resilient_run.core.decisions.cluster import leader
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.cluster.node_state import NodeState
+from resilient_run.core.decisions.cluster.rules import (
+    node_orders,
+    node_reports,
+    node_rules,
+    node_stop,
+)
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.faults import progress
+from resilient_run.core.decisions.job import (
     coordinator,
     failover,
     orders,
@@ -32,8 +37,8 @@ from resilient_run.decisions.job import (
     stop_requests,
     transitions,
 )
-from resilient_run.decisions.members import donors, waits
-from resilient_run.decisions.state import GenerationState, JobState
+from resilient_run.core.decisions.members import donors, waits
+from resilient_run.core.decisions.state import GenerationState, JobState
 from resilient_run.ext.arena import policy as arena_policy
 from resilient_run.ext.machines import blame as machines
 from resilient_run.ext.machines import policy as machines_policy

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 
-from resilient_run.zygote.zygote import die_with_parent
+from resilient_run.core.zygote.zygote import die_with_parent
 
 
 @contextlib.contextmanager

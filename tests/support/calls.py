@@ -6,7 +6,7 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import TypeVar
 
-from resilient_run.threads import in_thread
+from resilient_run.core.threads import in_thread
 from tests.support.clock import SAMPLE_S, Deadline
 
 T = TypeVar("T")

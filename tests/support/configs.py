@@ -6,9 +6,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from resilient.protocol import installed
-from resilient.protocol.messages import Extra
-from resilient.protocol.model import Config
+from resilient.core.protocol import installed
+from resilient.core.protocol.messages import Extra
+from resilient.core.protocol.model import Config
 
 CONFIG_EXTRAS = [kind for kind in installed.subclasses(Extra) if Config in kind.holders()]
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from resilient.torch_private.tensors import is_dtensor, local_tensor, with_local_tensor
+from resilient.core.torch_private.tensors import is_dtensor, local_tensor, with_local_tensor
 
 
 class OwnFormat(Optimizer):

@@ -27,7 +27,7 @@ def run_agent(command: list[str]) -> None:
     from torch import multiprocessing
     from torch.distributed.run import main
 
-    from resilient.torch_private.gloo import keep_back_ends
+    from resilient.core.torch_private.gloo import keep_back_ends
 
     keep_back_ends(True)
     multiprocessing.start_processes = partial(_start_together, multiprocessing.start_processes)

@@ -27,11 +27,11 @@ import threading
 import weakref
 from typing import Any, NamedTuple, NoReturn
 
+from resilient.core.system_calls import pidfd_open
 from resilient.ext.updates import version
-from resilient.system_calls import pidfd_open
-from resilient_run.zygote import forkable
-from resilient_run.zygote.hugepages import collapse_heap
-from resilient_run.zygote.zygote import die_with_parent
+from resilient_run.core.zygote import forkable
+from resilient_run.core.zygote.hugepages import collapse_heap
+from resilient_run.core.zygote.zygote import die_with_parent
 from tests.support.warm import MARK_LIMIT
 
 PRELOADED_MODULES = (
@@ -51,7 +51,7 @@ PRELOADED_MODULES = (
 )
 
 ON_EACH_STACK = (
-    *("resilient_run.commands.run", "resilient_run.zygote.bootstrap", "resilient.api.train"),
+    *("resilient_run.commands.run", "resilient_run.core.zygote.bootstrap", "resilient.api.train"),
     *("torch._dynamo.eval_frame", "torch.cuda", "torch.mtia", "torch.xpu"),
 )
 """`torch.manual_seed` formats its call stack, so each rank would read these large files."""
@@ -75,9 +75,9 @@ def import_once() -> None:
 
     import resilient_run.builtin.assembly
     import resilient_run.commands.run  # noqa: F401
-    from resilient.imports import with_group_functions
-    from resilient.torch_private.names import check_torch
-    from resilient_run.zygote import zygote
+    from resilient.core.imports import with_group_functions
+    from resilient.core.torch_private.names import check_torch
+    from resilient_run.core.zygote import zygote
 
     # This process collapses the heap once. A zygote would copy most of it again for a short job.
     zygote.collapse_heap = lambda: None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from resilient_run.durations import seconds_in
+from resilient_run.core.durations import seconds_in
 
 TIMES = {
     "90s": 90, "10m": 600, "2h": 7200, "1min": 60, "500ms": 0.5, "7d": 604_800, "1h30m": 5400,

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from resilient import extensions
-from resilient.extensions import ByType
+from resilient.core import extensions
+from resilient.core.extensions import ByType
 
 
 @pytest.fixture

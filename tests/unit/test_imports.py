@@ -16,12 +16,12 @@ from typing import Any
 import pytest
 import torch
 
+from resilient.core.imports import ModulesWith
+from resilient.core.private_names import Feature
+from resilient.core.torch_private import names as torch_names
 from resilient.frameworks import names as framework_names
-from resilient.imports import ModulesWith
-from resilient.private_names import Feature
-from resilient.torch_private import names as torch_names
-from resilient_run.decisions.faults import verdict as policy
-from resilient_run.workers import stacks
+from resilient_run.core.decisions.faults import verdict as policy
+from resilient_run.core.workers import stacks
 from tests.support import commands
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -57,7 +57,7 @@ def sources(*parts: str) -> list[Path]:
 
 
 def test_private_names_of_torch_are_in_one_package() -> None:
-    """They may change in any release, so resilient/torch_private has all of them."""
+    """They may change in any release, so resilient/core/torch_private has all of them."""
     private = private_attributes_of_torch()
     found = []
     for path in [*sources("resilient"), *sources("launcher")]:
@@ -209,7 +209,7 @@ def test_all_patches_go_through_one_function() -> None:
     """Otherwise they would remove the patches of other libraries."""
     paths = {*sources("resilient"), *sources("launcher")} - {ROOT / "resilient" / "patches.py"}
     found = {f"{path.name}: {its}" for path in paths for its in possible_patches(nodes_of(path))}
-    assert found <= NO_PATCHES, f"use resilient.patches.patch for {found - NO_PATCHES}"
+    assert found <= NO_PATCHES, f"use resilient.core.patches.patch for {found - NO_PATCHES}"
 
 
 @pytest.mark.parametrize(
@@ -268,14 +268,14 @@ def assignments_in(node: Any) -> Iterator[tuple[Any, Any]]:
 def test_every_message_is_written_where_it_cannot_raise() -> None:
     """A full disk may refuse a message, and a worker that ends by this may be the last one."""
     own_process = (
-        ROOT / "launcher/resilient_run/subprocess_guard.py"
+        ROOT / "launcher/resilient_run/core/subprocess_guard.py"
     )  # imports nothing of the package
     direct = ("print_exc(", "print_exception(", "sys.stderr.write(", "file=sys.stderr")
     for path in {*sources("resilient"), *sources("launcher")} - {own_process}:
         if path.stem != "stderr":
             calls = [ast.unparse(n) for n in nodes_of(path) if is_call(n)]
             found = [call for call in calls if any(text in call for text in direct)]
-            assert not found, f"{path}: use resilient.stderr instead of {found}"
+            assert not found, f"{path}: use resilient.core.stderr instead of {found}"
 
 
 def is_call(node: ast.AST) -> bool:
@@ -312,10 +312,10 @@ def modules_loaded_by(statement: str) -> set[str]:
     "module",
     [
         "resilient",
-        "resilient_run.decisions.job.coordinator",
+        "resilient_run.core.decisions.job.coordinator",
         "resilient_run.commands.report",
-        "resilient_run.rendezvous.etcd.torchrun",
-        "resilient_run.rendezvous.etcd.torchrun_backend",
+        "resilient_run.core.rendezvous.etcd.torchrun",
+        "resilient_run.core.rendezvous.etcd.torchrun_backend",
         "resilient_run.commands.run",
     ],
 )
@@ -340,8 +340,8 @@ def test_public_names() -> None:
 
 
 def test_the_launcher_is_no_part_of_the_script() -> None:
-    from resilient.imports import is_library
-    from resilient_run.zygote import bootstrap
+    from resilient.core.imports import is_library
+    from resilient_run.core.zygote import bootstrap
 
     assert is_library(bootstrap.__file__) and not is_library("/home/me/resilient_run/train.py")
 
@@ -399,7 +399,7 @@ def test_a_search_looks_only_at_new_modules_unless_an_old_one_is_gone(monkeypatc
     modules = {"counted": Counted(), "first": first, "last": SimpleNamespace()}
     search = ModulesWith("wanted")
     with monkeypatch.context() as patch:
-        patch.setattr("resilient.imports.sys", SimpleNamespace(modules=modules))
+        patch.setattr("resilient.core.imports.sys", SimpleNamespace(modules=modules))
         assert search.find() == [first]
         modules["second"] = second
         assert search.find() == [first, second] and len(looks) == 1

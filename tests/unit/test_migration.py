@@ -5,8 +5,8 @@ from __future__ import annotations
 import zlib
 
 from resilient import migration
-from resilient.state.encoding import encode
-from resilient.state.small_state.record import record_of
+from resilient.core.state.encoding import encode
+from resilient.core.state.small_state.record import record_of
 
 
 def record_of_6(rank: int, values: dict, earlier: dict, *, is_complete: bool, lost=()) -> bytes:

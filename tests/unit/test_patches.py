@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
+from resilient.core.patches import patch
 from resilient.errors import ConfigError
-from resilient.patches import patch
 from tests.jobs.recovery.setup.patches_page import OTHER_INTERVENTIONS, ROOT, listed
 
 
@@ -103,7 +103,7 @@ def modules_of_a_rank() -> dict[str, Path]:
     package = ROOT / "resilient"
     found = {str(path.relative_to(package)): path for path in package.rglob("*.py")}
     return found | {
-        "zygote/bootstrap.py": ROOT / "launcher/resilient_run/zygote/bootstrap.py",
+        "zygote/bootstrap.py": ROOT / "launcher/resilient_run/core/zygote/bootstrap.py",
         "launch/by_value.py": ROOT / "launcher/resilient_run/commands/launch/by_value.py",
     }
 

@@ -106,7 +106,7 @@ DEV, RUN = ".venv/bin/.[dev,s3-tests]", ".venv/bin/.[demo,etcd]"
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
     at_top = "Makefile", "pyproject.toml", "constraints.txt"
-    for name in (*at_top, "multinode_tests/schedulers.mk", "resilient/state/sums.cu"):
+    for name in (*at_top, "multinode_tests/schedulers.mk", "resilient/core/state/sums.cu"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(ROOT / name, tmp_path / name)
     shutil.copytree(ROOT / "tests/gpu/emulator", tmp_path / "tests/gpu/emulator")

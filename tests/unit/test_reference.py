@@ -12,7 +12,7 @@ import pytest
 
 import resilient
 from resilient.ext.inject.injections import KINDS, POINTS
-from resilient_run.exit_codes import EXIT_CODES
+from resilient_run.core.exit_codes import EXIT_CODES
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 

@@ -6,15 +6,15 @@ import asyncio
 import os
 from contextlib import closing
 
-from resilient import extensions
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.host import AgentHost
-from resilient_run.agent.loop import Agent
-from resilient_run.agent.service import AgentResult, AgentService
+from resilient.core import extensions
 from resilient_run.builtin.copy_survey import CopySurvey
 from resilient_run.builtin.drain import CommandService
 from resilient_run.builtin.status import StatusService
 from resilient_run.builtin.terminal import TerminalService
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.host import AgentHost
+from resilient_run.core.agent.loop import Agent
+from resilient_run.core.agent.service import AgentResult, AgentService
 from resilient_run.options import Options
 from resilient_run.output.console import Console
 

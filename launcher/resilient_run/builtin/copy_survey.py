@@ -16,10 +16,10 @@ from typing import Any
 
 import msgspec
 
-from resilient.protocol.model import StateCopy
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.service import AgentService
-from resilient_run.network.status import OwnSocket
+from resilient.core.protocol.model import StateCopy
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.service import AgentService
+from resilient_run.core.network.status import OwnSocket
 from resilient_run.options import Options
 from resilient_run.report.copies import CopyKeeper, JobCopies, NodeCopies, job_copies
 

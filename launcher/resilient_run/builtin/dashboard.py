@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.service import AgentService
 from resilient_run.builtin.copy_survey import CopySurvey
 from resilient_run.builtin.status import describe
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.service import AgentService
 from resilient_run.options import Options
 from resilient_run.output import web
 

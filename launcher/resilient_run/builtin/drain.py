@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from resilient.protocol import events as ev
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.control import (
+from resilient.core.protocol import events as ev
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.control import (
     REPEAT_S,
     CommandHandler,
     ControlReply,
@@ -18,7 +18,7 @@ from resilient_run.agent.control import (
     DrainCommand,
     Respond,
 )
-from resilient_run.agent.service import AgentService, Handlers
+from resilient_run.core.agent.service import AgentService, Handlers
 from resilient_run.options import Options
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from resilient_run import slurm_step
-from resilient_run.agent.host import AgentHost
-from resilient_run.agent.service import AgentResult, AgentService
+from resilient_run.core.agent.host import AgentHost
+from resilient_run.core.agent.service import AgentResult, AgentService
 
 
 class SrunService(AgentService):

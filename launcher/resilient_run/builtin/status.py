@@ -6,13 +6,13 @@ import asyncio
 import time
 from typing import Any
 
-from resilient.protocol.model import Phase, Status, WaitKind
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.service import AgentService
-from resilient_run.decisions.cluster.node_state import NodeState
-from resilient_run.decisions.job.readiness import readiness
-from resilient_run.decisions.state import JobState
-from resilient_run.network.status import StatusServer
+from resilient.core.protocol.model import Phase, Status, WaitKind
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.service import AgentService
+from resilient_run.core.decisions.cluster.node_state import NodeState
+from resilient_run.core.decisions.job.readiness import readiness
+from resilient_run.core.decisions.state import JobState
+from resilient_run.core.network.status import StatusServer
 
 
 class StatusService(AgentService):

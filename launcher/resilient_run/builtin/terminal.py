@@ -7,15 +7,15 @@ import math
 import os
 from contextlib import suppress
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import FaultKind, Outcome, WaitKind
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.service import AgentResult, AgentService
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import FaultKind, Outcome, WaitKind
 from resilient_run.builtin.status import describe
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.job import late_workers
-from resilient_run.decisions.state import Decision, JobState
-from resilient_run.exit_codes import SUCCESSFUL
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.service import AgentResult, AgentService
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.job import late_workers
+from resilient_run.core.decisions.state import Decision, JobState
+from resilient_run.core.exit_codes import SUCCESSFUL
 from resilient_run.options import Options
 from resilient_run.output.console import Console
 from resilient_run.output.error_file import write_error_file

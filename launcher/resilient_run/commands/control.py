@@ -16,12 +16,12 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
+from resilient.core.protocol.model import TORCH_TIMEOUT_S
+from resilient.core.stderr import one_line, say
 from resilient.errors import ConfigError
-from resilient.protocol.model import TORCH_TIMEOUT_S
-from resilient.stderr import one_line, say
 from resilient_run import values
-from resilient_run.agent.control import SOCKET_NAME, UNKNOWN, ControlReply, DrainCommand
 from resilient_run.commands.report import connect, running_jobs
+from resilient_run.core.agent.control import SOCKET_NAME, UNKNOWN, ControlReply, DrainCommand
 from resilient_run.ext.updates.command import MAX_NUMBER, UpdateCommand
 
 PROBATION_STEPS = 20

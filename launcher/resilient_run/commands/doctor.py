@@ -20,6 +20,7 @@ from rich.text import Text
 from resilient.ext.storage.places import is_url, place_of
 from resilient.ext.storage.places.place import try_out
 from resilient_run import values
+from resilient_run.core.threads import in_thread
 from resilient_run.ext.machines.health import custom_checks, plugins
 from resilient_run.ext.machines.health.checks import is_fit
 from resilient_run.ext.machines.health.gpu import gpu_checks
@@ -27,7 +28,6 @@ from resilient_run.ext.machines.health.host import TIMEOUT_S, read_host
 from resilient_run.ext.machines.health.host_verdicts import judge
 from resilient_run.ext.machines.health.links import Links, read_links
 from resilient_run.health.checks import Check, HealthVerdict
-from resilient_run.threads import in_thread
 
 _STORAGE_TIMEOUT_S = 120.0
 _DAY_S = 86_400.0

@@ -24,28 +24,28 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Slot
+from resilient.core.resolver import without_name_servers
+from resilient.core.stderr import one_line, say
 from resilient.errors import ConfigError, RendezvousError
 from resilient.ext.machines.messages import MachineConfig, NodeResult, NodeTested, RunNodeTest
-from resilient.protocol import events as ev
-from resilient.protocol.model import Slot
-from resilient.resolver import without_name_servers
-from resilient.stderr import one_line, say
 from resilient_run.commands import doctor, run
+from resilient_run.core.network.addresses import listen
+from resilient_run.core.network.endpoints import join_host_port, split_host_port
+from resilient_run.core.rendezvous import NodeArrived
+from resilient_run.core.rendezvous.tcp.served import open_served
+from resilient_run.core.threads import in_thread
+from resilient_run.core.zygote import zygote
 from resilient_run.ext.machines import node_test
 from resilient_run.ext.machines.health.checks import text_of
 from resilient_run.health.checks import Check, HealthVerdict
-from resilient_run.network.addresses import listen
-from resilient_run.network.endpoints import join_host_port, split_host_port
-from resilient_run.rendezvous import NodeArrived
-from resilient_run.rendezvous.tcp.served import open_served
-from resilient_run.threads import in_thread
-from resilient_run.zygote import zygote
 
 if TYPE_CHECKING:
     from torch.distributed import TCPStore
 
+    from resilient_run.core.workers.process import ZygoteChannel
     from resilient_run.options import Options
-    from resilient_run.workers.process import ZygoteChannel
 
 POLL_S = 0.1
 LINGER_S = 5.0
@@ -76,7 +76,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         with zygote.without_threads():
             options = _parse(arguments)
-        from resilient_run.workers.process import ZygoteChannel
+        from resilient_run.core.workers.process import ZygoteChannel
 
         started = zygote.start(options.launch)
         assert isinstance(started, tuple)  # nobody asks this zygote for a worker
@@ -225,8 +225,8 @@ async def _meet(options: Options, found: Future[tuple[str, int | None]]) -> None
 async def _test(
     options: Options, channel: ZygoteChannel, order: RunNodeTest, unfit: Sequence[Check]
 ) -> NodeResult:
+    from resilient_run.core.workers.logs import Logs
     from resilient_run.ext.machines.node_testing.runner import NodeTestRunner
-    from resilient_run.workers.logs import Logs
 
     answer: asyncio.Future[ev.Event] = asyncio.get_running_loop().create_future()
     directory = Logs(options).run_directory

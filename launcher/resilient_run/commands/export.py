@@ -20,6 +20,16 @@ import numpy
 import torch
 from safetensors.torch import save_file
 
+from resilient.core.state.encoding import Node, encode, unpack
+from resilient.core.state.manifest import Manifest, OptimizerMetadata, StateDivision
+from resilient.core.state.moving.reshard import first_names, join
+from resilient.core.state.objects.nested import SEPARATOR
+from resilient.core.state.objects.optimizer_values import TAG
+from resilient.core.state.objects.values import content_of, load
+from resilient.core.state.owners import object_of
+from resilient.core.state.small_state.record import record_of
+from resilient.core.state.snapshot import Tensors
+from resilient.core.stderr import say
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError, UnsupportedFormat
 from resilient.ext.storage.checkpoint_catalog import find, folder_at
 from resilient.ext.storage.checkpoint_files import check_files, storage_errors
@@ -33,16 +43,6 @@ from resilient.ext.storage.checkpoint_reader import (
 )
 from resilient.ext.storage.places import Location, Place, is_url, place_of
 from resilient.ext.trainings.messages import place_of_training
-from resilient.state.encoding import Node, encode, unpack
-from resilient.state.manifest import Manifest, OptimizerMetadata, StateDivision
-from resilient.state.moving.reshard import first_names, join
-from resilient.state.objects.nested import SEPARATOR
-from resilient.state.objects.optimizer_values import TAG
-from resilient.state.objects.values import content_of, load
-from resilient.state.owners import object_of
-from resilient.state.small_state.record import record_of
-from resilient.state.snapshot import Tensors
-from resilient.stderr import say
 
 
 def export(checkpoint: str, out: str, name: str = "") -> str:

@@ -15,9 +15,9 @@ from dataclasses import asdict, replace
 from itertools import pairwise
 from typing import NamedTuple
 
+from resilient.core.protocol.model import FaultKind
+from resilient.core.protocol.setbacks import GPU_MTTF_S
 from resilient.errors import ConfigError
-from resilient.protocol.model import FaultKind
-from resilient.protocol.setbacks import GPU_MTTF_S
 from resilient_run.report.cost_model import Forecast, Inputs, estimates, forecast
 from resilient_run.report.journal import find_journal, read_journal
 from resilient_run.report.summary import Generation, Summary, summarize

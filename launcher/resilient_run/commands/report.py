@@ -21,10 +21,10 @@ from typing import TypeVar
 import msgspec
 import psutil
 
+from resilient.core.stderr import one_line, printable
 from resilient.errors import ConfigError
-from resilient.stderr import one_line, printable
 from resilient_run import values
-from resilient_run.journal.lines import FILE_NAME
+from resilient_run.core.journal.lines import FILE_NAME
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.copies import JobCopies
 from resilient_run.report.history import History

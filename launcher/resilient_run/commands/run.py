@@ -28,31 +28,31 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from msgspec import structs
 
-from resilient import extensions
+from resilient.core import extensions
+from resilient.core.host_memory import save_addresses
+from resilient.core.imports import find_main_spec, imports_resilient
+from resilient.core.patches import around, patch
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import START_S, Config, Outcome
+from resilient.core.protocol.startup import Handover
+from resilient.core.stderr import one_line, write
+from resilient.core.system_calls import pidfd_open
+from resilient.core.torch_private.names import check_torch
 from resilient.errors import ConfigError
-from resilient.host_memory import save_addresses
-from resilient.imports import find_main_spec, imports_resilient
-from resilient.patches import around, patch
-from resilient.protocol.messages import extras
-from resilient.protocol.model import START_S, Config, Outcome
-from resilient.protocol.startup import Handover
-from resilient.stderr import one_line, write
-from resilient.system_calls import pidfd_open
-from resilient.torch_private.names import check_torch
 from resilient_run.commands.adapt import JOB_VARIABLE
-from resilient_run.decisions.cluster.hang_detector import Limits
-from resilient_run.durations import EXAMPLES, seconds_in
-from resilient_run.exit_codes import EXIT_CODES, CannotBegin
-from resilient_run.network import addresses, nccl_files
-from resilient_run.network.names import NodeName
-from resilient_run.network.nccl_variables import retry_s
+from resilient_run.core.decisions.cluster.hang_detector import Limits
+from resilient_run.core.durations import EXAMPLES, seconds_in
+from resilient_run.core.exit_codes import EXIT_CODES, CannotBegin
+from resilient_run.core.network import addresses, nccl_files
+from resilient_run.core.network.names import NodeName
+from resilient_run.core.network.nccl_variables import retry_s
+from resilient_run.core.rendezvous import secret
+from resilient_run.core.waits import Reminder
+from resilient_run.core.zygote import affinity, scratch, sources, zygote
 from resilient_run.output.error_file import write_error_file
-from resilient_run.rendezvous import secret
-from resilient_run.waits import Reminder
-from resilient_run.zygote import affinity, scratch, sources, zygote
 
 if TYPE_CHECKING:
-    from resilient_run.agent.service import AgentResult
+    from resilient_run.core.agent.service import AgentResult
     from resilient_run.options import Options
 
 DEFAULT_GRACE_S = 30.0
@@ -85,7 +85,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if isinstance(error, ConfigError):
             return _fail(error)
         raise
-    from resilient_run.zygote import bootstrap
+    from resilient_run.core.zygote import bootstrap
 
     started = zygote.start(options.launch)
     if isinstance(started, Handover):
@@ -111,9 +111,9 @@ def _open_missing_streams() -> None:
 
 
 def _run_agent(options: Options, zygote_pid: int, channel: socket.socket) -> int:
-    from resilient_run.agent.host import AgentHost
     from resilient_run.builtin.assembly import run_jobs
-    from resilient_run.workers.process import ZygoteChannel
+    from resilient_run.core.agent.host import AgentHost
+    from resilient_run.core.workers.process import ZygoteChannel
 
     gc.freeze()  # a collection of all imported objects would delay a recovery by 0.1 s
     gc.enable()
@@ -247,7 +247,7 @@ def parse(arguments: Sequence[str]) -> Options:
 
 
 def _make_options(args: argparse.Namespace) -> Options:
-    from resilient_run import rendezvous_options
+    from resilient_run.core import rendezvous_options
     from resilient_run.options import Options, job_spec
 
     # Removed, so that workers do not inherit it: scripts often log their whole environment.

@@ -30,11 +30,11 @@ import time
 from collections.abc import Callable, Sequence
 
 from resilient import __version__
+from resilient.core.stderr import printable, say
 from resilient.errors import ConfigError
 from resilient.ext.storage.checkpoint_catalog import CheckpointSummary, FolderStatus, summaries
 from resilient.ext.storage.checkpoint_files import check_files
 from resilient.ext.storage.places import Place, place_of
-from resilient.stderr import printable, say
 from resilient_run import values
 from resilient_run.commands import control, doctor, plan, report
 from resilient_run.commands.adapt import command as adapt_command

@@ -16,10 +16,9 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, TextIO
 
-from resilient import extensions
-from resilient.errors import CheckpointMissing, ConfigError
-from resilient.protocol import events as ev
-from resilient.protocol.model import (
+from resilient.core import extensions
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import (
     Config,
     ErrorInfo,
     Fault,
@@ -31,16 +30,18 @@ from resilient.protocol.model import (
     WaitKind,
     Worker,
 )
-from resilient.protocol.ranks import describe, from_ranks, from_spans, iterate
-from resilient.protocol.resume_point import lost_text
-from resilient.stderr import one_line, printable
-from resilient_run.decisions.cluster.parts import NodePlan
-from resilient_run.decisions.faults.verdict import CONFIG_ERRORS, explain, root_cause
-from resilient_run.decisions.members.placement import advice
-from resilient_run.decisions.policy import policies
-from resilient_run.decisions.state import Decision, JobState
-from resilient_run.journal.lines import Record
-from resilient_run.journal.writer import JournalWriter
+from resilient.core.protocol.ranks import describe, from_ranks, from_spans, iterate
+from resilient.core.protocol.resume_point import lost_text
+from resilient.core.stderr import one_line, printable
+from resilient.errors import CheckpointMissing, ConfigError
+from resilient_run.core.decisions.cluster.parts import NodePlan
+from resilient_run.core.decisions.faults.verdict import CONFIG_ERRORS, explain, root_cause
+from resilient_run.core.decisions.members.placement import advice
+from resilient_run.core.decisions.policy import policies
+from resilient_run.core.decisions.state import Decision, JobState
+from resilient_run.core.journal.lines import Record
+from resilient_run.core.journal.writer import JournalWriter
+from resilient_run.core.threads import in_thread
 from resilient_run.output.narrator import Narrator
 from resilient_run.output.nonblocking_stderr import NonblockingStream
 from resilient_run.report import features
@@ -55,7 +56,6 @@ from resilient_run.report.text import (
     summary_text,
     update_text,
 )
-from resilient_run.threads import in_thread
 
 PROGRAM = "resilient-run"
 _TOLD_EFFECTS = (

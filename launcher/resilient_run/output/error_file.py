@@ -6,8 +6,8 @@ import json
 import time
 from typing import Any
 
-from resilient.protocol.model import Fault
-from resilient.stderr import write
+from resilient.core.protocol.model import Fault
+from resilient.core.stderr import write
 from resilient_run.report.text import fault_text
 
 

@@ -10,9 +10,9 @@ from typing import Any
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-from resilient.protocol.model import FaultKind
+from resilient.core.protocol.model import FaultKind
+from resilient_run.core.workers.heartbeats import RANK_STATES
 from resilient_run.report.summary import Summary
-from resilient_run.workers.heartbeats import RANK_STATES
 
 
 class Metrics:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from resilient.protocol.events import Effect
-from resilient_run.decisions.state import JobState
+from resilient.core.protocol.events import Effect
+from resilient_run.core.decisions.state import JobState
 
 
 class Narrator:

@@ -14,7 +14,7 @@ import threading
 from collections import deque
 from typing import TextIO
 
-from resilient.stderr import line_start
+from resilient.core.stderr import line_start
 
 MAX_TEXTS = 1000
 CHUNK_BYTES = 4096  # A pipe takes this much at once, so lines of the workers cannot get in between.

@@ -23,15 +23,15 @@ from typing import Any
 import msgspec
 
 from resilient.errors import ConfigError
-from resilient_run.network.endpoints import join_host_port, split_host_port
+from resilient_run.core.network.endpoints import join_host_port, split_host_port
+from resilient_run.core.rendezvous.tcp.dns import as_address
+from resilient_run.core.rendezvous.tcp.handshake import lengthen_queue
+from resilient_run.core.threads import in_thread
 from resilient_run.options import Options
 from resilient_run.output.console import StepTimer
-from resilient_run.rendezvous.tcp.dns import as_address
-from resilient_run.rendezvous.tcp.handshake import lengthen_queue
 from resilient_run.report.history import History
 from resilient_run.report.live import MAX_SHOWN, Follower, curve_data, page, page_data
 from resilient_run.report.summary import Summary
-from resilient_run.threads import in_thread
 
 READ_EVERY_S = 1.0
 QUESTION = "history"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 from typing import Any
 
-from resilient.protocol.model import Fault
+from resilient.core.protocol.model import Fault
 from resilient_run.report import features, text
 from resilient_run.report.incidents import Incident, MachineHistory, incidents_of, machines_of
 from resilient_run.report.summary import Recovery, Standstill, Summary

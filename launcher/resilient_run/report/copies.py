@@ -13,8 +13,8 @@ from typing import NamedTuple, Protocol, runtime_checkable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from resilient.protocol.model import Plan, SourceName, StateCopy
-from resilient.protocol.setbacks import CopyInterval, disk_interval_s
+from resilient.core.protocol.model import Plan, SourceName, StateCopy
+from resilient.core.protocol.setbacks import CopyInterval, disk_interval_s
 from resilient_run.report import features
 from resilient_run.report.text import counted, short_time
 

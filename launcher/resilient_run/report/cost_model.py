@@ -25,7 +25,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from resilient.protocol.setbacks import (
+from resilient.core.protocol.setbacks import (
     MAX_DISK_INTERVAL_S,
     best_interval,
     expected_between_s,

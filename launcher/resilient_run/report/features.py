@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from resilient import extensions
-from resilient.protocol.model import Fault
+from resilient.core import extensions
+from resilient.core.protocol.model import Fault
 
 
 class _Absent:

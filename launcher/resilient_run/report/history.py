@@ -24,10 +24,10 @@ from dataclasses import dataclass, replace
 
 from msgspec import structs
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Fault, Plan
 from resilient.errors import ConfigError
-from resilient.protocol import events as ev
-from resilient.protocol.model import Fault, Plan
-from resilient_run.journal.lines import Header, Record, TookOver, lines_of
+from resilient_run.core.journal.lines import Header, Record, TookOver, lines_of
 from resilient_run.report.journal import (
     Journal,
     journals_in,

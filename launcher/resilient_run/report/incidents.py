@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from resilient.protocol.model import Fault, FaultKind
+from resilient.core.protocol.model import Fault, FaultKind
 from resilient_run.report import features
 from resilient_run.report.summary import Recovery, Site, SlowPeriod, Standstill, Summary
 

@@ -14,8 +14,15 @@ from msgspec import Struct
 
 from resilient import migration
 from resilient.errors import ConfigError, UnsupportedFormat
-from resilient_run.journal import flat_json
-from resilient_run.journal.lines import FILE_NAME, MAX_LINE_BYTES, VERSION, Header, Record, lines_of
+from resilient_run.core.journal import flat_json
+from resilient_run.core.journal.lines import (
+    FILE_NAME,
+    MAX_LINE_BYTES,
+    VERSION,
+    Header,
+    Record,
+    lines_of,
+)
 
 UNREADABLE = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 """Exceptions that damaged JSON raises, when it is decoded or when a value in it is used."""

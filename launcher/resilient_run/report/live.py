@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from resilient.protocol.model import Config
-from resilient_run.journal.lines import VERSION, GrowingFile, Header
+from resilient.core.protocol.model import Config
+from resilient_run.core.journal.lines import VERSION, GrowingFile, Header
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.journal import Journal, parse_header, parse_record
 from resilient_run.report.metrics import Curve, LoggedValues

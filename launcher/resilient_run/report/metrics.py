@@ -9,7 +9,7 @@ import json
 import os
 from collections.abc import Iterator, Mapping
 
-from resilient_run.journal.lines import (
+from resilient_run.core.journal.lines import (
     FILE_NAME,
     MAX_LINE_BYTES,
     METRICS_FOLDER,

@@ -44,9 +44,9 @@ from collections.abc import Iterable
 from dataclasses import KW_ONLY, astuple, dataclass, field, replace
 from typing import NamedTuple, TypeVar
 
-from resilient.protocol import events as ev
-from resilient.protocol.messages import Message
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import Message
+from resilient.core.protocol.model import (
     NEEDS_RANK,
     Fault,
     FaultKind,
@@ -59,12 +59,12 @@ from resilient.protocol.model import (
     Worker,
     stop_reason,
 )
-from resilient.protocol.ranks import from_ranks, from_spans
-from resilient.protocol.steps import StepSpans, describe_steps, has_steps, joined_steps
-from resilient_run.decisions.faults import hangs
-from resilient_run.decisions.faults.verdict import root_cause
-from resilient_run.decisions.members.placement import is_chosen, show
-from resilient_run.journal.lines import GaveUp, InBucket, Record, StepSeen, TookOver
+from resilient.core.protocol.ranks import from_ranks, from_spans
+from resilient.core.protocol.steps import StepSpans, describe_steps, has_steps, joined_steps
+from resilient_run.core.decisions.faults import hangs
+from resilient_run.core.decisions.faults.verdict import root_cause
+from resilient_run.core.decisions.members.placement import is_chosen, show
+from resilient_run.core.journal.lines import GaveUp, InBucket, Record, StepSeen, TookOver
 from resilient_run.report import features
 from resilient_run.report.journal import Journal
 from resilient_run.report.pace import PaceCurve, PaceMarks

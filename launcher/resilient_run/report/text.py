@@ -11,9 +11,9 @@ import os
 import signal
 from collections.abc import Sequence
 
-from resilient.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, stop_reason
-from resilient.protocol.steps import describe_steps, joined_steps
-from resilient.stderr import printable
+from resilient.core.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, stop_reason
+from resilient.core.protocol.steps import describe_steps, joined_steps
+from resilient.core.stderr import printable
 from resilient_run.report import features
 from resilient_run.report.incidents import Incident, MachineHistory, incidents_of, machines_of
 from resilient_run.report.summary import (

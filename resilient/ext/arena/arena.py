@@ -33,22 +33,22 @@ import msgspec
 import torch
 from torch import Tensor, UntypedStorage
 
+from resilient.core.protocol.model import StateCopy
+from resilient.core.state.encoding import decode, dtype_of, encode
+from resilient.core.state.fingerprint import views_at
+from resilient.core.state.manifest import Manifest, Metadata
+from resilient.core.state.parts import Part, as_part
+from resilient.core.state.small_state.open_record import TAIL, closed_part
+from resilient.core.state.snapshot import KINDS, StateSnapshot, Tensors
+from resilient.core.state.verdict import Verdict
+from resilient.core.state.watch import WriteWatch, addresses_of, forms_of
+from resilient.core.torch_private.tensors import local_tensors, plain_storage
 from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.ext.arena import gpu, host, storages
 from resilient.ext.arena.host import HOST
 from resilient.ext.arena.node_arenas import MAX_ARENAS, ArenaRecord, NodeArenas, start_of
 from resilient.ext.arena.storages import Block, Span, block_of, rounded_up
 from resilient.ext.arena.torch_private import ARENA, use_expandable_segments
-from resilient.protocol.model import StateCopy
-from resilient.state.encoding import decode, dtype_of, encode
-from resilient.state.fingerprint import views_at
-from resilient.state.manifest import Manifest, Metadata
-from resilient.state.parts import Part, as_part
-from resilient.state.small_state.open_record import TAIL, closed_part
-from resilient.state.snapshot import KINDS, StateSnapshot, Tensors
-from resilient.state.verdict import Verdict
-from resilient.state.watch import WriteWatch, addresses_of, forms_of
-from resilient.torch_private.tensors import local_tensors, plain_storage
 
 MIN_BLOCK_BYTES = 16 << 10
 """A smaller tensor is copied at each commit, because it has few whole pages."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.state.manifest import Mesh
+from resilient.core.state.objects.shard import derived_ids, shards_in
+from resilient.core.torch_private.tensors import sharded_parameters
 from resilient.ext.arena.fills import Fills, Record
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects
-from resilient.state.manifest import Mesh
-from resilient.state.objects.shard import derived_ids, shards_in
-from resilient.torch_private.tensors import sharded_parameters
 
 
 class DeferredInitialization(CallExtension):

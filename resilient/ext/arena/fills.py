@@ -34,17 +34,17 @@ from torch import Tensor, UntypedStorage
 from torch.distributed import Store
 from torch.overrides import TorchFunctionMode
 
-from resilient.ext.arena import torch_private
-from resilient.ext.arena.storages import block_of, exchange
-from resilient.ext.arena.torch_private import FILLS, swap_memory
-from resilient.state.tensor_memory import MemoryManager, managers
-from resilient.torch_private.tensors import (
+from resilient.core.state.tensor_memory import MemoryManager, managers
+from resilient.core.torch_private.tensors import (
     local_tensor,
     mark_memory,
     plain_storage,
     take_marks,
     unobserved,
 )
+from resilient.ext.arena import torch_private
+from resilient.ext.arena.storages import block_of, exchange
+from resilient.ext.arena.torch_private import FILLS, swap_memory
 
 Record = dict[bytes, bytes]
 """The state of the generator after each fill, by a hash of the fill and of the state before it."""

@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 import torch
 from torch import UntypedStorage
 
-from resilient import cuda_driver
+from resilient.core import cuda_driver
 from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.arena.storages import Block, Span, rounded_up, when_freed
 

@@ -33,13 +33,13 @@ from weakref import WeakSet
 import torch
 from torch import UntypedStorage
 
+from resilient.core.host_memory import free_memory_bytes
+from resilient.core.state.copies import pinning
+from resilient.core.stderr import say_directly
+from resilient.core.system_calls import memfd_create
 from resilient.ext.arena.node_arenas import TICKETS, NodeArenas
 from resilient.ext.arena.storages import Block, Span, after_last_use, exchange, rounded_up
-from resilient.host_memory import free_memory_bytes
 from resilient.notices import warn
-from resilient.state.copies import pinning
-from resilient.stderr import say_directly
-from resilient.system_calls import memfd_create
 
 HOST = torch.device("cpu")
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from resilient.protocol.messages import Extra
-from resilient.protocol.startup import WorkerSettings
+from resilient.core.protocol.messages import Extra
+from resilient.core.protocol.startup import WorkerSettings
 
 
 class ArenaSettings(Extra[WorkerSettings], frozen=True):

@@ -28,9 +28,9 @@ from contextlib import suppress
 from itertools import compress
 from typing import NamedTuple
 
-from resilient.protocol.model import LABEL_WORDS, StateCopy
-from resilient.protocol.node_memory.files import FLOCK, RegionFiles, has_file_limit
-from resilient.system_calls import memfd_create
+from resilient.core.protocol.model import LABEL_WORDS, StateCopy
+from resilient.core.protocol.node_memory.files import FLOCK, RegionFiles, has_file_limit
+from resilient.core.system_calls import memfd_create
 
 MAX_ARENAS = 256
 ARENA_BYTES = 1 << 52

@@ -14,18 +14,18 @@ import os
 
 import torch
 
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.state.committed import CommittedState
+from resilient.core.state.committed_step.live import FIRST_STEPS
+from resilient.core.state.extension import StateExtension
+from resilient.core.state.protect import Protected
+from resilient.core.state.small_state.open_record import without_waiting
+from resilient.core.torch_private.tensors import unobserved
 from resilient.errors import CheckpointError
 from resilient.ext.arena.arena import Arena
 from resilient.ext.arena.messages import ArenaSettings
 from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.arena.torch_private import ARENA
-from resilient.protocol.startup import WorkerSettings
-from resilient.state.committed import CommittedState
-from resilient.state.committed_step.live import FIRST_STEPS
-from resilient.state.extension import StateExtension
-from resilient.state.protect import Protected
-from resilient.state.small_state.open_record import without_waiting
-from resilient.torch_private.tensors import unobserved
 
 
 class Sealing(StateExtension):

@@ -19,6 +19,7 @@ from weakref import WeakKeyDictionary, finalize
 import torch
 from torch import UntypedStorage
 
+from resilient.core.state.tensor_memory import MemoryManager, managers
 from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.arena.torch_private import (
     ARENA,
@@ -27,7 +28,6 @@ from resilient.ext.arena.torch_private import (
     ordinary_storage,
     swap_memory,
 )
-from resilient.state.tensor_memory import MemoryManager, managers
 
 _blocks: WeakKeyDictionary[UntypedStorage, Block] = WeakKeyDictionary()
 """The block of each storage. This keeps a block for as long as a tensor uses it."""

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 from torch import Tensor, UntypedStorage, nn, overrides
 
-from resilient.patches import around, patch
-from resilient.private_names import Feature
+from resilient.core.patches import around, patch
+from resilient.core.private_names import Feature
 
 _C: Any = torch._C
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 import torch
 import torch.distributed as dist
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.context import ProcessContext
+from resilient.core.process.extension import WorkerExtension
+from resilient.core.process.process import connect
+from resilient.core.protocol import wire
+from resilient.core.protocol.page import Page
 from resilient.ext.arena import fills
 from resilient.ext.arena.call import DeferredInitialization
 from resilient.ext.arena.state import Sealing, arena_of
 from resilient.ext.arena.torch_private import FILLS
-from resilient.loop.call import TrainCall
-from resilient.loop.context import ProcessContext
-from resilient.process.extension import WorkerExtension
-from resilient.process.process import connect
-from resilient.protocol import wire
-from resilient.protocol.page import Page
 
 
 class ArenaWorker(WorkerExtension):

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from resilient.ext.diloco.options import DiLoCo
 
 if TYPE_CHECKING:
-    from resilient.loop.call import TrainCall
-    from resilient.loop.extension import CallExtension
+    from resilient.core.loop.call import TrainCall
+    from resilient.core.loop.extension import CallExtension
 
 
 def call_extension(call: TrainCall) -> CallExtension | None:

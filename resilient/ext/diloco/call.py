@@ -8,15 +8,15 @@ from typing import Any
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from resilient.core.gradients.averaging import CustomAveraging
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Objects, StepStrategy
+from resilient.core.loop.protect import refuse_shards
+from resilient.core.state.gather import distinct_words
+from resilient.core.state.manifest import Mesh
 from resilient.errors import ConfigError
 from resilient.ext.diloco.options import DiLoCo
 from resilient.ext.diloco.rounds import Rounds
-from resilient.gradients.averaging import CustomAveraging
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects, StepStrategy
-from resilient.loop.protect import refuse_shards
-from resilient.state.gather import distinct_words
-from resilient.state.manifest import Mesh
 
 
 class DiLoCoCall(CallExtension):

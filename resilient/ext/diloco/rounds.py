@@ -25,11 +25,11 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
+from resilient.core.state.gather import gather_words
+from resilient.core.state.objects.optimizers import keeper_of
+from resilient.core.state.protect import Protected
 from resilient.errors import ConfigError
 from resilient.ext.diloco.options import DiLoCo
-from resilient.state.gather import gather_words
-from resilient.state.objects.optimizers import keeper_of
-from resilient.state.protect import Protected
 
 BUCKET_BYTES = 32 << 20
 """The parameters are exchanged in parts of about this size, which bounds the additional memory."""

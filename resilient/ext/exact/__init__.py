@@ -7,8 +7,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from resilient.loop.call import TrainCall
-    from resilient.loop.extension import CallExtension
+    from resilient.core.loop.call import TrainCall
+    from resilient.core.loop.extension import CallExtension
 
 
 class Exact:

@@ -37,11 +37,11 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from resilient.core.gradients.backward import BackwardHooks
+from resilient.core.gradients.batches import GlobalBatch
 from resilient.errors import ConfigError
 from resilient.ext.exact.buckets import Bucket, Buffers, Flat, assign, async_options
 from resilient.ext.exact.sum_tree import TreeNode, merges_after, nodes_of_run
-from resilient.gradients.backward import BackwardHooks
-from resilient.gradients.batches import GlobalBatch
 
 _FIRST_TAG = 0x72650000
 """The tag of a message between two ranks is this number plus the number of the bucket. The script

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from resilient.torch_private.tensors import module_buffers, num_storage_uses
+from resilient.core.torch_private.tensors import module_buffers, num_storage_uses
 
 FIRST_BUCKET_BYTES = 1 << 20  # small, so that the exchange begins early in the backward pass
 BUCKET_BYTES = 25 << 20

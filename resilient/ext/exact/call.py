@@ -11,22 +11,22 @@ from typing import TYPE_CHECKING, cast
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from resilient.devices.generation import GenerationContext
-from resilient.devices.mesh import is_fully_sharded
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.devices.mesh import is_fully_sharded
+from resilient.core.gradients.averaging import CustomAveraging
+from resilient.core.gradients.batches import GlobalBatch, batch_seed, mix
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.loop.protect import refuse_shards
+from resilient.core.state.small_state.rng import set_seed
+from resilient.core.torch_private.ddp import bypass_reducer
 from resilient.errors import ConfigError
 from resilient.ext.exact.averaging import DeterministicReducer
 from resilient.ext.exact.checks import SelfCheck, check_arithmetic
-from resilient.gradients.averaging import CustomAveraging
-from resilient.gradients.batches import GlobalBatch, batch_seed, mix
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects
-from resilient.loop.protect import refuse_shards
 from resilient.notices import warn
-from resilient.state.small_state.rng import set_seed
-from resilient.torch_private.ddp import bypass_reducer
 
 if TYPE_CHECKING:
-    from resilient.data.loader import JobLoader
+    from resilient.core.data.loader import JobLoader
 
 
 class ExactCall(CallExtension):

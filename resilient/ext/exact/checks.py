@@ -16,13 +16,13 @@ from typing import Any
 
 import torch
 
+from resilient.core.state.gather import broadcast
+from resilient.core.state.small_state.rng import set_seed
+from resilient.core.state.snapshot import same_bits
+from resilient.core.torch_private.tensors import tree_leaves, tree_map
 from resilient.errors import ConfigError
 from resilient.ext.exact.averaging import DeterministicReducer
 from resilient.ext.exact.buckets import Buffers
-from resilient.state.gather import broadcast
-from resilient.state.small_state.rng import set_seed
-from resilient.state.snapshot import same_bits
-from resilient.torch_private.tensors import tree_leaves, tree_map
 
 _SEED = 0x5E1F_C8EC
 

@@ -7,11 +7,11 @@ from contextlib import ExitStack
 import torch
 from torch import Tensor
 
-from resilient.devices.device import is_capturing
+from resilient.core.devices.device import is_capturing
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.torch_private.closures import before_update
 from resilient.ext.inject.injector import Injector
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects
-from resilient.torch_private.closures import before_update
 
 
 class InjectionPoints(CallExtension):

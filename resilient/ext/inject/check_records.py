@@ -15,8 +15,8 @@ from pathlib import Path
 
 import msgspec
 
+from resilient.core.protocol.model import Suspicion
 from resilient.ext.inject.messages import CHECK_VARIABLE
-from resilient.protocol.model import Suspicion
 
 """The environment variable in which the ranks get their `TrialRun`, as JSON."""
 

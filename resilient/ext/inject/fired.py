@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from resilient.protocol.page import LASTING_WORD, Page
+from resilient.core.protocol.page import LASTING_WORD, Page
 
 
 def mark_fired(page: Page, index: int) -> None:

@@ -17,15 +17,15 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, NoReturn
 
+from resilient.core.protocol.page import Page
 from resilient.errors import Interrupted
 from resilient.ext.inject import injections
 from resilient.ext.inject.fired import mark_fired
-from resilient.protocol.page import Page
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from resilient.state.protect import Protected
+    from resilient.core.state.protect import Protected
 
 _SLOW_S = 0.2
 DEVICE_SIDE_ASSERT = 710
@@ -184,7 +184,7 @@ def _flip_bit(protected: Protected) -> None:
     """
     import torch
 
-    from resilient.state.snapshot import local_of
+    from resilient.core.state.snapshot import local_of
 
     ranks, live = protected.context, protected.live
     ranks.wait_for_copies()
@@ -223,7 +223,7 @@ def _lose_device() -> NoReturn:
     import torch
 
     if torch.accelerator.is_available():
-        from resilient.torch_private.tensors import assert_on_device
+        from resilient.core.torch_private.tensors import assert_on_device
 
         assert_on_device(torch.zeros(1, device=torch.accelerator.current_accelerator()))
         torch.accelerator.synchronize()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 
-from resilient.protocol.messages import Extra
-from resilient.protocol.startup import WorkerSettings
-from resilient.protocol.wire import Start
+from resilient.core.protocol.messages import Extra
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.protocol.wire import Start
 
 CHECK_VARIABLE = "RESILIENT_CHECK"
 """The environment variable with the order of `resilient check`."""

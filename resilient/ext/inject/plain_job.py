@@ -25,29 +25,29 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
-from resilient.data.base import StandIn, WithPrefetcher, check_lookahead
-from resilient.data.kinds import (
+from resilient.core.data.base import StandIn, WithPrefetcher, check_lookahead
+from resilient.core.data.kinds import (
     arguments_of,
     in_own_loader,
     is_builtin_iterator,
     is_own_loader,
     iterator_of,
 )
-from resilient.data.lookahead import BatchQueue, as_lists
-from resilient.data.prefetch import Prefetcher
-from resilient.data.sampling import Shuffler
-from resilient.devices import groups
+from resilient.core.data.lookahead import BatchQueue, as_lists
+from resilient.core.data.prefetch import Prefetcher
+from resilient.core.data.sampling import Shuffler
+from resilient.core.devices import groups
+from resilient.core.loop.epochs import AlreadyReturned
+from resilient.core.patches import patch
+from resilient.core.setup.build import modules_in
+from resilient.core.state.gather import broadcast
+from resilient.core.state.objects.nested import with_nested
+from resilient.core.state.objects.optimizers import with_driven
+from resilient.core.state.small_state.rng import RandomState, seed_rank
+from resilient.core.torch_private import ddp
 from resilient.ext.inject.check_records import TRIAL_SEED, TrialRun, read_trial
 from resilient.ext.inject.recorder import Recorder, simplify_layers
 from resilient.frameworks.lightning import fabric
-from resilient.loop.epochs import AlreadyReturned
-from resilient.patches import patch
-from resilient.setup.build import modules_in
-from resilient.state.gather import broadcast
-from resilient.state.objects.nested import with_nested
-from resilient.state.objects.optimizers import with_driven
-from resilient.state.small_state.rng import RandomState, seed_rank
-from resilient.torch_private import ddp
 
 _REBUILDING = ("rebuild", "max_batch_size", "whole_batches", "equal_batches")
 

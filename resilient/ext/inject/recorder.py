@@ -28,24 +28,22 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
-from resilient.data.base import BaseLoader, StandIn
-from resilient.data.contents import checksum_of, leaves_of
-from resilient.data.kept import KeptLoader
-from resilient.data.kinds import is_stream
-from resilient.data.loader import JobLoader
-from resilient.devices.device import is_capturing
-from resilient.errors import ConfigError
-from resilient.ext.inject.check_records import PATHS, Digest, Heading, Role, StepRecord, TrialRun
-from resilient.packages import Packages
-from resilient.patches import patch
-from resilient.state.fingerprint import checksums_of
-from resilient.state.objects.marks import MAX_COMPARED, glance_at
-from resilient.state.objects.optimizer_values import plain_parts
-from resilient.state.objects.plain import Fields
-from resilient.state.objects.protectable import Protectable, Replicated
-from resilient.state.objects.shard import Shard, derived_ids, shards_in
-from resilient.state.objects.values import is_generator
-from resilient.state.objects.walk import (
+from resilient.core.data.base import BaseLoader, StandIn
+from resilient.core.data.contents import checksum_of, leaves_of
+from resilient.core.data.kept import KeptLoader
+from resilient.core.data.kinds import is_stream
+from resilient.core.data.loader import JobLoader
+from resilient.core.devices.device import is_capturing
+from resilient.core.packages import Packages
+from resilient.core.patches import patch
+from resilient.core.state.fingerprint import checksums_of
+from resilient.core.state.objects.marks import MAX_COMPARED, glance_at
+from resilient.core.state.objects.optimizer_values import plain_parts
+from resilient.core.state.objects.plain import Fields
+from resilient.core.state.objects.protectable import Protectable, Replicated
+from resilient.core.state.objects.shard import Shard, derived_ids, shards_in
+from resilient.core.state.objects.values import is_generator
+from resilient.core.state.objects.walk import (
     CODE,
     CONTAINERS,
     Fate,
@@ -55,8 +53,10 @@ from resilient.state.objects.walk import (
     is_readable,
     parts_in,
 )
-from resilient.state.small_state.rng import RandomState
-from resilient.torch_private.tensors import is_dtensor, local_tensor
+from resilient.core.state.small_state.rng import RandomState
+from resilient.core.torch_private.tensors import is_dtensor, local_tensor
+from resilient.errors import ConfigError
+from resilient.ext.inject.check_records import PATHS, Digest, Heading, Role, StepRecord, TrialRun
 
 NUM_COLUMNS = 7
 """The sketch of a tensor has its norm, and the sums of so many columns."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.epochs import AlreadyReturned
+from resilient.core.loop.extension import CallExtension, Objects
 from resilient.ext.inject.check_records import CUT, TrialRun
 from resilient.ext.inject.recorder import Recorder
-from resilient.loop.call import TrainCall
-from resilient.loop.epochs import AlreadyReturned
-from resilient.loop.extension import CallExtension, Objects
 
 
 class RecordedCall(CallExtension):

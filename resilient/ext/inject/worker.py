@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from functools import partial
 
-from resilient.checks import suspicions
+from resilient.core.checks import suspicions
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.context import ProcessContext
+from resilient.core.process.extension import WorkerExtension
+from resilient.core.protocol import wire
+from resilient.core.protocol.page import Page
+from resilient.core.state.small_state.rng import seed_rank
 from resilient.ext.inject.check_records import TRIAL_SEED, note_suspicion, read_trial
 from resilient.ext.inject.injector import Injector
 from resilient.ext.inject.messages import InjectStart
-from resilient.loop.call import TrainCall
-from resilient.loop.context import ProcessContext
-from resilient.process.extension import WorkerExtension
-from resilient.protocol import wire
-from resilient.protocol.page import Page
-from resilient.state.small_state.rng import seed_rank
 
 
 class InjectWorker(WorkerExtension):

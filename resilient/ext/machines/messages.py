@@ -9,12 +9,12 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from resilient.protocol.events import (
+from resilient.core.protocol.events import (
     DrainRequested,
     NodeJoined,
 )
-from resilient.protocol.messages import Audience, Effect, Event, Extra
-from resilient.protocol.model import (
+from resilient.core.protocol.messages import Audience, Effect, Event, Extra
+from resilient.core.protocol.model import (
     Config,
     Slot,
     Symptom,

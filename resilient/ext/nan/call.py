@@ -31,6 +31,12 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 from torch import Tensor
 
+from resilient.core.loop.batch_hooks import describe_batches
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.context import NoAgent
+from resilient.core.loop.extension import CallExtension, Finding, Objects
+from resilient.core.protocol.steps import describe_steps
+from resilient.core.stderr import say
 from resilient.errors import ConfigError
 from resilient.ext.nan.messages import NanPrecautions, Spike
 from resilient.ext.nan.poison import PoisonCheck
@@ -38,12 +44,6 @@ from resilient.ext.nan.roll_backs import RollBacks, note_option
 from resilient.ext.nan.skipping import Skipping
 from resilient.ext.nan.skips import SkippedSteps
 from resilient.ext.storage.messages import StorageSettings
-from resilient.loop.batch_hooks import describe_batches
-from resilient.loop.call import TrainCall
-from resilient.loop.context import NoAgent
-from resilient.loop.extension import CallExtension, Finding, Objects
-from resilient.protocol.steps import describe_steps
-from resilient.stderr import say
 
 if TYPE_CHECKING:
     from resilient.ext.nan.watch import StepWatch

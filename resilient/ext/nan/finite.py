@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from resilient.state.snapshot import ToHost
-from resilient.torch_private.tensors import local_tensor, plain_storage, unobserved
+from resilient.core.state.snapshot import ToHost
+from resilient.core.torch_private.tensors import local_tensor, plain_storage, unobserved
 
 FINITE, MINUS_INFINITE, INFINITE, NAN = range(4)
 """The *grade* of a tensor is that of its worst element. A mask has only negative infinities."""

@@ -10,12 +10,11 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
-from resilient.ext.storage.messages import BadCopy
-from resilient.protocol.events import (
+from resilient.core.protocol.events import (
     WorkerRestored,
 )
-from resilient.protocol.messages import Audience, Effect, Extra
-from resilient.protocol.model import (
+from resilient.core.protocol.messages import Audience, Effect, Extra
+from resilient.core.protocol.model import (
     Config,
     ErrorExtra,
     ErrorInfo,
@@ -23,9 +22,9 @@ from resilient.protocol.model import (
     PrecautionsExtra,
     RankFinding,
 )
-from resilient.protocol.ranks import Spans, check_spans, describe, from_spans
-from resilient.protocol.startup import WorkerSettings
-from resilient.protocol.steps import (
+from resilient.core.protocol.ranks import Spans, check_spans, describe, from_spans
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.protocol.steps import (
     StepSpans,
     describe_steps,
     has_step,
@@ -33,6 +32,7 @@ from resilient.protocol.steps import (
     joined_steps,
     next_run,
 )
+from resilient.ext.storage.messages import BadCopy
 
 
 class Poison(BadCopy, frozen=True, tag="Poison"):

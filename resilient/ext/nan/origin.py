@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from resilient.core.protocol.ranks import from_ranks, spans
 from resilient.ext.nan.messages import WrongStep
-from resilient.protocol.ranks import from_ranks, spans
 
 
 class Sighting(NamedTuple):

@@ -14,17 +14,17 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Any
 
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.state.committed_step.context import RankContext
+from resilient.core.state.committed_step.live import LiveState
+from resilient.core.state.encoding import decode, encode
+from resilient.core.state.extension import StateExtension
+from resilient.core.state.gather import gather_merged
+from resilient.core.state.objects.protectable import Replicated
+from resilient.core.state.parts import Part
+from resilient.core.state.snapshot import StateSnapshot, Tensors
 from resilient.ext.nan.finite import NAN, Scan
 from resilient.ext.nan.messages import NanPrecautions, Poison
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.state.committed_step.context import RankContext
-from resilient.state.committed_step.live import LiveState
-from resilient.state.encoding import decode, encode
-from resilient.state.extension import StateExtension
-from resilient.state.gather import gather_merged
-from resilient.state.objects.protectable import Replicated
-from resilient.state.parts import Part
-from resilient.state.snapshot import StateSnapshot, Tensors
 
 
 class PoisonCheck(Replicated, StateExtension):

@@ -19,15 +19,15 @@ from pathlib import Path
 
 import msgspec
 
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.steps import StepSpans, describe_steps, has_steps
+from resilient.core.state.protect import Protected
+from resilient.core.stderr import say
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.ext.nan.messages import EmptyPass, NanPrecautions, Spike
 from resilient.ext.nan.skips import SkippedSteps
 from resilient.ext.storage.messages import CheckpointOptions
 from resilient.ext.storage.names import REQUEST_PREFIX
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.steps import StepSpans, describe_steps, has_steps
-from resilient.state.protect import Protected
-from resilient.stderr import say
 
 _KEEP_MORE = (
     "To reach N steps back, set --checkpoint-dir, --checkpoint-every E, and --checkpoint-keep to "

@@ -9,17 +9,17 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.patches import around, patch
+from resilient.core.protocol.events import WorkerRestored
+from resilient.core.protocol.steps import next_run
+from resilient.core.torch_private.closures import closure_in
+from resilient.core.torch_private.tensors import runs_step_hooks, update_cell_of
 from resilient.errors import ConfigError
 from resilient.ext.nan.messages import InheritedSkips, NanPrecautions
 from resilient.ext.nan.roll_backs import check_skips
 from resilient.ext.nan.skips import SkippedSteps
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects
-from resilient.patches import around, patch
-from resilient.protocol.events import WorkerRestored
-from resilient.protocol.steps import next_run
-from resilient.torch_private.closures import closure_in
-from resilient.torch_private.tensors import runs_step_hooks, update_cell_of
 
 
 class Skipping(CallExtension):

@@ -15,14 +15,14 @@ from __future__ import annotations
 
 from typing import Any
 
+from resilient.core.protocol.model import ResumePoint
+from resilient.core.protocol.steps import StepSpans, has_step, joined_steps
+from resilient.core.state.committed_step.live import LiveState
+from resilient.core.state.encoding import decode, encode
+from resilient.core.state.extension import StateExtension
+from resilient.core.state.objects.protectable import Replicated
+from resilient.core.state.snapshot import local_of, same_bits
 from resilient.ext.nan.messages import NanPrecautions
-from resilient.protocol.model import ResumePoint
-from resilient.protocol.steps import StepSpans, has_step, joined_steps
-from resilient.state.committed_step.live import LiveState
-from resilient.state.encoding import decode, encode
-from resilient.state.extension import StateExtension
-from resilient.state.objects.protectable import Replicated
-from resilient.state.snapshot import local_of, same_bits
 
 
 class SkippedSteps(Replicated, StateExtension):

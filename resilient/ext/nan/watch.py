@@ -14,14 +14,14 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook
 
-from resilient.devices.device import is_capturing
-from resilient.devices.generation import GenerationContext
+from resilient.core.devices.device import is_capturing
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.state.encoding import decode, encode
+from resilient.core.state.gather import gather, is_equal_on_all_ranks
+from resilient.core.torch_private.tensors import submodules, tree_leaves
 from resilient.ext.nan.finite import FINITE, INFINITE, grade_of
 from resilient.ext.nan.messages import Poison, WrongStep
 from resilient.ext.nan.origin import Sighting, find_origin
-from resilient.state.encoding import decode, encode
-from resilient.state.gather import gather, is_equal_on_all_ranks
-from resilient.torch_private.tensors import submodules, tree_leaves
 
 
 class StepWatch:

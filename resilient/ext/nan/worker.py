@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from resilient.core.process.extension import Failure, WorkerExtension
+from resilient.core.protocol.model import ErrorInfo
 from resilient.ext.nan.messages import NanInfo
 from resilient.ext.storage.messages import StorageSettings
-from resilient.process.extension import Failure, WorkerExtension
-from resilient.protocol.model import ErrorInfo
 
 
 class NanWorker(WorkerExtension):

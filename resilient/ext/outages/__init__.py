@@ -7,8 +7,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from resilient.loop.context import ProcessContext
-    from resilient.process.extension import WorkerExtension
+    from resilient.core.loop.context import ProcessContext
+    from resilient.core.process.extension import WorkerExtension
 
 
 def worker_extension(context: ProcessContext) -> WorkerExtension | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from resilient.protocol.model import (
+from resilient.core.protocol.model import (
     ErrorExtra,
     ErrorInfo,
 )

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from resilient.core.process import failure
+from resilient.core.process.extension import Failure, Origin, WorkerExtension
+from resilient.core.protocol.model import ErrorInfo, Harm
+from resilient.core.transient_errors import transient_cause_of
 from resilient.ext.outages.messages import OutageInfo
-from resilient.process import failure
-from resilient.process.extension import Failure, Origin, WorkerExtension
-from resilient.protocol.model import ErrorInfo, Harm
-from resilient.transient_errors import transient_cause_of
 
 
 class OutagesWorker(WorkerExtension):

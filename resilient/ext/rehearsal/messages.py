@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from resilient.protocol.events import (
+from resilient.core.protocol.events import (
     WorkerExited,
 )
-from resilient.protocol.messages import Extra
-from resilient.protocol.startup import WorkerSettings
-from resilient.protocol.wire import Import
+from resilient.core.protocol.messages import Extra
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.protocol.wire import Import
 
 
 class Rehearsal(msgspec.Struct, frozen=True):

@@ -28,25 +28,25 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from resilient.devices import groups, nccl
-from resilient.devices.device import free_memory
-from resilient.devices.generation import GenerationContext
-from resilient.devices.mesh import watch_meshes
+from resilient.core.devices import groups, nccl
+from resilient.core.devices.device import free_memory
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.devices.mesh import watch_meshes
+from resilient.core.imports import user_line
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.context import NoAgent, ProcessContext
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.patches import around, patch
+from resilient.core.protocol import wire
+from resilient.core.protocol.model import DEVICE_LOST_EXIT_CODE, ResumeKind, ResumePoint
+from resilient.core.protocol.page import Page
+from resilient.core.state.protect import Protected
+from resilient.core.stderr import one_line, say
+from resilient.core.torch_private import ddp
+from resilient.core.torch_private.closures import before_update
 from resilient.errors import ConfigError, Interrupted
 from resilient.ext.rehearsal.messages import Rehearsal
 from resilient.ext.rehearsal.torch_private import join_fake_group, keeping_only_portable_code
-from resilient.imports import user_line
-from resilient.loop.call import TrainCall
-from resilient.loop.context import NoAgent, ProcessContext
-from resilient.loop.extension import CallExtension, Objects
-from resilient.patches import around, patch
-from resilient.protocol import wire
-from resilient.protocol.model import DEVICE_LOST_EXIT_CODE, ResumeKind, ResumePoint
-from resilient.protocol.page import Page
-from resilient.state.protect import Protected
-from resilient.stderr import one_line, say
-from resilient.torch_private import ddp
-from resilient.torch_private.closures import before_update
 
 _END_SIGNAL = signal.SIGRTMIN + 6
 _LOOK_EVERY_S = 0.02

@@ -14,8 +14,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from resilient.patches import around, patch
-from resilient.private_names import Feature
+from resilient.core.patches import around, patch
+from resilient.core.private_names import Feature
 
 REHEARSAL = Feature(
     "--rehearse has no effect",

@@ -6,20 +6,20 @@ import functools
 
 import torch.distributed as dist
 
-from resilient.checks import suspicions
+from resilient.core.checks import suspicions
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.context import ProcessContext
+from resilient.core.process import worker
+from resilient.core.process.agent_client import Order
+from resilient.core.process.extension import WorkerExtension
+from resilient.core.process.training import new_state
+from resilient.core.protocol import wire
+from resilient.core.protocol.activity import Activity
+from resilient.core.protocol.page import Page
 from resilient.ext.rehearsal.messages import Rehearsal, RehearsalOrder
 from resilient.ext.rehearsal.rehearsal import Rehearsed, rehearse
 from resilient.ext.rehearsal.torch_private import REHEARSAL
-from resilient.loop.call import TrainCall
-from resilient.loop.context import ProcessContext
 from resilient.notices import warn
-from resilient.process import worker
-from resilient.process.agent_client import Order
-from resilient.process.extension import WorkerExtension
-from resilient.process.training import new_state
-from resilient.protocol import wire
-from resilient.protocol.activity import Activity
-from resilient.protocol.page import Page
 
 
 class RehearsalWorker(WorkerExtension):

@@ -7,13 +7,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from resilient.loop.call import TrainCall
-    from resilient.loop.context import ProcessContext
-    from resilient.loop.extension import CallExtension
-    from resilient.process.extension import WorkerExtension
-    from resilient.protocol.startup import WorkerSettings
-    from resilient.state.extension import StateExtension
-    from resilient.state.protect import Protected
+    from resilient.core.loop.call import TrainCall
+    from resilient.core.loop.context import ProcessContext
+    from resilient.core.loop.extension import CallExtension
+    from resilient.core.process.extension import WorkerExtension
+    from resilient.core.protocol.startup import WorkerSettings
+    from resilient.core.state.extension import StateExtension
+    from resilient.core.state.protect import Protected
 
 REQUIRES = ("nan", "storage", "updates")
 """The suspicions belong to a code version. Repeated steps may begin at a stored checkpoint, and

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.state.manifest import Mesh
 from resilient.ext.script_checks.reads import OtherReads
 from resilient.ext.script_checks.script import ScriptChecks
 from resilient.ext.script_checks.state import RestoreChecks
 from resilient.ext.script_checks.worker import ScriptChecksWorker
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects
-from resilient.state.manifest import Mesh
 
 
 class CheckedCall(CallExtension):

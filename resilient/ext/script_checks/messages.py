@@ -5,14 +5,14 @@ from __future__ import annotations
 import enum
 from typing import TypeAlias
 
-from resilient.protocol.model import (
+from resilient.core.protocol.model import (
     ErrorExtra,
     ErrorInfo,
     PrecautionsExtra,
     RankFinding,
     Suspicion,
 )
-from resilient.protocol.steps import (
+from resilient.core.protocol.steps import (
     StepSpans,
 )
 

@@ -13,11 +13,11 @@ from typing import Any
 
 import torch
 
-from resilient.data.variables import Writes
+from resilient.core.data.variables import Writes
+from resilient.core.loop.batch_hooks import NUM_STEPS
+from resilient.core.loop.steps import Steps
+from resilient.core.torch_private.data_loader import before_each_read
 from resilient.errors import ConfigError
-from resilient.loop.batch_hooks import NUM_STEPS
-from resilient.loop.steps import Steps
-from resilient.torch_private.data_loader import before_each_read
 
 
 class OtherReads:

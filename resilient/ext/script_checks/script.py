@@ -18,19 +18,19 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.optim.swa_utils import AveragedModel
 
-from resilient.checks.suspicions import suspect
-from resilient.devices.generation import GenerationContext
+from resilient.core.checks.suspicions import suspect
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.loop.steps import Steps
+from resilient.core.state.objects.marks import items_of
+from resilient.core.state.objects.optimizers import keeper_of
+from resilient.core.state.objects.plain import Fields, State
+from resilient.core.state.objects.protectable import Replicated
+from resilient.core.state.objects.shard import OptimizerView
+from resilient.core.state.objects.walk import OPAQUE
+from resilient.core.torch_private.ddp import comm_hook_states
+from resilient.core.torch_private.tensors import scale_of
 from resilient.errors import ConfigError
 from resilient.ext.script_checks.carried import CarriedVariables, refusal_of
-from resilient.loop.steps import Steps
-from resilient.state.objects.marks import items_of
-from resilient.state.objects.optimizers import keeper_of
-from resilient.state.objects.plain import Fields, State
-from resilient.state.objects.protectable import Replicated
-from resilient.state.objects.shard import OptimizerView
-from resilient.state.objects.walk import OPAQUE
-from resilient.torch_private.ddp import comm_hook_states
-from resilient.torch_private.tensors import scale_of
 
 _WITHOUT_OPTIMIZERS = (
     nn.Module, Optimizer, LRScheduler, torch.amp.GradScaler, Replicated, Fields, State, list, dict,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.state.extension import StateExtension
+from resilient.core.state.protect import Protected
 from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.state.extension import StateExtension
-from resilient.state.protect import Protected
 
 MAX_NAMED = 10
 """The largest number of values that one warning lists."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from resilient.core.loop.context import ProcessContext
+from resilient.core.process.extension import WorkerExtension
 from resilient.ext.script_checks.evidence import recomputation
 from resilient.ext.script_checks.unsaved.variables import GlobalVariables
-from resilient.loop.context import ProcessContext
-from resilient.process.extension import WorkerExtension
 
 
 class ScriptChecksWorker(WorkerExtension):

@@ -7,10 +7,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from resilient.loop.call import TrainCall
-    from resilient.loop.context import ProcessContext
-    from resilient.loop.extension import CallExtension
-    from resilient.process.extension import WorkerExtension
+    from resilient.core.loop.call import TrainCall
+    from resilient.core.loop.context import ProcessContext
+    from resilient.core.loop.extension import CallExtension
+    from resilient.core.process.extension import WorkerExtension
 
 REQUIRES = ("nan",)
 """Only finite weights are published."""

@@ -7,6 +7,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.state.objects.shard import shards_in
 from resilient.errors import ConfigError
 from resilient.ext.services.messages import WaitSettings
 from resilient.ext.services.orders import Load, Loaded, Service
@@ -14,9 +17,6 @@ from resilient.ext.services.publishing import VersionWriter
 from resilient.ext.services.versions import Versions
 from resilient.ext.services.waiting import ServiceWaits
 from resilient.ext.services.worker import ServicesWorker
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects
-from resilient.state.objects.shard import shards_in
 
 
 class Services(CallExtension):

@@ -8,12 +8,12 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
-from resilient.protocol.messages import Audience, Effect, Event, Extra
-from resilient.protocol.model import (
+from resilient.core.protocol.messages import Audience, Effect, Event, Extra
+from resilient.core.protocol.model import (
     ErrorExtra,
     ErrorInfo,
 )
-from resilient.protocol.startup import WorkerSettings
+from resilient.core.protocol.startup import WorkerSettings
 
 BUGS = {
     *("builtins.NameError", "builtins.UnboundLocalError", "builtins.SyntaxError"),

@@ -29,14 +29,14 @@ from typing import Any, TypeVar
 import msgspec
 from torch import Tensor
 
-from resilient.data.contents import deep_copy
+from resilient.core.data.contents import deep_copy
+from resilient.core.state.encoding import encode, pack
+from resilient.core.state.fingerprint import hash_of
+from resilient.core.state.threads import start_thread
 from resilient.errors import ConfigError
 from resilient.ext.services import desk as talk
 from resilient.ext.services.messages import BUGS, ServiceSetting
 from resilient.ext.services.versions import WeightVersion
-from resilient.state.encoding import encode, pack
-from resilient.state.fingerprint import hash_of
-from resilient.state.threads import start_thread
 
 Answer = TypeVar("Answer")
 Load = Callable[[str, WeightVersion], object]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 
+from resilient.core.protocol.page import EXTENSION_WORDS, TEXT_BYTES, Page
 from resilient.ext.services.messages import ServiceUse, ServiceWait
-from resilient.protocol.page import EXTENSION_WORDS, TEXT_BYTES, Page
 
 # The row of a service has its waits, its errors, its nanoseconds, and then its name.
 _NUM_SERVICES, _WAIT_ROW, _WAIT_MS, _WAIT_LIMIT_MS, _SERVICES = EXTENSION_WORDS[:5]

@@ -25,10 +25,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from resilient.devices.generation import GenerationContext
-from resilient.state.fingerprint import hash_of
-from resilient.state.gather import gather_words, maxima, reduce_words
-from resilient.torch_private.tensors import is_dtensor
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.state.fingerprint import hash_of
+from resilient.core.state.gather import gather_words, maxima, reduce_words
+from resilient.core.torch_private.tensors import is_dtensor
 
 FILE_BYTES = 1 << 30
 """A file has at most this size, unless it has only one tensor."""

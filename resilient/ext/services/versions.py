@@ -21,23 +21,23 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
-from resilient.errors import ConfigError
-from resilient.ext.nan.finite import FINITE, grade_of
-from resilient.ext.services.publishing import Contents, VersionWriter
-from resilient.state.fingerprint import checksums_of, digest_of
-from resilient.state.objects.protectable import Protectable
-from resilient.torch_private.tensors import (
+from resilient.core.state.fingerprint import checksums_of, digest_of
+from resilient.core.state.objects.protectable import Protectable
+from resilient.core.torch_private.tensors import (
     is_dtensor,
     local_tensor,
     plain_storage,
     saved_tensors,
     unwrapped,
 )
+from resilient.errors import ConfigError
+from resilient.ext.nan.finite import FINITE, grade_of
+from resilient.ext.services.publishing import Contents, VersionWriter
 
 if TYPE_CHECKING:
-    from resilient.loop.context import ProcessContext
-    from resilient.loop.steps import Steps
-    from resilient.state.objects.registry import ProtectedObjects
+    from resilient.core.loop.context import ProcessContext
+    from resilient.core.loop.steps import Steps
+    from resilient.core.state.objects.registry import ProtectedObjects
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 

@@ -22,18 +22,18 @@ from concurrent import futures
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from resilient.devices import timeouts
+from resilient.core.devices import timeouts
+from resilient.core.patches import around, patch
+from resilient.core.protocol.activity import QUANTUM_S
 from resilient.errors import ConfigError, Interrupted
 from resilient.ext.services.messages import WaitSettings
 from resilient.ext.services.page_rows import ServiceRows
 from resilient.ext.services.worker import ServicesWorker, blame_service
 from resilient.notices import warn
-from resilient.patches import around, patch
-from resilient.protocol.activity import QUANTUM_S
 
 if TYPE_CHECKING:
-    from resilient.loop.context import ProcessContext
-    from resilient.loop.steps import Steps
+    from resilient.core.loop.context import ProcessContext
+    from resilient.core.loop.steps import Steps
 
 Result = TypeVar("Result")
 

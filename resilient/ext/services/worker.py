@@ -7,13 +7,13 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
+from resilient.core.loop.context import ProcessContext
+from resilient.core.process.extension import Failure, Origin, WorkerExtension
+from resilient.core.protocol import startup
+from resilient.core.protocol.model import ErrorInfo
+from resilient.core.transient_errors import wrapped_errors
 from resilient.errors import ConfigError
 from resilient.ext.services.messages import ServiceInfo, WaitSettings
-from resilient.loop.context import ProcessContext
-from resilient.process.extension import Failure, Origin, WorkerExtension
-from resilient.protocol import startup
-from resilient.protocol.model import ErrorInfo
-from resilient.transient_errors import wrapped_errors
 
 if TYPE_CHECKING:
     from resilient.ext.services.orders import OrderBook

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from torch.optim import Optimizer
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.stderr import say
 from resilient.ext.storage import starts
 from resilient.ext.storage.checkpoint_reader import newest_objects
 from resilient.ext.storage.disk_trigger import DiskTrigger
 from resilient.ext.storage.messages import CheckpointOptions
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects
-from resilient.stderr import say
 
 
 class StoredCall(CallExtension):

@@ -23,6 +23,12 @@ from typing import Annotated, BinaryIO, NamedTuple
 import msgspec
 
 from resilient import migration
+from resilient.core.state.copies.file_names import (
+    METADATA,
+    manifest_name,
+    metadata_name,
+    tensors_name,
+)
 from resilient.errors import (
     CheckpointCorrupt,
     CheckpointError,
@@ -31,7 +37,6 @@ from resilient.errors import (
 )
 from resilient.ext.storage.places import Place
 from resilient.ext.storage.places.place import MAX_WHOLE_BYTES, blocks_of
-from resilient.state.copies.file_names import METADATA, manifest_name, metadata_name, tensors_name
 
 INDEX = "index.json"
 

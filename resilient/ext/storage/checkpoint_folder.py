@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from resilient.core.state.copies.file_names import METADATA
 from resilient.errors import CheckpointCorrupt, CheckpointError
 from resilient.ext.storage import checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import (
@@ -31,7 +32,6 @@ from resilient.ext.storage.checkpoint_files import (
 )
 from resilient.ext.storage.messages import checkpoint_name
 from resilient.ext.storage.places import Place
-from resilient.state.copies.file_names import METADATA
 
 SIGN_EVERY_S = 10.0
 """The time between two signs of life of a writer."""

@@ -19,6 +19,18 @@ from typing import Any, BinaryIO
 import torch
 
 from resilient import migration
+from resilient.core.state.copies.file_names import manifest_name, metadata_name
+from resilient.core.state.copies.part_files import (
+    LENGTH_BYTES,
+    boxes_by_file,
+    decode_manifest,
+    header_bytes,
+    unwrap,
+)
+from resilient.core.state.encoding import Node, decode
+from resilient.core.state.manifest import Manifest, Metadata
+from resilient.core.state.parts import Part
+from resilient.core.state.snapshot import Tensors
 from resilient.errors import (
     CheckpointCorrupt,
     CheckpointError,
@@ -38,18 +50,6 @@ from resilient.ext.storage.checkpoint_files import (
 )
 from resilient.ext.storage.messages import CheckpointOptions, checkpoint_name
 from resilient.ext.storage.places import Location, Place, place_of
-from resilient.state.copies.file_names import manifest_name, metadata_name
-from resilient.state.copies.part_files import (
-    LENGTH_BYTES,
-    boxes_by_file,
-    decode_manifest,
-    header_bytes,
-    unwrap,
-)
-from resilient.state.encoding import Node, decode
-from resilient.state.manifest import Manifest, Metadata
-from resilient.state.parts import Part
-from resilient.state.snapshot import Tensors
 
 # ---------------------------------------------------------------- finding
 

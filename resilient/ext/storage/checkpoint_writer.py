@@ -25,6 +25,9 @@ from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 
+from resilient.core.protocol.wire import FROZEN
+from resilient.core.state.copies.part_files import Piece, chunks_of, files_of, wrap
+from resilient.core.state.parts import Part
 from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.ext.storage import checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import FolderStatus, folders_in, is_superseded
@@ -44,9 +47,6 @@ from resilient.ext.storage.checkpoint_folder import SIGN_EVERY_S, NewFolder
 from resilient.ext.storage.messages import checkpoint_name
 from resilient.ext.storage.places import Location, Place, place_of
 from resilient.migration import FORMAT_VERSION
-from resilient.protocol.wire import FROZEN
-from resilient.state.copies.part_files import Piece, chunks_of, files_of, wrap
-from resilient.state.parts import Part
 
 RANKS_TIMEOUT_S = 3 * SIGN_EVERY_S
 """How long the publisher waits for the files of the other ranks without a sign of life."""

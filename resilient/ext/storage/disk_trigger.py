@@ -16,15 +16,15 @@ from __future__ import annotations
 
 import time
 
-from resilient.devices.generation import GenerationContext
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.loop.between_steps.monitors import DurableCopies
+from resilient.core.loop.context import ProcessContext
+from resilient.core.loop.steps import Steps
+from resilient.core.protocol.node_memory.images import DiskTurn
+from resilient.core.protocol.setbacks import disk_interval_s, is_time_for_disk
 from resilient.ext.storage.messages import MayPersist, StorageSettings
 from resilient.ext.storage.state import WRITE_TIMEOUT_S, DiskSaver, DiskSurvey
-from resilient.loop.between_steps.monitors import DurableCopies
-from resilient.loop.context import ProcessContext
-from resilient.loop.steps import Steps
 from resilient.notices import warn
-from resilient.protocol.node_memory.images import DiskTurn
-from resilient.protocol.setbacks import disk_interval_s, is_time_for_disk
 
 _POLL_S = 0.1
 

@@ -20,11 +20,11 @@ from typing import Any
 
 from torch import nn
 
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects
-from resilient.loop.steps import StepPhase
-from resilient.patches import around, patch
-from resilient.state.gather import distinct_words
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.loop.steps import StepPhase
+from resilient.core.patches import around, patch
+from resilient.core.state.gather import distinct_words
 
 
 class FinalWeights(CallExtension):

@@ -7,22 +7,22 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec import Struct
 
-from resilient.errors import CheckpointUnreadable
-from resilient.protocol.events import (
+from resilient.core.protocol.events import (
     WorkerOrder,
 )
-from resilient.protocol.messages import Event, Extra, FromAgent, FromWorker, Notice
-from resilient.protocol.model import (
+from resilient.core.protocol.messages import Event, Extra, FromAgent, FromWorker, Notice
+from resilient.core.protocol.model import (
     ErrorExtra,
     PointExtra,
     RankFinding,
     StateCopy,
     Worker,
 )
-from resilient.protocol.startup import WorkerSettings
-from resilient.protocol.steps import (
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.protocol.steps import (
     StepSpans,
 )
+from resilient.errors import CheckpointUnreadable
 
 if TYPE_CHECKING:
     from resilient.ext.storage.places import Place

@@ -10,6 +10,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from resilient.core.protocol.model import ResumePoint
+from resilient.core.state.copies.file_names import manifest_name
+from resilient.core.stderr import say
 from resilient.errors import CheckpointError, CheckpointUnreadable, ConfigError
 from resilient.ext.storage import checkpoint_catalog, checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import FolderStatus, steps_in
@@ -22,9 +25,6 @@ from resilient.ext.storage.messages import (
     checkpoint_name,
 )
 from resilient.ext.storage.names import REQUEST_PREFIX
-from resilient.protocol.model import ResumePoint
-from resilient.state.copies.file_names import manifest_name
-from resilient.stderr import say
 
 MAX_LISTED = 10
 """The largest number of steps that one line lists."""

@@ -11,19 +11,19 @@ from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
+from resilient.core.protocol.activity import Activity
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.state.encoding import encode
+from resilient.core.state.extension import StateExtension, StoredCheckpoints, objection_of
+from resilient.core.state.manifest import Placement
+from resilient.core.state.parts import Part
+from resilient.core.state.protect import Protected
+from resilient.core.state.small_state.record import record_of
 from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.ext.storage import checkpoint_reader, checkpoint_retention, checkpoint_writer
 from resilient.ext.storage.checkpoint_catalog import checkpoints_in, is_superseded, steps_in
 from resilient.ext.storage.checkpoint_files import DiskRequest, attempt_name
 from resilient.ext.storage.messages import Persist
-from resilient.protocol.activity import Activity
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.state.encoding import encode
-from resilient.state.extension import StateExtension, StoredCheckpoints, objection_of
-from resilient.state.manifest import Placement
-from resilient.state.parts import Part
-from resilient.state.protect import Protected
-from resilient.state.small_state.record import record_of
 
 WRITE_TIMEOUT_S = 1200.0
 """A rank that writes a checkpoint itself counts as hanging after this time."""

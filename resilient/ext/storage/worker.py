@@ -7,6 +7,17 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from resilient.core.loop.context import ProcessContext
+from resilient.core.process import failure
+from resilient.core.process.agent_client import Order
+from resilient.core.process.extension import Failure, WorkerExtension
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
+from resilient.core.protocol.activity import Activity
+from resilient.core.protocol.model import ErrorInfo, ResumeKind
+from resilient.core.protocol.page import Page
+from resilient.core.state.small_state.record import by_sections, record_of
+from resilient.core.transient_errors import transient_cause_of
 from resilient.errors import CheckpointCorrupt, CheckpointError
 from resilient.ext.storage import checkpoint_writer, starts
 from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name
@@ -22,17 +33,6 @@ from resilient.ext.storage.messages import (
     StorageInfo,
 )
 from resilient.ext.storage.state import DiskSaver
-from resilient.loop.context import ProcessContext
-from resilient.process import failure
-from resilient.process.agent_client import Order
-from resilient.process.extension import Failure, WorkerExtension
-from resilient.protocol import events as ev
-from resilient.protocol import wire
-from resilient.protocol.activity import Activity
-from resilient.protocol.model import ErrorInfo, ResumeKind
-from resilient.protocol.page import Page
-from resilient.state.small_state.record import by_sections, record_of
-from resilient.transient_errors import transient_cause_of
 
 WRITER_WAIT_S = 30.0
 """How long the search for the newest checkpoint waits for one that is being written."""

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 from resilient.ext.storage.messages import StorageSettings
 
 if TYPE_CHECKING:
-    from resilient.loop.call import TrainCall
-    from resilient.loop.context import ProcessContext
-    from resilient.loop.extension import CallExtension
-    from resilient.process.extension import WorkerExtension
+    from resilient.core.loop.call import TrainCall
+    from resilient.core.loop.context import ProcessContext
+    from resilient.core.loop.extension import CallExtension
+    from resilient.core.process.extension import WorkerExtension
 
 REQUIRES = ("storage",)
 """The results of the trainings lie in its places."""

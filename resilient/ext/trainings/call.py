@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension
 from resilient.errors import ConfigError
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension
 
 
 class FinishedTraining(CallExtension):

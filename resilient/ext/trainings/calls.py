@@ -27,8 +27,8 @@ import msgspec
 import numpy
 import torch
 
-from resilient import imports
-from resilient.state import encoding
+from resilient.core import imports
+from resilient.core.state import encoding
 
 MAX_PARTS = 1000
 """How many parts of a value are looked at. Those that are nested least come first."""

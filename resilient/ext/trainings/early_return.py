@@ -15,10 +15,10 @@ import msgspec
 import torch
 from msgspec.structs import replace
 
+from resilient.core.loop.epochs import AlreadyReturned
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ext.trainings import files
 from resilient.ext.trainings.calls import Digests, digests_of, first_difference
-from resilient.loop.epochs import AlreadyReturned
 
 
 class _Returned(msgspec.Struct, frozen=True):

@@ -14,11 +14,11 @@ import msgspec
 import numpy
 import torch
 
+from resilient.core.protocol import startup
+from resilient.core.setup.holders import MISSING
+from resilient.core.state import encoding
 from resilient.errors import ConfigError
 from resilient.ext.trainings.messages import TrainingSettings, place_of_training
-from resilient.protocol import startup
-from resilient.setup.holders import MISSING
-from resilient.state import encoding
 
 if TYPE_CHECKING:
     from resilient.ext.storage.places import Place

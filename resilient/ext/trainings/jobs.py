@@ -13,24 +13,24 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from resilient.data import libraries
+from resilient.core.data import libraries
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.context import ProcessContext
+from resilient.core.process import exits, run, worker
+from resilient.core.process.agent_client import AgentClient
+from resilient.core.process.generation import RankGeneration
+from resilient.core.process.process import Process, connect, is_before_training
+from resilient.core.process.script import preamble
+from resilient.core.process.training import TrainingSpec
+from resilient.core.process.worker import WorkerLoop
+from resilient.core.protocol import startup, wire
+from resilient.core.protocol.page import Page
 from resilient.errors import ConfigError, Interrupted, UnsupportedFormat
 from resilient.ext.trainings.call import SkippedLoop
 from resilient.ext.trainings.calls import Call
 from resilient.ext.trainings.early_return import EarlyReturn
 from resilient.ext.trainings.messages import NextTraining, TrainingAsked
 from resilient.ext.trainings.sequence import IN_TRAINER, Behind, Trainings
-from resilient.loop.call import TrainCall
-from resilient.loop.context import ProcessContext
-from resilient.process import exits, run, worker
-from resilient.process.agent_client import AgentClient
-from resilient.process.generation import RankGeneration
-from resilient.process.process import Process, connect, is_before_training
-from resilient.process.script import preamble
-from resilient.process.training import TrainingSpec
-from resilient.process.worker import WorkerLoop
-from resilient.protocol import startup, wire
-from resilient.protocol.page import Page
 
 
 class TrainingSequence:

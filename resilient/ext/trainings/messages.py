@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from resilient.protocol.events import (
+from resilient.core.protocol.events import (
     Finish,
 )
-from resilient.protocol.messages import Event, Extra, FromAgent, FromWorker
-from resilient.protocol.model import (
+from resilient.core.protocol.messages import Event, Extra, FromAgent, FromWorker
+from resilient.core.protocol.model import (
     Config,
     Worker,
 )
-from resilient.protocol.startup import WorkerSettings
+from resilient.core.protocol.startup import WorkerSettings
 
 FINISHED = ".finished"
 """The file that marks the directory of a finished training. The first training has no such file."""

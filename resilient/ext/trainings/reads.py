@@ -13,12 +13,12 @@ import os
 from contextlib import ExitStack, suppress
 from typing import Any
 
+from resilient.core.patches import around, patch
+from resilient.core.process.script import preamble
+from resilient.core.read_files import changed_ns, descriptor_with
+from resilient.core.state.encoding import decode, encode
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ext.trainings import files
-from resilient.patches import around, patch
-from resilient.process.script import preamble
-from resilient.read_files import changed_ns, descriptor_with
-from resilient.state.encoding import decode, encode
 
 _NAME = f"{files.RESULTS}/reads"
 """The file with the content for each path."""

@@ -31,7 +31,14 @@ from typing import Any, NamedTuple
 import msgspec
 import torch
 
-from resilient.devices import groups
+from resilient.core.devices import groups
+from resilient.core.process.script import preamble
+from resilient.core.protocol import startup
+from resilient.core.setup import switches
+from resilient.core.setup.holders import MISSING
+from resilient.core.setup.initial_globals import InitialGlobals
+from resilient.core.state import encoding
+from resilient.core.state.small_state.rng import Generators, RandomState
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ext.storage.messages import StorageSettings
 from resilient.ext.trainings import files
@@ -39,13 +46,6 @@ from resilient.ext.trainings.calls import Call, Digests, digests_of, first_diffe
 from resilient.ext.trainings.messages import FINISHED
 from resilient.ext.trainings.reads import ReadsBetween
 from resilient.notices import warn
-from resilient.process.script import preamble
-from resilient.protocol import startup
-from resilient.setup import switches
-from resilient.setup.holders import MISSING
-from resilient.setup.initial_globals import InitialGlobals
-from resilient.state import encoding
-from resilient.state.small_state.rng import Generators, RandomState
 
 _LAST_CALL = "last-call"
 _CPU = torch.device("cpu")

@@ -7,13 +7,13 @@ import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from resilient import imports
+from resilient.core import imports
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.context import ProcessContext
+from resilient.core.process.extension import WorkerExtension
+from resilient.core.process.run import raise_at
 from resilient.ext.trainings.jobs import SEQUENCE
 from resilient.ext.trainings.sequence import note_finish
-from resilient.loop.call import TrainCall
-from resilient.loop.context import ProcessContext
-from resilient.process.extension import WorkerExtension
-from resilient.process.run import raise_at
 
 
 class TrainingsWorker(WorkerExtension):

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 from resilient.ext.updates.messages import UpdatePoint
 
 if TYPE_CHECKING:
-    from resilient.loop.call import TrainCall
-    from resilient.loop.context import ProcessContext
-    from resilient.loop.extension import CallExtension
-    from resilient.process.extension import WorkerExtension
-    from resilient.protocol.startup import WorkerSettings
-    from resilient.state.extension import StateExtension
-    from resilient.state.protect import Protected
+    from resilient.core.loop.call import TrainCall
+    from resilient.core.loop.context import ProcessContext
+    from resilient.core.loop.extension import CallExtension
+    from resilient.core.process.extension import WorkerExtension
+    from resilient.core.protocol.startup import WorkerSettings
+    from resilient.core.state.extension import StateExtension
+    from resilient.core.state.protect import Protected
 
 
 def call_extension(call: TrainCall) -> tuple[CallExtension, ...]:

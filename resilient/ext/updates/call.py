@@ -8,13 +8,13 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.protocol.activity import Activity
+from resilient.core.torch_private.waits import never_compile
 from resilient.errors import ConfigError
 from resilient.ext.updates.loading import CODE
 from resilient.ext.updates.state import keep_for_update
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects
-from resilient.protocol.activity import Activity
-from resilient.torch_private.waits import never_compile
 
 
 class CodeOfCall(CallExtension):

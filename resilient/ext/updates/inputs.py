@@ -26,7 +26,10 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
-from resilient.checks.suspicions import suspect
+from resilient.core.checks.suspicions import suspect
+from resilient.core.imports import is_library
+from resilient.core.patches import around, patch
+from resilient.core.read_files import changed_ns, descriptor_with
 from resilient.ext.updates.source_cache import (
     SourceCache,
     changed_inputs_of,
@@ -34,9 +37,6 @@ from resilient.ext.updates.source_cache import (
     set_up_ends_of,
 )
 from resilient.ext.updates.version import MAX_FILE_BYTES, Folders, checksum
-from resilient.imports import is_library
-from resilient.patches import around, patch
-from resilient.read_files import changed_ns, descriptor_with
 
 KEPT, NEWER = " (kept)", " (newer)"
 """The ends of the names in `SetUpFiles.seen`."""
@@ -50,7 +50,7 @@ _SUFFIXES = (
 )
 # An old content of such a file may name a checkpoint that the script has removed since.
 _OUTPUT = re.compile(r"(?<![a-z])(logs?|results?|metrics|history|latest|last|state)(?![a-z])")
-_ON_THE_WAY = __name__, "resilient.patches", "pathlib", "fsspec"
+_ON_THE_WAY = __name__, "resilient.core.patches", "pathlib", "fsspec"
 
 
 class Keeping(NamedTuple):

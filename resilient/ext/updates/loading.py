@@ -31,7 +31,10 @@ from importlib.util import cache_from_source, decode_source, spec_from_file_loca
 from multiprocessing import spawn, util
 from typing import Any
 
-from resilient.checks.suspicions import suspect
+from resilient.core.checks.suspicions import suspect
+from resilient.core.imports import is_library
+from resilient.core.patches import around, patch
+from resilient.core.protocol.startup import ChildStart
 from resilient.errors import ConfigError
 from resilient.ext.updates import source_cache as tables
 from resilient.ext.updates import version as versions
@@ -45,10 +48,7 @@ from resilient.ext.updates.source_cache import (
     source_key,
 )
 from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_file, version_in
-from resilient.imports import is_library
 from resilient.notices import warn
-from resilient.patches import around, patch
-from resilient.protocol.startup import ChildStart
 
 NOT_KEPT = "# resilient: read from disk"
 _ADVICE = f"If the script writes this file, give it the line `{NOT_KEPT}`"

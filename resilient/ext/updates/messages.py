@@ -7,20 +7,20 @@ from enum import Enum
 
 from msgspec import Struct
 
-from resilient.protocol.events import (
+from resilient.core.protocol.events import (
     NodeJoined,
     StartWorker,
     WorkerReady,
 )
-from resilient.protocol.mesh.parallel import FULLY_SHARDED, Parallel
-from resilient.protocol.messages import Audience, Effect, Event, Extra
-from resilient.protocol.model import (
+from resilient.core.protocol.mesh.parallel import FULLY_SHARDED, Parallel
+from resilient.core.protocol.messages import Audience, Effect, Event, Extra
+from resilient.core.protocol.model import (
     Fault,
     Plan,
     PointExtra,
 )
-from resilient.protocol.startup import WorkerSettings
-from resilient.protocol.wire import Start
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.protocol.wire import Start
 
 
 class UpdateStage(Enum):

@@ -14,7 +14,7 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 
-from resilient.system_calls import memfd_create
+from resilient.core.system_calls import memfd_create
 
 # The tables. A file has the name that `Folders.name_of` gives it.
 SOURCES = "sources"  # the content of a file, by its `source_key`

@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Set
 
+from resilient.core.state.committed_step.memory import POLL_S
+from resilient.core.state.encoding import decode, encode
+from resilient.core.state.extension import StateExtension
+from resilient.core.state.fingerprint import digest_of
+from resilient.core.state.gather import gather_distinct
+from resilient.core.state.protect import Protected
 from resilient.ext.updates import comparison
-from resilient.state.committed_step.memory import POLL_S
-from resilient.state.encoding import decode, encode
-from resilient.state.extension import StateExtension
-from resilient.state.fingerprint import digest_of
-from resilient.state.gather import gather_distinct
-from resilient.state.protect import Protected
 
 
 class CodeComparison(StateExtension):

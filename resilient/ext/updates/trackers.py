@@ -12,11 +12,11 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension
+from resilient.core.protocol import startup
 from resilient.ext.updates.messages import CodeSettings
 from resilient.ext.updates.source_cache import SourceCache
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension
-from resilient.protocol import startup
 
 _TABLE, _VARIABLE = "runs of MLflow", "MLFLOW_RUN_ID"
 

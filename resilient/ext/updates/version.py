@@ -24,6 +24,7 @@ from contextlib import contextmanager, suppress
 
 import msgspec
 
+from resilient.core.imports import is_library
 from resilient.ext.updates.source_cache import (
     GENERATED,
     SOURCES,
@@ -32,7 +33,6 @@ from resilient.ext.updates.source_cache import (
     additions_to,
     source_key,
 )
-from resilient.imports import is_library
 
 MAIN_LIBRARIES = (
     *("torch", "numpy", "triton", "torchvision", "torchdata", "torchao", "flash_attn"),

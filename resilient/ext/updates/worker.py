@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.process import worker
+from resilient.core.process.extension import Successor, WorkerExtension
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import startup, wire
+from resilient.core.protocol.page import Page
 from resilient.errors import ConfigError
 from resilient.ext.updates import trackers
 from resilient.ext.updates.loading import CODE
 from resilient.ext.updates.messages import CODE_VERSION, RunsCode, UpdatePoint
-from resilient.loop.call import TrainCall
-from resilient.process import worker
-from resilient.process.extension import Successor, WorkerExtension
-from resilient.protocol import events as ev
-from resilient.protocol import startup, wire
-from resilient.protocol.page import Page
 
 
 class UpdatesWorker(WorkerExtension):

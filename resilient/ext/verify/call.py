@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.loop.protect import refuse_shards
 from resilient.ext.verify.checks import RepeatedSteps, ReplicaChecks
 from resilient.ext.verify.state import Verification
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Objects
-from resilient.loop.protect import refuse_shards
 
 
 class VerifiedCall(CallExtension):

@@ -6,15 +6,15 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.extension import CallExtension, Finding, Objects
+from resilient.core.loop.steps import StepPhase
+from resilient.core.stderr import say
 from resilient.errors import ConfigError
 from resilient.ext.verify.messages import VerifyPrecautions
 from resilient.ext.verify.repetition import NO_LOADER, CheckSite
 from resilient.ext.verify.verifier import Verifier
 from resilient.ext.verify.worker import VerifyWorker
-from resilient.loop.call import TrainCall
-from resilient.loop.extension import CallExtension, Finding, Objects
-from resilient.loop.steps import StepPhase
-from resilient.stderr import say
 
 
 class ReplicaChecks(CallExtension):

@@ -14,8 +14,7 @@ from typing import Any
 import msgspec
 from torch import Tensor
 
-from resilient.errors import ConfigError
-from resilient.state.encoding import (
+from resilient.core.state.encoding import (
     decode,
     encode,
     node_of_tensor,
@@ -23,9 +22,16 @@ from resilient.state.encoding import (
     tensor_of_node,
     unpack,
 )
-from resilient.state.objects.values import Converter, dump, load, read_generator, write_generator
-from resilient.state.small_state.rng import Generators, RandomState
-from resilient.state.snapshot import on_device
+from resilient.core.state.objects.values import (
+    Converter,
+    dump,
+    load,
+    read_generator,
+    write_generator,
+)
+from resilient.core.state.small_state.rng import Generators, RandomState
+from resilient.core.state.snapshot import on_device
+from resilient.errors import ConfigError
 
 _MAX_SPAN = 4
 """A view that spans more than so many times its elements is sent as a dense tensor."""

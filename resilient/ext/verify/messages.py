@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import enum
 
-from resilient.protocol.messages import Extra
-from resilient.protocol.model import (
+from resilient.core.protocol.messages import Extra
+from resilient.core.protocol.model import (
     ErrorExtra,
     ErrorInfo,
     FaultKind,
@@ -13,7 +13,7 @@ from resilient.protocol.model import (
     PrecautionsExtra,
     RankFinding,
 )
-from resilient.protocol.startup import WorkerSettings
+from resilient.core.protocol.startup import WorkerSettings
 
 
 class Mismatch(RankFinding, frozen=True):

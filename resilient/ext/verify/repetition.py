@@ -32,18 +32,25 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
-from resilient.devices.generation import GenerationContext
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.protocol.ranks import describe, from_ranks, spans
+from resilient.core.state.encoding import decode, encode
+from resilient.core.state.fingerprint import checksum, checksums_of, digest_of
+from resilient.core.state.gather import (
+    add_words,
+    gather,
+    gather_merged,
+    maxima,
+    pass_on,
+    reduce_words,
+)
+from resilient.core.state.snapshot import Tensors
+from resilient.core.stderr import say
 from resilient.errors import CheckpointCorrupt
 from resilient.ext.nan.messages import WrongStep
 from resilient.ext.verify.corruption import judge_partners
 from resilient.ext.verify.loans import BorrowedInputs, OwnInputs, StepInput, read_generators
 from resilient.ext.verify.messages import FirstResult, NextRun, Partners, VerifyPrecautions
-from resilient.protocol.ranks import describe, from_ranks, spans
-from resilient.state.encoding import decode, encode
-from resilient.state.fingerprint import checksum, checksums_of, digest_of
-from resilient.state.gather import add_words, gather, gather_merged, maxima, pass_on, reduce_words
-from resilient.state.snapshot import Tensors
-from resilient.stderr import say
 
 NO_LOADER = "the batches do not come from a protected job.loader()"
 _RANK_BOUND = (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from resilient.state.extension import StateExtension
+from resilient.core.state.extension import StateExtension
 
 
 class Verification(StateExtension):

@@ -13,15 +13,15 @@ from __future__ import annotations
 import torch.distributed as dist
 from msgspec.structs import replace
 
+from resilient.core.protocol.model import ResumePoint
+from resilient.core.state.encoding import decode, encode
+from resilient.core.state.fingerprint import checksums_of, digest_of
+from resilient.core.state.gather import distinct_words, gather_distinct, gather_words
+from resilient.core.state.snapshot import Tensors
+from resilient.core.stderr import say
 from resilient.errors import ConfigError
 from resilient.ext.verify.corruption import find_mismatch, is_caused_by_script
 from resilient.ext.verify.messages import Mismatch, VerifyPoint, VerifyPrecautions
-from resilient.protocol.model import ResumePoint
-from resilient.state.encoding import decode, encode
-from resilient.state.fingerprint import checksums_of, digest_of
-from resilient.state.gather import distinct_words, gather_distinct, gather_words
-from resilient.state.snapshot import Tensors
-from resilient.stderr import say
 
 
 class Verifier:

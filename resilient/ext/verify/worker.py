@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
-from resilient.process.extension import WorkerExtension
+from resilient.core.process.extension import WorkerExtension
 
 if TYPE_CHECKING:
     from resilient.ext.verify.repetition import Repetitions

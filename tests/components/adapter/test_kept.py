@@ -6,8 +6,8 @@ import pytest
 from torch.utils.data import DataLoader
 
 from resilient.adapter.kept import KeptFrameworkLoader
-from resilient.data.base import LoaderContext
-from resilient.data.streams.shards import Shards
+from resilient.core.data.base import LoaderContext
+from resilient.core.data.streams.shards import Shards
 from tests.components.data.loaders import Hooks
 
 

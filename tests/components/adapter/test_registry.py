@@ -12,8 +12,8 @@ import torch
 
 from resilient import notices
 from resilient.adapter import Adapter, CallPlace, ConfigError, registry
+from resilient.core.protocol.startup import WorkerSettings, as_variable
 from resilient.frameworks.names import require_release
-from resilient.protocol.startup import WorkerSettings, as_variable
 
 
 def test_an_adapter_that_cannot_be_loaded_refuses_only_the_jobs_of_its_framework(monkeypatch):

@@ -9,10 +9,10 @@ from collections import Counter
 import msgspec
 import pytest
 
-from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint
-from resilient_run.agent.network import OtherAgents
+from resilient.core.protocol.model import Plan, RankRun, ResumeKind, ResumePoint
 from resilient_run.builtin.compiler_cache import files, sharing
-from resilient_run.decisions.cluster.parts import NodePlans
+from resilient_run.core.agent.network import OtherAgents
+from resilient_run.core.decisions.cluster.parts import NodePlans
 from tests.support.waiting import wait_for, wait_until_async
 
 HASH = "c" * 52

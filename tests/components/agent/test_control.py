@@ -6,11 +6,11 @@ import asyncio
 
 import msgspec
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import Status, WorkerReport
-from resilient_run.agent.control import ControlSocket, DrainCommand
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Status, WorkerReport
 from resilient_run.builtin.drain import DrainRequests
 from resilient_run.commands import tools
+from resilient_run.core.agent.control import ControlSocket, DrainCommand
 from tests.unit.decisions.job import CONFIG, training
 
 

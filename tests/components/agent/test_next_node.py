@@ -7,10 +7,10 @@ from contextlib import closing
 
 import pytest
 
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient_run.agent.next_node import QUESTION, CopyLinks
-from resilient_run.decisions.cluster.log import NodeArrived
-from resilient_run.network import addresses, peers
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient_run.core.agent.next_node import QUESTION, CopyLinks
+from resilient_run.core.decisions.cluster.log import NodeArrived
+from resilient_run.core.network import addresses, peers
 from tests.support.waiting import ENDLESS_S
 
 OF_AGENTS, OF_TRAINING = "127.0.0.1", "127.0.0.2"

@@ -12,15 +12,15 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
+from resilient.core.protocol.model import Slot
 from resilient.ext.machines.messages import NodeTested, RunNodeTest
-from resilient.protocol.model import Slot
 from resilient_run.commands import run
+from resilient_run.core.network.addresses import interface_of_nccl
+from resilient_run.core.workers.process import ZygoteChannel
+from resilient_run.core.zygote import zygote
 from resilient_run.ext.machines.node_testing.runner import NodeTestRunner
 from resilient_run.ext.machines.node_testing.variables import of_tester
-from resilient_run.network.addresses import interface_of_nccl
 from resilient_run.options import Options
-from resilient_run.workers.process import ZygoteChannel
-from resilient_run.zygote import zygote
 from tests.components.helpers.nodes import open_store
 from tests.support.waiting import ENDLESS_S, wait_until, wait_until_async
 from tests.support.warm import WarmServer

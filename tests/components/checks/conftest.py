@@ -1,4 +1,4 @@
-"""Fixtures for the tests of resilient/checks."""
+"""Fixtures for the tests of resilient/core/checks."""
 
 import pytest
 

@@ -24,7 +24,7 @@ from torch import nn
 from tqdm import tqdm, trange
 
 import resilient
-from resilient.checks import suspicions
+from resilient.core.checks import suspicions
 from resilient.ext.script_checks.carried import CarriedVariables, refusal_of
 
 log = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ class Checked(Exception):
 
 
 class Batches:
-    __module__ = "resilient.data.loader"
+    __module__ = "resilient.core.data.loader"
     num_done = 0
 
     def __init__(self, job: FakeJob | None) -> None:

@@ -6,7 +6,6 @@ import sys
 import time
 from types import FunctionType, SimpleNamespace
 
-from resilient import imports
 from resilient.ext.script_checks.carried.late_reads import read_after_batches
 
 HOOKED, DURATIONS, SHOWN, PREDICTIONS, RECENT = [], [], [], [], []
@@ -44,7 +43,6 @@ def _call(function, names):
     return function(names)
 
 
-from resilient import imports
 def test_only_what_the_steps_collect_for_later_code_is_found():
     call = FunctionType(_call.__code__, {"__name__": "resilient.api.train"})
     names = ["DURATIONS", "HOOKED", "PREDICTIONS", "RECENT", "SHOWN", "trainer.summed", "other"]

@@ -8,8 +8,8 @@ from collections import UserDict, namedtuple
 import numpy
 import torch
 
+from resilient.core.state.encoding import decode, encode
 from resilient.ext.verify.loans import BorrowedInputs, OwnInputs, StepInput
-from resilient.state.encoding import decode, encode
 
 Pair = namedtuple("Pair", "tokens names")
 

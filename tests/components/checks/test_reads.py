@@ -12,8 +12,8 @@ import torch
 from torch.utils.data import DataLoader, Subset
 
 import resilient
+from resilient.core.protocol.model import ResumePoint
 from resilient.errors import Interrupted
-from resilient.protocol.model import ResumePoint
 from tests.components.loop.test_steps import BEGINNING, Process
 
 

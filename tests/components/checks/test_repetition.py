@@ -10,16 +10,16 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from resilient.devices.generation import GenerationContext
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.protocol.mesh.axes import Axes
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import Precautions, ResumeKind, ResumePoint
+from resilient.core.protocol.ranks import from_spans, iterate
 from resilient.ext.nan.messages import WrongStep
 from resilient.ext.verify import repetition
 from resilient.ext.verify.loans import BorrowedInputs
 from resilient.ext.verify.messages import FirstResult, NextRun, Partners, VerifyPrecautions
 from resilient.ext.verify.repetition import CheckSite, Repetitions
-from resilient.protocol.mesh.axes import Axes
-from resilient.protocol.messages import extras
-from resilient.protocol.model import Precautions, ResumeKind, ResumePoint
-from resilient.protocol.ranks import from_spans, iterate
 from tests.components.ranks import run_ranks
 
 CPU = torch.device("cpu")

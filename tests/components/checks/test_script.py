@@ -24,7 +24,7 @@ from torch.utils.data import (
 )
 
 import resilient
-from resilient.checks import suspicions
+from resilient.core.checks import suspicions
 from resilient.errors import ConfigError
 
 DATA = TensorDataset(torch.randn(64, 4), torch.randint(0, 2, (64,)))

@@ -9,13 +9,13 @@ from unittest.mock import patch
 import torch
 import torch.distributed as dist
 
-from resilient.devices.generation import GenerationContext
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import Precautions, ResumeKind, ResumePoint
+from resilient.core.state import gather
 from resilient.ext.verify.messages import VerifyPrecautions
 from resilient.ext.verify.repetition import CheckSite, Repetitions
 from resilient.ext.verify.verifier import Verifier
-from resilient.protocol.messages import extras
-from resilient.protocol.model import Precautions, ResumeKind, ResumePoint
-from resilient.state import gather
 from tests.components.ranks import run_ranks
 
 SIZE = 4

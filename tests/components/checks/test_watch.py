@@ -7,10 +7,10 @@ from contextlib import closing
 import torch
 from torch import nn
 
-from resilient.devices.generation import GenerationContext
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.ext.nan.messages import Poison
 from resilient.ext.nan.watch import StepWatch
-from resilient.protocol.model import ResumeKind, ResumePoint
 
 
 def test_a_mask_is_not_the_origin_of_a_later_nan():

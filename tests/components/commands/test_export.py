@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from resilient import State
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.state.objects.nested import with_nested
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.state.objects.nested import with_nested
 from resilient_run.commands import tools
 from tests.components.state.writing import disk_of, with_disk
 from tests.jobs.recovery.harness import flatten

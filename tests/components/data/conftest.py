@@ -1,4 +1,4 @@
-"""Fixtures for the tests of resilient/data."""
+"""Fixtures for the tests of resilient/core/data."""
 
 import inspect
 

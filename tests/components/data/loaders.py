@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from resilient.data.base import LoaderContext
-from resilient.data.beside.passes import Passes
-from resilient.data.kept import KeptLoader
-from resilient.data.loader import JobLoader
-from resilient.data.streams.shards import Shards
-from resilient.data.variables import Writes
+from resilient.core.data.base import LoaderContext
+from resilient.core.data.beside.passes import Passes
+from resilient.core.data.kept import KeptLoader
+from resilient.core.data.loader import JobLoader
+from resilient.core.data.streams.shards import Shards
+from resilient.core.data.variables import Writes
+from resilient.core.gradients.batches import GlobalBatch
+from resilient.core.protocol.steps import StepSpans, next_run
+from resilient.core.state.small_state.rng import RandomState, set_seed
 from resilient.errors import ConfigError, Interrupted
 from resilient.ext.exact.loading import exact_options
-from resilient.gradients.batches import GlobalBatch
-from resilient.protocol.steps import StepSpans, next_run
-from resilient.state.small_state.rng import RandomState, set_seed
 
 
 class Hooks:

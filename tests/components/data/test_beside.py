@@ -14,11 +14,11 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, RandomSampler
 
-from resilient.data.beside.consumers import IteratorCall
-from resilient.data.beside.passes import _CycledPass
+from resilient.core.data.beside.consumers import IteratorCall
+from resilient.core.data.beside.passes import _CycledPass
+from resilient.core.protocol.model import ResumePoint
+from resilient.core.state.small_state.rng import set_seed
 from resilient.errors import ConfigError, Interrupted
-from resilient.protocol.model import ResumePoint
-from resilient.state.small_state.rng import set_seed
 from tests.components.loop.test_steps import BEGINNING, Process
 
 NUM_EPOCHS, NUM_STEPS = 3, 7

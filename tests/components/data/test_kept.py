@@ -16,10 +16,10 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from resilient.data import kept, kinds
-from resilient.data.contents import BatchChecksum
-from resilient.data.interfaces import Way
-from resilient.data.reader import END, LoaderReader
+from resilient.core.data import kept, kinds
+from resilient.core.data.contents import BatchChecksum
+from resilient.core.data.interfaces import Way
+from resilient.core.data.reader import END, LoaderReader
 from resilient.errors import ConfigError
 from tests.components.data.loaders import KeptTraining
 from tests.components.data.test_prefetch import Noisy, Preloading, Priming, Threaded, Wrapper

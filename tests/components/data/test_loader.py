@@ -23,10 +23,10 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset
 
-from resilient.data.loader import JobLoader
-from resilient.data.processes import MAX_DEATHS, Loading, LoadRequest
+from resilient.core.data.loader import JobLoader
+from resilient.core.data.processes import MAX_DEATHS, Loading, LoadRequest
+from resilient.core.torch_private.data_loader import data_workers
 from resilient.errors import ConfigError, Interrupted
-from resilient.torch_private.data_loader import data_workers
 from tests.components.data.loaders import Hooks, hand_over, joined, make_loader, steps_of
 from tests.support import commands, waiting
 

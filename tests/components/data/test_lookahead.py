@@ -15,11 +15,11 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from resilient.data.base import LoaderContext
-from resilient.data.kept import KeptLoader
+from resilient.core.data.base import LoaderContext
+from resilient.core.data.kept import KeptLoader
+from resilient.core.state.small_state.rng import set_seed
 from resilient.errors import ConfigError
 from resilient.ext.inject.plain_job import PlainKeptLoader, PlainLoader
-from resilient.state.small_state.rng import set_seed
 from tests.components.data.loaders import (
     Hooks,
     KeptTraining,

@@ -13,8 +13,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
+from resilient.core.state.small_state.rng import RandomState, set_seed
 from resilient.errors import ConfigError
-from resilient.state.small_state.rng import RandomState, set_seed
 from tests.components.data.loaders import Hooks, hand_over, make_loader, steps_of
 
 

@@ -26,9 +26,9 @@ from torch.utils.data import (
 )
 from tqdm import tqdm
 
-from resilient.data.same_samples.fork import words_of_fork
-from resilient.data.same_samples.probe import has_same_samples
-from resilient.state.small_state.rng import set_seed
+from resilient.core.data.same_samples.fork import words_of_fork
+from resilient.core.data.same_samples.probe import has_same_samples
+from resilient.core.state.small_state.rng import set_seed
 
 DATA = torch.arange(64.0)[:, None]
 
@@ -201,7 +201,7 @@ def is_refused(make, monkeypatch) -> bool:
 
 @pytest.mark.parametrize("name", [*UNDIVIDED, *DIVIDED])
 def test_only_undivided_data_is_refused(name, monkeypatch):
-    monkeypatch.setattr("resilient.data.same_samples.probe.TIMEOUT_S", 1e6)
+    monkeypatch.setattr("resilient.core.data.same_samples.probe.TIMEOUT_S", 1e6)
     assert is_refused((UNDIVIDED | DIVIDED)[name], monkeypatch) == (name in UNDIVIDED)
 
 

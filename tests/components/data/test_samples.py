@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch.utils.data import ConcatDataset, Dataset, Subset, SubsetRandomSampler, TensorDataset
 
-from resilient.data import samples
+from resilient.core.data import samples
 from resilient.errors import ConfigError
 from tests.components.data.loaders import make_loader
 

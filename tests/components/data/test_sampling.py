@@ -21,9 +21,9 @@ from torch.utils.data import (
     get_worker_info,
 )
 
-from resilient.data.sampling import Shuffler
+from resilient.core.data.sampling import Shuffler
+from resilient.core.state.encoding import pack
 from resilient.errors import ConfigError
-from resilient.state.encoding import pack
 from tests.components.data.loaders import Hooks, hand_over, joined, make_loader, steps_of
 from tests.components.ranks import run_ranks
 

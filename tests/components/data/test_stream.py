@@ -20,10 +20,10 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from resilient.data.loader import JobLoader
-from resilient.data.streams import shards as shards_module
-from resilient.data.streams import stream as stream_module
-from resilient.data.streams.shards import MAX_DEATHS, Shards
+from resilient.core.data.loader import JobLoader
+from resilient.core.data.streams import shards as shards_module
+from resilient.core.data.streams import stream as stream_module
+from resilient.core.data.streams.shards import MAX_DEATHS, Shards
 from resilient.errors import ConfigError, Interrupted
 from tests.components.data.loaders import Hooks, hand_over, joined, make_loader, steps_of
 from tests.components.data.sources import (
@@ -607,7 +607,7 @@ def test_one_loader_for_every_epoch_keeps_its_data_workers():
 def test_a_script_ends_at_once_though_its_data_workers_hang():
     script = PATIENT + textwrap.dedent(
         """
-        from resilient.data.streams import stream
+        from resilient.core.data.streams import stream
         from tests.components.data.loaders import make_loader
         stream._NUM_COMPARED = 1
         def make(shard, num_shards, epoch):

@@ -16,11 +16,11 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, WeightedRandomSampler
 
-from resilient.data import contents
-from resilient.data.samples import checksum_of_samples
+from resilient.core.data import contents
+from resilient.core.data.samples import checksum_of_samples
+from resilient.core.protocol.model import ResumePoint
+from resilient.core.state.small_state.rng import set_seed
 from resilient.errors import ConfigError, Interrupted
-from resilient.protocol.model import ResumePoint
-from resilient.state.small_state.rng import set_seed
 from tests.components.loop.test_steps import BEGINNING, Process
 
 FAULTS = 2, 4, 6, 9  # each of the three epochs has four steps

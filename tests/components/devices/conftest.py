@@ -1,4 +1,4 @@
-"""Fixtures for the tests of resilient/devices."""
+"""Fixtures for the tests of resilient/core/devices."""
 
 import pytest
 

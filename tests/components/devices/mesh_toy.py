@@ -31,8 +31,8 @@ from torch.distributed.tensor.parallel import (
 )
 
 import resilient
-from resilient.state.moving import assembly, restore, shard_checks
-from resilient.state.snapshot import local_of
+from resilient.core.state.moving import assembly, restore, shard_checks
+from resilient.core.state.snapshot import local_of
 from tests.support.waiting import must_leave, wait_at_gate
 
 OUT = Path(os.environ["OUT"])

@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch.distributed import DistBackendError
 
-from resilient.devices import device
-from resilient.protocol import events as ev
-from resilient.protocol.model import DEVICE_LOST_EXIT_CODE, Harm
+from resilient.core.devices import device
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import DEVICE_LOST_EXIT_CODE, Harm
 from tests.components.harness import Agent
 from tests.components.process.test_train import (
     STEPS,

@@ -13,10 +13,10 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard, distribute_tensor
 
-from resilient.devices import groups
+from resilient.core.devices import groups
+from resilient.core.resolver import _state_of_thread, without_name_servers
+from resilient.core.torch_private import gloo
 from resilient.errors import StaleGeneration
-from resilient.resolver import _state_of_thread, without_name_servers
-from resilient.torch_private import gloo
 from tests.support.waiting import wait_at_most
 
 CPU = torch.device("cpu")

@@ -7,12 +7,12 @@ import sys
 
 import pytest
 
-from resilient.devices import heap
+from resilient.core.devices import heap
 from tests.support.commands import run
 
 PROGRAM = """
 import sys, threading
-from resilient.devices import heap
+from resilient.core.devices import heap
 heap.keep_freed_memory(heap.private_bytes() + (int(sys.argv[1]) << 20))
 for thread in set(threading.enumerate()) - {threading.current_thread()}:
     thread.join()
@@ -35,7 +35,7 @@ def test_the_expected_memory_is_not_fresh():
 
 IN_THREAD = """
 import threading
-from resilient.devices import heap
+from resilient.core.devices import heap
 heap.keep_freed_memory()
 before = heap.private_bytes()
 thread = threading.Thread(target=lambda: [b"x" * (30 << 20) for _ in range(4)])

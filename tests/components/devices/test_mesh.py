@@ -19,15 +19,15 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-from resilient.devices.mesh import is_averaged_by_fsdp
+from resilient.core.devices.mesh import is_averaged_by_fsdp
+from resilient.core.gradients.averaging import _without_common_parameters
+from resilient.core.gradients.weights import LossWeights
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.mesh.layout import MeshLayout, choose
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.protocol.ranks import from_ranks, spans
 from resilient.errors import ConfigError
-from resilient.gradients.averaging import _without_common_parameters
-from resilient.gradients.weights import LossWeights
-from resilient.protocol import events as ev
-from resilient.protocol.mesh.layout import MeshLayout, choose
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.ranks import from_ranks, spans
 from tests.components.devices.mesh_results import ONE_RANK, Mesh, assert_all_struck, compare
 from tests.components.gradients.stepping import BatchSchedule, Stepper
 from tests.components.harness import BEGINNING, Agent, Worker

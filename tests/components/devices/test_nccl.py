@@ -11,10 +11,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from resilient.devices import groups, libnccl, nccl
+from resilient.core.devices import groups, libnccl, nccl
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import DEVICE_LOST_EXIT_CODE
 from resilient.errors import ConfigError, DeviceFault, Interrupted
-from resilient.protocol import events as ev
-from resilient.protocol.model import DEVICE_LOST_EXIT_CODE
 from tests.components.harness import Agent
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer
@@ -239,8 +239,8 @@ SCRIPT = """
 import torch
 from torch import nn
 import resilient
-from resilient.devices import groups
-from resilient.devices import nccl
+from resilient.core.devices import groups
+from resilient.core.devices import nccl
 
 class Stuck:
     def abort(self):
@@ -291,8 +291,8 @@ import threading
 import torch
 from torch import nn
 import resilient
-from resilient.state.protect import Protected
-from resilient.devices import nccl
+from resilient.core.state.protect import Protected
+from resilient.core.devices import nccl
 
 class Blocked:
     '''The device waits in it, and whoever waits for the device.'''

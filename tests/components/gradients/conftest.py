@@ -1,4 +1,4 @@
-"""Fixtures for the tests of resilient/gradients."""
+"""Fixtures for the tests of resilient/core/gradients."""
 
 import pytest
 

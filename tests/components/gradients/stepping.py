@@ -11,12 +11,12 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from resilient.devices.generation import GenerationContext
-from resilient.devices.step_clock import StepClock
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.devices.step_clock import StepClock
+from resilient.core.gradients.averaging import Gradients
+from resilient.core.gradients.batches import Dealer, GlobalBatch, Microbatch, batch_seed, runs_of
+from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.ext.exact.call import ExactAveraging
-from resilient.gradients.averaging import Gradients
-from resilient.gradients.batches import Dealer, GlobalBatch, Microbatch, batch_seed, runs_of
-from resilient.protocol.model import ResumeKind, ResumePoint
 
 CPU = torch.device("cpu")
 

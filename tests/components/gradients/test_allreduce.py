@@ -16,8 +16,8 @@ from torch.nn import functional as F
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
+from resilient.core.gradients.allreduce import AllreduceReducer
 from resilient.errors import ConfigError
-from resilient.gradients.allreduce import AllreduceReducer
 from tests.components.gradients.stepping import BatchSchedule, Stepper, in_microbatches
 from tests.components.ranks import run_ranks
 from tests.support.forms import slow

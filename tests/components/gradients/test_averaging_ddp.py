@@ -15,13 +15,13 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-from resilient.devices.generation import GenerationContext
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.gradients.averaging import Gradients
+from resilient.core.gradients.batches import GlobalBatch, Microbatch
+from resilient.core.gradients.wrappers import GradientState
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.torch_private import ddp
 from resilient.errors import ConfigError
-from resilient.gradients.averaging import Gradients
-from resilient.gradients.batches import GlobalBatch, Microbatch
-from resilient.gradients.wrappers import GradientState
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.torch_private import ddp
 from tests.components.gradients.stepping import CPU
 from tests.components.gradients.test_allreduce import (
     assert_all_equal,

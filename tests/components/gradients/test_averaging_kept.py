@@ -12,8 +12,8 @@ import pytest
 import torch
 from torch import nn
 
-from resilient.gradients.batches import Microbatch
-from resilient.state.objects.optimizers import KeptGradients
+from resilient.core.gradients.batches import Microbatch
+from resilient.core.state.objects.optimizers import KeptGradients
 from tests.components.gradients.stepping import BatchSchedule, Span, Stepper, in_microbatches
 from tests.components.ranks import run_ranks
 from tests.support.forms import slow

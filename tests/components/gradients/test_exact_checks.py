@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch import nn
 
+from resilient.core.torch_private.tensors import deterministic_kernels
 from resilient.errors import ConfigError
 from resilient.ext.exact.checks import check_arithmetic
-from resilient.torch_private.tensors import deterministic_kernels
 from tests.components.gradients.stepping import CPU, Stepper, in_microbatches
 from tests.components.ranks import run_ranks
 

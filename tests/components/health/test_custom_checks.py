@@ -13,8 +13,8 @@ import psutil
 import pytest
 
 from resilient.errors import ConfigError
-from resilient_run import guarded
 from resilient_run.commands import tools as tools_command
+from resilient_run.core import guarded
 from resilient_run.ext.machines.health import custom_checks
 from resilient_run.health.checks import Check, HealthVerdict
 from tests.support import commands

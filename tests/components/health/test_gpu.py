@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from resilient_run.commands import tools
+from resilient_run.core.workers.diagnostics import process_state
 from resilient_run.ext.machines.health import gpu
 from resilient_run.ext.machines.health.gpu import ProbeStatus
 from resilient_run.health.checks import Check, HealthVerdict
-from resilient_run.workers.diagnostics import process_state
 from tests.components.health.conftest import H100, PLAIN
 from tests.support import commands
 from tests.support.calls import wait_result

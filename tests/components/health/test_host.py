@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from resilient import host_memory
-from resilient.host_memory import memory_cgroups
+from resilient.core import host_memory
+from resilient.core.host_memory import memory_cgroups
 from resilient_run.ext.machines.health import host as reader
 from resilient_run.ext.machines.health.checks import is_fit
 from resilient_run.ext.machines.health.host import read_host

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from resilient_run.commands import tools
+from resilient_run.core.network.nccl_variables import retry_s
 from resilient_run.ext.machines.health import links
 from resilient_run.ext.machines.health.link_verdicts import FLAP_S, LinkReading, used_links
 from resilient_run.ext.machines.health.links import Links, read_links
-from resilient_run.network.nccl_variables import retry_s
 
 ACTIVE, DOWN, INIT = "4: ACTIVE\n", "1: DOWN\n", "2: INIT\n"
 PORTS = {"mlx5_0:1": ACTIVE, "mlx5_0:2": DOWN, "mlx5_1:1": ACTIVE, "mlx5_10:1": ACTIVE}

@@ -14,8 +14,8 @@ from typing import Any, NoReturn
 import torch
 import torch.distributed as dist
 
+from resilient.core.resolver import without_name_servers
 from resilient.ext.machines.messages import NodeResult, RunNodeTest
-from resilient.resolver import without_name_servers
 from resilient_run.ext.machines.node_test import rounds
 from resilient_run.ext.machines.node_testing import handover as messages
 from resilient_run.ext.machines.node_testing import program as node_test

@@ -1,4 +1,4 @@
-"""Fixtures for the tests of resilient/loop."""
+"""Fixtures for the tests of resilient/core/loop."""
 
 import pytest
 

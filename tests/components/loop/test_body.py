@@ -14,12 +14,12 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import resilient
+from resilient.core.loop.between_steps.call_sites import site_of_error
+from resilient.core.process import new_process
+from resilient.core.protocol import wire
+from resilient.core.protocol.model import ResumePoint
+from resilient.core.state.small_state.rank_state import RecordsLost
 from resilient.errors import ConfigError, Interrupted
-from resilient.loop.between_steps.call_sites import site_of_error
-from resilient.process import new_process
-from resilient.protocol import wire
-from resilient.protocol.model import ResumePoint
-from resilient.state.small_state.rank_state import RecordsLost
 from tests.components.loop.test_steps import DATA, Process, train_on
 from tests.components.ranks import run_ranks
 

@@ -7,7 +7,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from resilient.loop.between_steps.call_sites import has_tail, is_before, site_of
+from resilient.core.loop.between_steps.call_sites import has_tail, is_before, site_of
 
 LOOPS = {
     "for _ in range(1):\n    work()\n    commit()\nwork()": False,

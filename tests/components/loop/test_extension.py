@@ -3,8 +3,8 @@
 import pytest
 import torch
 
+from resilient.core.loop.extension import CallExtension
 from resilient.errors import ConfigError
-from resilient.loop.extension import CallExtension
 from tests.components.loop.test_steps import DATA, Process
 
 SET_UP = [

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from resilient.core.protocol.page import Page
 from resilient.errors import ConfigError
 from resilient.ext.inject.fired import fired_on
 from resilient.ext.inject.injections import (
@@ -26,7 +27,6 @@ from resilient.ext.inject.injections import (
     parse,
 )
 from resilient.ext.inject.injector import InjectedError, Injector
-from resilient.protocol.page import Page
 from tests.support import commands
 from tests.support.waiting import wait_until
 

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 import pytest
 import torch
 
+from resilient.core.protocol.model import Member, Slot, Worker
+from resilient.core.protocol.page import Page
 from resilient.errors import Interrupted
 from resilient.ext.inject.injector import Injector
 from resilient.ext.machines.messages import LinkResult, NodeResult
-from resilient.protocol.model import Member, Slot, Worker
-from resilient.protocol.page import Page
 from resilient_run.ext.inject.injected_faults import FaultLedger
 
 PASSED = NodeResult((LinkResult("other"),))

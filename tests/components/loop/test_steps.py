@@ -19,15 +19,15 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.checks import suspicions
-from resilient.devices.generation import GenerationContext
+from resilient.core.checks import suspicions
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.context import NoAgent, ProcessContext
+from resilient.core.loop.votes import VotePlace
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.state.protect import Protected
+from resilient.core.torch_private import gloo
 from resilient.errors import ConfigError, Interrupted
-from resilient.loop.call import TrainCall
-from resilient.loop.context import NoAgent, ProcessContext
-from resilient.loop.votes import VotePlace
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.state.protect import Protected
-from resilient.torch_private import gloo
 from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_until
 

@@ -15,12 +15,12 @@ import pytest
 import torch
 from torch import nn
 
+from resilient.core.protocol.model import Rereading, ResumeKind, ResumePoint
+from resilient.core.state.snapshot import MAX_DOUBLED_BYTES
+from resilient.core.state.verdict import Verdict
 from resilient.errors import Interrupted
 from resilient.ext.inject.call import InjectionPoints
 from resilient.ext.inject.injector import Injector
-from resilient.protocol.model import Rereading, ResumeKind, ResumePoint
-from resilient.state.snapshot import MAX_DOUBLED_BYTES
-from resilient.state.verdict import Verdict
 from tests.components.loop.test_steps import BEGINNING, DATA, Process
 from tests.components.ranks import run_ranks
 
@@ -251,7 +251,7 @@ def test_a_rank_gates_only_with_a_checkpoint_and_without_late_writes(habit):
 @pytest.mark.parametrize("changes_at", [None, 5, 11])
 def test_a_twin_stops_the_gate_for_good_only_if_it_changes(changes_at, monkeypatch):
     """The write moves no version counter, and is in no step that compares checksums."""
-    monkeypatch.setattr("resilient.state.committed_step.late_writes.TWIN_STEPS", 8)
+    monkeypatch.setattr("resilient.core.state.committed_step.late_writes.TWIN_STEPS", 8)
     process, gated = GatedProcess(), []
     add_inner_average(training := Training())
     with process.train(training):

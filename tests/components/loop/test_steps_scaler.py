@@ -12,11 +12,11 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import TensorDataset
 
 from resilient.api.job import Job
-from resilient.devices.generation import GenerationContext
-from resilient.loop.call import TrainCall
-from resilient.loop.context import NoAgent, ProcessContext
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.state.protect import Protected
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.context import NoAgent, ProcessContext
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.state.protect import Protected
 from tests.components.ranks import run_ranks
 from tests.support.forms import slow
 

@@ -1,4 +1,4 @@
-"""Fixtures for the tests of resilient/process."""
+"""Fixtures for the tests of resilient/core/process."""
 
 import pytest
 

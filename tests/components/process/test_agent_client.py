@@ -7,9 +7,9 @@ import socket
 
 import pytest
 
-from resilient.process.agent_client import AgentClient
-from resilient.protocol import startup, wire
-from resilient.protocol.page import Page
+from resilient.core.process.agent_client import AgentClient
+from resilient.core.protocol import startup, wire
+from resilient.core.protocol.page import Page
 
 
 def test_a_worker_that_hands_over_its_connection_has_seen_the_abort(

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import torch
 
+from resilient.core.protocol import wire
+from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.ext.rehearsal.messages import Rehearsal
 from resilient.ext.rehearsal.rehearsal import Rehearsed
-from resilient.protocol import wire
-from resilient.protocol.model import ResumeKind, ResumePoint
 
 MESH = (2, 2, 1)
 ORDER = Rehearsal(1, 3, 1, 4, 2, {}, MESH)

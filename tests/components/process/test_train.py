@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import startup, wire
+from resilient.core.protocol.model import StateCopy
 from resilient.ext.storage.messages import (
     CheckpointOptions,
     Persist,
@@ -16,9 +19,6 @@ from resilient.ext.storage.messages import (
     ScanCheckpoints,
     StorageSettings,
 )
-from resilient.protocol import events as ev
-from resilient.protocol import startup, wire
-from resilient.protocol.model import StateCopy
 from tests.components.harness import Agent, Worker, memory, run_alone
 from tests.support import commands
 from tests.support.forms import slow
@@ -158,7 +158,10 @@ def test_an_exception_is_reported_and_the_same_process_goes_on(
         reports = answers(agent, 0, ranks)
         assert failed.error.type_name == "builtins.ValueError"
         assert failed.error.frame.startswith(str(TOY)) and " in train" in failed.error.frame
-        assert "the toy's own" in failed.error.text and "resilient/process" not in failed.error.text
+        assert (
+            "the toy's own" in failed.error.text
+            and "resilient/core/process" not in failed.error.text
+        )
         assert not failed.in_collective
         assert failed.step == 5 and failed.state_copies == (StateCopy(5, "live", 0),)
         agent.start(1, ranks, resume_point_of(reports, ranks, ranks))
@@ -266,7 +269,7 @@ def test_an_abort_before_the_entry_is_honoured(
 ABORTED_WHILE_CONNECTING = """
 import socket, sys
 import resilient
-from resilient.devices import groups
+from resilient.core.devices import groups
 from tests.support.waiting import ENDLESS_S
 
 def connect(host, port, check):

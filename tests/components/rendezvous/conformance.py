@@ -24,10 +24,8 @@ from typing import Any, Protocol, TypeVar
 
 import pytest
 
-from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout, StaleGeneration
-from resilient.ext.services.messages import ExcuseRanks
-from resilient.protocol import events as ev
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import (
     Config,
     ErrorInfo,
     Member,
@@ -41,9 +39,11 @@ from resilient.protocol.model import (
     WorkerReport,
     runs_of,
 )
-from resilient_run import rendezvous as rdzv
-from resilient_run.decisions.cluster.parts import PlanPart, divide
-from resilient_run.decisions.job import coordinator, failover
+from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout, StaleGeneration
+from resilient.ext.services.messages import ExcuseRanks
+from resilient_run.core import rendezvous as rdzv
+from resilient_run.core.decisions.cluster.parts import PlanPart, divide
+from resilient_run.core.decisions.job import coordinator, failover
 from tests.support.seeds import SEED
 from tests.support.waiting import ENDLESS_S, wait_for
 

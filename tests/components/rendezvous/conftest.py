@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from resilient_run.rendezvous import DEFAULT_TIMEOUT_S
-from resilient_run.rendezvous.etcd import backend
-from resilient_run.rendezvous.etcd import client as etcd_client
-from resilient_run.rendezvous.store_client import StoreClient
-from resilient_run.rendezvous.tcp import client, endpoint_probe, served, server
+from resilient_run.core.rendezvous import DEFAULT_TIMEOUT_S
+from resilient_run.core.rendezvous.etcd import backend
+from resilient_run.core.rendezvous.etcd import client as etcd_client
+from resilient_run.core.rendezvous.store_client import StoreClient
+from resilient_run.core.rendezvous.tcp import client, endpoint_probe, served, server
 from tests.components.timeouts import lift_timeouts
 from tests.support.waiting import ENDLESS_S
 

@@ -15,13 +15,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
 
-from resilient.ext.machines.messages import Move
-from resilient.ext.services.messages import ServiceUse
-from resilient.protocol import events as ev
-from resilient.protocol import installed
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.messages import Extra, extras
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import installed
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.messages import Extra, extras
+from resilient.core.protocol.model import (
     Config,
     Member,
     Plan,
@@ -35,15 +33,17 @@ from resilient.protocol.model import (
     Worker,
     runs_of,
 )
-from resilient.protocol.ranks import MAX_RANKS, Spans, from_ranks, spans
-from resilient.protocol.wire import WireError
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster.job_store import JobStore
-from resilient_run.decisions.job import failover
-from resilient_run.decisions.job.coordinator import initial
-from resilient_run.decisions.records import NodeRecords
-from resilient_run.decisions.state import Durable
-from resilient_run.rendezvous import codec
+from resilient.core.protocol.ranks import MAX_RANKS, Spans, from_ranks, spans
+from resilient.core.protocol.wire import WireError
+from resilient.ext.machines.messages import Move
+from resilient.ext.services.messages import ServiceUse
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.cluster.job_store import JobStore
+from resilient_run.core.decisions.job import failover
+from resilient_run.core.decisions.job.coordinator import initial
+from resilient_run.core.decisions.records import NodeRecords
+from resilient_run.core.decisions.state import Durable
+from resilient_run.core.rendezvous import codec
 from tests.simulation.run import run
 
 """Without the bounds on wall time that hypothesis has: a busy machine exceeds them."""

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from resilient_run import rendezvous as rdzv
-from resilient_run.decisions.cluster.job_store import JobStore
-from resilient_run.rendezvous.local import LocalRendezvous
+from resilient_run.core import rendezvous as rdzv
+from resilient_run.core.decisions.cluster.job_store import JobStore
+from resilient_run.core.rendezvous.local import LocalRendezvous
 from tests.components.rendezvous.conformance import Arena, Conformance, published, take
 
 

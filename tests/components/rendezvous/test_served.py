@@ -27,24 +27,24 @@ import psutil
 import pytest
 from torch.distributed import TCPStore
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Outcome, Worker
 from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout
-from resilient.protocol import events as ev
-from resilient.protocol.model import Outcome, Worker
-from resilient_run import rendezvous as rdzv
-from resilient_run.decisions.cluster import job_store
-from resilient_run.rendezvous import codec
-from resilient_run.rendezvous.tcp import client as client_module
-from resilient_run.rendezvous.tcp import dns, endpoint_probe
-from resilient_run.rendezvous.tcp import protocol as tcp
-from resilient_run.rendezvous.tcp import served as served_module
-from resilient_run.rendezvous.tcp.handshake import connect_to_job, job_key
-from resilient_run.rendezvous.tcp.served import (
+from resilient_run.core import rendezvous as rdzv
+from resilient_run.core.decisions.cluster import job_store
+from resilient_run.core.rendezvous import codec
+from resilient_run.core.rendezvous.tcp import client as client_module
+from resilient_run.core.rendezvous.tcp import dns, endpoint_probe
+from resilient_run.core.rendezvous.tcp import protocol as tcp
+from resilient_run.core.rendezvous.tcp import served as served_module
+from resilient_run.core.rendezvous.tcp.handshake import connect_to_job, job_key
+from resilient_run.core.rendezvous.tcp.served import (
     ServedRendezvous,
     Server,
     is_served_here,
     open_served,
 )
-from resilient_run.rendezvous.tcp.server import Log
+from resilient_run.core.rendezvous.tcp.server import Log
 from tests.components.rendezvous.conformance import (
     SOON_S,
     Arena,
@@ -220,7 +220,7 @@ async def proxied() -> AsyncIterator[tuple[ServedArena, Proxy, ServedRendezvous]
 
 SERVE = """
 import asyncio, signal, sys, time
-from resilient_run.rendezvous.tcp.served import Server
+from resilient_run.core.rendezvous.tcp.served import Server
 async def serve():
     loop, ttl_s, thaws = asyncio.get_running_loop(), float(sys.argv[2]), []
     server = Server("127.0.0.1", int(sys.argv[1]), "job", ttl_s=ttl_s)

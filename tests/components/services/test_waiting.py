@@ -7,14 +7,14 @@ from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 import pytest
 import torch
 
+from resilient.core.process import failure
+from resilient.core.process.extension import Failure
+from resilient.core.process.reports import is_in_collective
+from resilient.core.protocol.model import ErrorInfo, Harm
 from resilient.errors import ConfigError, Interrupted
 from resilient.ext.inject.plain_job import PlainJob
 from resilient.ext.services.page_rows import MAX_SERVICES, OTHER_SERVICES, ServiceRows
 from resilient.ext.services.worker import ServicesWorker
-from resilient.process import failure
-from resilient.process.extension import Failure
-from resilient.process.reports import is_in_collective
-from resilient.protocol.model import ErrorInfo, Harm
 from tests.components.loop.test_steps import DATA, Process, begin_training, train_on
 from tests.support.waiting import wait_until
 

@@ -1,4 +1,4 @@
-"""Fixtures for the tests of resilient/setup."""
+"""Fixtures for the tests of resilient/core/setup."""
 
 import pytest
 

@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch import nn
 
+from resilient.core.setup.build import BuildCache
+from resilient.core.state.tensor_memory import pending_writes
 from resilient.errors import ConfigError
 from resilient.ext.arena.fills import Fills, Record
-from resilient.setup.build import BuildCache
-from resilient.state.tensor_memory import pending_writes
 
 CPU = torch.device("cpu")
 

@@ -19,15 +19,15 @@ from typing import Any
 import pytest
 import torch
 
+from resilient.core.packages import LIBRARIES
+from resilient.core.setup import holders
+from resilient.core.setup.build import BuildCache
+from resilient.core.setup.first_call import FirstCall
+from resilient.core.setup.initial_globals import InitialGlobals, restored_ids
+from resilient.core.state.objects.walk import Classifier
+from resilient.core.state.small_state.rank_state import RankState
 from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
 from resilient.ext.script_checks.unsaved.variables import GlobalVariables
-from resilient.packages import LIBRARIES
-from resilient.setup import holders
-from resilient.setup.build import BuildCache
-from resilient.setup.first_call import FirstCall
-from resilient.setup.initial_globals import InitialGlobals, restored_ids
-from resilient.state.objects.walk import Classifier
-from resilient.state.small_state.rank_state import RankState
 
 IMPORTS = """
 import argparse, collections, dataclasses, functools, gc, itertools, os, random, sys, threading
@@ -69,9 +69,9 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     monkeypatch.syspath_prepend(tmp_path / "site-packages")
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.delattr(sys.modules["__main__"], "__file__", raising=False)
-    monkeypatch.setattr("resilient.imports.script_packages", set())
-    monkeypatch.setattr("resilient.packages.LIBRARIES", LIBRARIES | {"case_library"})
-    monkeypatch.setattr("resilient.imports._last_before_script", next(reversed(sys.modules)))
+    monkeypatch.setattr("resilient.core.imports.script_packages", set())
+    monkeypatch.setattr("resilient.core.packages.LIBRARIES", LIBRARIES | {"case_library"})
+    monkeypatch.setattr("resilient.core.imports._last_before_script", next(reversed(sys.modules)))
     started: list[Process] = []
 
     def start(preamble: str, body: str) -> Process:
@@ -282,7 +282,7 @@ DATA = {  # the value of `data`, and a change of one element
 def test_one_changed_element_is_found(start: Start, monkeypatch: pytest.MonkeyPatch, name: str):
     monkeypatch.setattr(holders, "MAX_COPIED_ITEMS", 6000)
     monkeypatch.setattr(holders, "MAX_OPENED_PARTS", 2000)
-    monkeypatch.setattr("resilient.state.objects.scans._PIECE_BYTES", 1 << 19)
+    monkeypatch.setattr("resilient.core.state.objects.scans._PIECE_BYTES", 1 << 19)
     value, change = DATA[name]
     process = start(f"data = {value}", change)
     with process.first.calling():

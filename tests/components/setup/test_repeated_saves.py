@@ -12,7 +12,7 @@ import safetensors.torch
 import torch
 import torch.distributed.checkpoint as dcp
 
-from resilient.setup import repeated_saves
+from resilient.core.setup import repeated_saves
 from tests.components.ranks import run_ranks
 
 

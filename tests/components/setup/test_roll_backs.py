@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import Precautions, ResumeKind, ResumePoint
+from resilient.core.protocol.steps import joined_steps
 from resilient.ext.nan.messages import NanPrecautions, Spike
 from resilient.ext.nan.roll_backs import RollBacks
-from resilient.protocol.messages import extras
-from resilient.protocol.model import Precautions, ResumeKind, ResumePoint
-from resilient.protocol.steps import joined_steps
 
 
 def restored(loaded, oldest_step: int, directory: str = "") -> RollBacks:

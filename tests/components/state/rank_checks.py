@@ -16,24 +16,24 @@ import torch.nn.functional as F
 from msgspec.structs import replace
 from torch import nn
 
+from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.protocol.page import Page
+from resilient.core.state.committed_step.replicas import Replicas
+from resilient.core.state.committed_step.resumption import Resumption
+from resilient.core.state.encoding import encode
+from resilient.core.state.manifest import Metadata
+from resilient.core.state.moving import reshard_plan as core_reshard
+from resilient.core.state.moving import transfer
+from resilient.core.state.moving.restore import Restoration
+from resilient.core.state.moving.routes import Route
+from resilient.core.state.moving.transfer import Link, copy_parts
+from resilient.core.state.parts import as_part
+from resilient.core.state.protect import Protected
+from resilient.core.state.small_state.record import record_of
+from resilient.core.state.snapshot import StateSnapshot
+from resilient.core.torch_private import gloo
 from resilient.errors import ConfigError, Interrupted
 from resilient.ext.storage import checkpoint_reader, checkpoint_retention, checkpoint_writer
-from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.page import Page
-from resilient.state.committed_step.replicas import Replicas
-from resilient.state.committed_step.resumption import Resumption
-from resilient.state.encoding import encode
-from resilient.state.manifest import Metadata
-from resilient.state.moving import reshard_plan as core_reshard
-from resilient.state.moving import transfer
-from resilient.state.moving.restore import Restoration
-from resilient.state.moving.routes import Route
-from resilient.state.moving.transfer import Link, copy_parts
-from resilient.state.parts import as_part
-from resilient.state.protect import Protected
-from resilient.state.small_state.record import record_of
-from resilient.state.snapshot import StateSnapshot
-from resilient.torch_private import gloo
 from tests.components.state.passes import Passes
 from tests.components.state.writing import disk_of, part_of, with_disk
 from tests.support.waiting import ENDLESS_S, wait_at_gate

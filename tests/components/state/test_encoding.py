@@ -10,8 +10,8 @@ import pytest
 import torch
 from torch import nn
 
+from resilient.core.state.encoding import check_tensor, decode, encode, note_device, pack, unpack
 from resilient.errors import CheckpointCorrupt, ConfigError
-from resilient.state.encoding import check_tensor, decode, encode, note_device, pack, unpack
 
 
 def round_trip(value):
@@ -155,7 +155,7 @@ def test_damaged_bytes():
 
 def test_the_device_of_a_rank_follows_it_and_other_devices_stay(monkeypatch):
     """A metric that the loop has made would otherwise reduce on the GPU of another rank."""
-    monkeypatch.setattr("resilient.state.encoding._device_of_rank", torch.device("cuda:5"))
+    monkeypatch.setattr("resilient.core.state.encoding._device_of_rank", torch.device("cuda:5"))
     node = pack([torch.device(name) for name in ("cuda:5", "cuda:6", "cuda", "cpu")], "", None)
     note_device(torch.device("cuda:1"))
     assert list(map(str, unpack(node, None))) == ["cuda:1", "cuda:6", "cuda", "cpu"]

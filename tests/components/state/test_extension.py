@@ -6,12 +6,12 @@ import pytest
 import torch
 from torch import nn
 
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
-from resilient.state.extension import StateExtension, StateExtensions
-from resilient.state.objects.protectable import Replicated
-from resilient.state.protect import Protected
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.extension import StateExtension, StateExtensions
+from resilient.core.state.objects.protectable import Replicated
+from resilient.core.state.protect import Protected
 from tests.components.state.writing import disk_of, with_disk
 
 BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)

@@ -17,9 +17,9 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.dlpack import to_dlpack
 
+from resilient.core.state.tensor_memory import pending_writes, take_over
 from resilient.ext.arena import fills
 from resilient.ext.arena.fills import Fills, Record
-from resilient.state.tensor_memory import pending_writes, take_over
 
 WIDTH = 32
 

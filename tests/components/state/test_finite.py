@@ -8,17 +8,17 @@ import pytest
 import torch
 from torch import nn
 
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.protect import Protected
 from resilient.ext.nan import finite
 from resilient.ext.nan.finite import FINITE, INFINITE, MINUS_INFINITE, NAN, Scan, grade_of
 from resilient.ext.nan.messages import NanSettings, Poison
 from resilient.ext.nan.poison import PoisonCheck
 from resilient.ext.storage.checkpoint_catalog import steps_in
-from resilient.protocol.messages import extras
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.protocol.startup import WorkerSettings
-from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
-from resilient.state.protect import Protected
 from tests.components.state.writing import disk_of
 
 

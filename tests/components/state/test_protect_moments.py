@@ -12,11 +12,11 @@ import pytest
 import torch
 from torch import nn
 
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.state.committed_step.live import FIRST_STEPS
-from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
-from resilient.state.protect import Protected
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.state.committed_step.live import FIRST_STEPS
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.protect import Protected
 from tests.support.forms import slow
 
 LATE = FIRST_STEPS + 3

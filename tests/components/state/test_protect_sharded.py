@@ -18,15 +18,15 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 
+from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.protocol.resume_point import alone, newest_resume_point
+from resilient.core.state import gather
+from resilient.core.state.moving import restore, shard_checks
+from resilient.core.state.moving.shard_checks import check_restored, difference_of
+from resilient.core.state.protect import Protected
+from resilient.core.state.snapshot import local_of
 from resilient.errors import CheckpointCorrupt, ConfigError
 from resilient.ext.storage.state import DiskSaver
-from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.resume_point import alone, newest_resume_point
-from resilient.state import gather
-from resilient.state.moving import restore, shard_checks
-from resilient.state.moving.shard_checks import check_restored, difference_of
-from resilient.state.protect import Protected
-from resilient.state.snapshot import local_of
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
 from tests.components.state.writing import disk_of

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 
 import resilient
+from resilient.core.state.objects.modules import ProtectedModule
+from resilient.core.state.objects.registry import ProtectedObjects
+from resilient.core.state.protect import Protected
 from resilient.errors import ConfigError
-from resilient.state.objects.modules import ProtectedModule
-from resilient.state.objects.registry import ProtectedObjects
-from resilient.state.protect import Protected
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
 from tests.components.state import test_protect_sharded as sharded
@@ -133,7 +133,7 @@ def test_a_tensor_that_has_just_begun_to_differ_returns_only_on_its_mesh(tmp_pat
 
 
 def test_a_value_beyond_the_limit_is_refused_with_its_path(monkeypatch) -> None:
-    monkeypatch.setattr("resilient.state.objects.values.MAX_ENCODED_BYTES", 1 << 20)
+    monkeypatch.setattr("resilient.core.state.objects.values.MAX_ENCODED_BYTES", 1 << 20)
     state, objects = Protected(), objects_of(net())
     state.protect(objects, resume_point=BEGINNING, rank=0, world_size=1)
     objects["mean"].num_updates = bytes(2 << 20)

@@ -23,21 +23,21 @@ import torch
 from torch import nn
 
 import resilient
-from resilient.checks import suspicions
+from resilient.core.checks import suspicions
+from resilient.core.protocol.model import LostRecords, ResumeKind, ResumePoint
+from resilient.core.protocol.page import AREA_BYTES, Page
+from resilient.core.protocol.peer_page import RecordSender
+from resilient.core.state.manifest import Metadata
+from resilient.core.state.objects.attributes import Attributes
+from resilient.core.state.objects.values import _KIND, Converter
+from resilient.core.state.protect import Protected
+from resilient.core.state.small_state import comparison
+from resilient.core.state.small_state.rank_state import RankState, RecordsLost
+from resilient.core.state.small_state.record import record_of
+from resilient.core.state.snapshot import StateSnapshot
 from resilient.errors import ConfigError
 from resilient.ext.script_checks.state import resize_warning
 from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
-from resilient.protocol.model import LostRecords, ResumeKind, ResumePoint
-from resilient.protocol.page import AREA_BYTES, Page
-from resilient.protocol.peer_page import RecordSender
-from resilient.state.manifest import Metadata
-from resilient.state.objects.attributes import Attributes
-from resilient.state.objects.values import _KIND, Converter
-from resilient.state.protect import Protected
-from resilient.state.small_state import comparison
-from resilient.state.small_state.rank_state import RankState, RecordsLost
-from resilient.state.small_state.record import record_of
-from resilient.state.snapshot import StateSnapshot
 from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_until
 
@@ -154,7 +154,7 @@ def test_a_restored_value_beyond_the_limit_continues(monkeypatch):
     old, new = resilient.State(x=bytes(17 << 20)), resilient.State(x=0)
     before = attached({"stats": old})
     snapshot = committed(before)
-    monkeypatch.setattr("resilient.state.objects.values.MAX_ENCODED_BYTES", 16 << 20)
+    monkeypatch.setattr("resilient.core.state.objects.values.MAX_ENCODED_BYTES", 16 << 20)
     after = attached({"stats": new})
     after.restore(snapshot, before.records.by_step[5])
     assert len(committed(after, 6).metadata.fields["stats.x"]) == 17 << 20

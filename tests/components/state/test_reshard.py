@@ -25,15 +25,15 @@ from torch.distributed.tensor.parallel import (
 )
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from resilient.core.state.gather import gather
+from resilient.core.state.manifest import Manifest, Placement, entry_of
+from resilient.core.state.moving import assembly, reshard
+from resilient.core.state.moving.sharding import Layouts, exchange
+from resilient.core.state.moving.transfer import Link, Moved
+from resilient.core.state.objects.registry import ProtectedObjects
+from resilient.core.state.parts import Part, as_part
+from resilient.core.state.snapshot import local_of
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
-from resilient.state.gather import gather
-from resilient.state.manifest import Manifest, Placement, entry_of
-from resilient.state.moving import assembly, reshard
-from resilient.state.moving.sharding import Layouts, exchange
-from resilient.state.moving.transfer import Link, Moved
-from resilient.state.objects.registry import ProtectedObjects
-from resilient.state.parts import Part, as_part
-from resilient.state.snapshot import local_of
 from tests.components.ranks import run_ranks
 from tests.components.state.writing import part_of
 from tests.support.waiting import ENDLESS_S

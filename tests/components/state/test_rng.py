@@ -8,9 +8,9 @@ import numpy
 import pytest
 import torch
 
+from resilient.core.state.encoding import encode
+from resilient.core.state.small_state.rng import Generators, RandomState, seed_all
 from resilient.errors import CheckpointCorrupt
-from resilient.state.encoding import encode
-from resilient.state.small_state.rng import Generators, RandomState, seed_all
 from tests.components.harness import run_alone
 from tests.support.seeds import SEED
 
@@ -108,8 +108,8 @@ def test_in_another_process(warm, tmp_path):
     (tmp_path / "rng").write_bytes(encode(data))
     code = (
         "import random, sys, numpy, torch\n"
-        "from resilient.state import encoding\n"
-        "from resilient.state.small_state import rng\n"
+        "from resilient.core.state import encoding\n"
+        "from resilient.core.state.small_state import rng\n"
         "states = encoding.decode(open(sys.argv[1], 'rb').read())\n"
         "rng.RandomState().write(rng.Generators(*states))\n"
         "print(random.random(), numpy.random.random(), float(torch.rand(())))\n"

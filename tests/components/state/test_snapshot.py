@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import torch
 
-from resilient.state import snapshot
-from resilient.state.fingerprint import WIDTH, checksum, sums_of
-from resilient.state.snapshot import ToHost, same_bits
+from resilient.core.state import snapshot
+from resilient.core.state.fingerprint import WIDTH, checksum, sums_of
+from resilient.core.state.snapshot import ToHost, same_bits
 
 
 class Device:

@@ -8,8 +8,8 @@ from unittest.mock import patch
 import pytest
 import torch.distributed as dist
 
-from resilient.state.gather import add_words, maxima, reduce_words
-from resilient.torch_private import gloo
+from resilient.core.state.gather import add_words, maxima, reduce_words
+from resilient.core.torch_private import gloo
 from tests.components.ranks import run_ranks
 from tests.components.state import rank_checks
 from tests.support.forms import slow

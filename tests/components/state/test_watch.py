@@ -9,8 +9,8 @@ import pytest
 import torch
 from torch.utils.dlpack import from_dlpack, to_dlpack
 
-from resilient.state.fingerprint import WIDTH, checksum
-from resilient.state.watch import WriteWatch
+from resilient.core.state.fingerprint import WIDTH, checksum
+from resilient.core.state.watch import WriteWatch
 from tests.components.state.passes import Passes
 
 ROW = 2 * WIDTH  # elements of float32
@@ -48,9 +48,9 @@ def num_lines_in(function, *arguments) -> int:
 
 @pytest.fixture(autouse=True, params=["hash", "sums"])
 def each_kind_of_checksum(request, monkeypatch):
-    monkeypatch.setattr("resilient.state.watch._plans", {})
+    monkeypatch.setattr("resilient.core.state.watch._plans", {})
     if request.param == "sums":  # as on a device
-        monkeypatch.setattr("resilient.state.watch.is_in_host_memory", lambda tensor: False)
+        monkeypatch.setattr("resilient.core.state.watch.is_in_host_memory", lambda tensor: False)
 
 
 @pytest.mark.parametrize("distance", [1, WIDTH, 3 * WIDTH, WIDTH**2])
@@ -107,7 +107,7 @@ def test_a_dense_tensor_is_not_copied(is_transposed):
 
 
 def test_several_threads_find_the_same(monkeypatch):
-    monkeypatch.setattr("resilient.state.watch._MIN_SHARED_BYTES", 0)
+    monkeypatch.setattr("resilient.core.state.watch._MIN_SHARED_BYTES", 0)
     tensors = {name: torch.rand(512, 512).T for name in "abc"} | {"small": torch.ones(1)}
     watch = WriteWatch(tensors)
     tensors["b"][5, 7] = 2

@@ -13,18 +13,18 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.manifest import Component, Manifest, Metadata, Placement, entry_of
+from resilient.core.state.parts import Part, as_part
+from resilient.core.state.protect import Protected
+from resilient.core.state.snapshot import StateSnapshot
 from resilient.ext.storage.checkpoint_catalog import checkpoints_in
 from resilient.ext.storage.checkpoint_reader import problem_of
 from resilient.ext.storage.messages import CheckpointOptions, StorageSettings
 from resilient.ext.storage.state import DiskSaver
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.protocol.startup import WorkerSettings
-from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
-from resilient.state.manifest import Component, Manifest, Metadata, Placement, entry_of
-from resilient.state.parts import Part, as_part
-from resilient.state.protect import Protected
-from resilient.state.snapshot import StateSnapshot
-from resilient_run.helpers.writer_process import SlotWriter
+from resilient_run.core.helpers.writer_process import SlotWriter
 from tests.support.waiting import wait_until
 
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 import pytest
 import torch
 
-from resilient.torch_private.compiler import renew_recompile_limits
+from resilient.core.torch_private.compiler import renew_recompile_limits
 
 
 def num_compiled(sizes: range, *, fullgraph: bool = False) -> int:

@@ -1,4 +1,4 @@
-"""What torch must do for resilient/torch_private/elastic.py."""
+"""What torch must do for resilient/core/torch_private/elastic.py."""
 
 from __future__ import annotations
 
@@ -11,9 +11,13 @@ from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import RendezvousBackend
 from torch.numa import binding
 
-from resilient.torch_private import elastic
-from resilient.torch_private.torchrun_handler import AgentStoreHandler, NodeDesc, RendezvousState
-from resilient_run.rendezvous.etcd.torchrun_backend import TorchrunNode, TorchrunState
+from resilient.core.torch_private import elastic
+from resilient.core.torch_private.torchrun_handler import (
+    AgentStoreHandler,
+    NodeDesc,
+    RendezvousState,
+)
+from resilient_run.core.rendezvous.etcd.torchrun_backend import TorchrunNode, TorchrunState
 
 
 class InMemory(RendezvousBackend):

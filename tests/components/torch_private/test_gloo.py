@@ -15,9 +15,9 @@ from typing import Any
 import pytest
 import torch.distributed as dist
 
+from resilient.core.protocol import events as ev
+from resilient.core.torch_private import gloo
 from resilient.ext.storage.messages import Persisted
-from resilient.protocol import events as ev
-from resilient.torch_private import gloo
 from tests.components.harness import Agent, Worker
 from tests.components.ranks import run_ranks
 from tests.support.warm import WarmServer
@@ -28,12 +28,12 @@ WORKER = """
 import os, signal, sys, time
 from concurrent.futures import ThreadPoolExecutor
 import torch, torch.distributed as dist
-from resilient.protocol import events as ev
-from resilient.protocol import wire
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
 from resilient.errors import Interrupted
-from resilient.torch_private import gloo, lazy_gloo
-from resilient.devices import groups
-from resilient.process.agent_client import AgentClient
+from resilient.core.torch_private import gloo, lazy_gloo
+from resilient.core.devices import groups
+from resilient.core.process.agent_client import AgentClient
 
 client = AgentClient.from_environment()
 client.open()
@@ -161,10 +161,10 @@ def test_blocked_threads_come_out_and_form_a_new_world(
 BUSY = """
 import os, time
 import torch, torch.distributed as dist
-from resilient.protocol import events as ev
-from resilient.protocol import wire
-from resilient.devices import groups
-from resilient.process.agent_client import AgentClient
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
+from resilient.core.devices import groups
+from resilient.core.process.agent_client import AgentClient
 
 client = AgentClient.from_environment()
 client.open()

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import torch.distributed as dist
 
-from resilient.state import gather
-from resilient.torch_private import lazy_gloo
+from resilient.core.state import gather
+from resilient.core.torch_private import lazy_gloo
 from tests.components.ranks import run_ranks
 
 

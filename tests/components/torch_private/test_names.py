@@ -14,15 +14,15 @@ from torch.distributed import distributed_c10d
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
-from resilient import private_names
+from resilient.core import private_names
+from resilient.core.private_names import Feature, missing
+from resilient.core.process.watcher import Watcher
+from resilient.core.torch_private import ddp, names
+from resilient.core.torch_private.process_groups import forget_process_groups
 from resilient.errors import ConfigError
 from resilient.ext.arena import fills
 from resilient.ext.arena.torch_private import ARENA, FILLS
 from resilient.ext.rehearsal.torch_private import REHEARSAL
-from resilient.private_names import Feature, missing
-from resilient.process.watcher import Watcher
-from resilient.torch_private import ddp, names
-from resilient.torch_private.process_groups import forget_process_groups
 from resilient_run.commands import run
 
 FEATURES = [ARENA, FILLS, REHEARSAL, *(v for v in vars(names).values() if isinstance(v, Feature))]

@@ -1,4 +1,4 @@
-"""What torch must do for resilient/torch_private/process_groups.py."""
+"""What torch must do for resilient/core/torch_private/process_groups.py."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from resilient.torch_private import process_groups as groups
+from resilient.core.torch_private import process_groups as groups
 from tests.support.waiting import wait_until
 
 

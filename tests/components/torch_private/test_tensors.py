@@ -1,4 +1,4 @@
-"""What torch must do for resilient/torch_private/tensors.py."""
+"""What torch must do for resilient/core/torch_private/tensors.py."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.distributed._composable import contract
 
-from resilient.torch_private import tensors
+from resilient.core.torch_private import tensors
 from tests.support import commands
 
 
@@ -134,7 +134,7 @@ def test_deterministic_kernels_without_the_compiler() -> None:
     """`torch.use_deterministic_algorithms` would import it."""
     code = """
 import sys, torch
-from resilient.torch_private.tensors import deterministic_kernels
+from resilient.core.torch_private.tensors import deterministic_kernels
 with deterministic_kernels():
     assert torch.are_deterministic_algorithms_enabled()
     assert torch.is_deterministic_algorithms_warn_only_enabled()

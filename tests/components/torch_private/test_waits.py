@@ -17,10 +17,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.pipelining import PipelineStage, ScheduleGPipe
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-from resilient.devices import step_clock
-from resilient.devices.step_clock import StepClock
-from resilient.protocol.page import Page, StepTimes
-from resilient.torch_private import waits
+from resilient.core.devices import step_clock
+from resilient.core.devices.step_clock import StepClock
+from resilient.core.protocol.page import Page, StepTimes
+from resilient.core.torch_private import waits
 from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_at_gate
 

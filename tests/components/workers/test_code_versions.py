@@ -6,18 +6,18 @@ import os
 
 import pytest
 
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import Plan, RankRun, ResumeKind, ResumePoint
 from resilient.errors import ConfigError
 from resilient.ext.updates import version
 from resilient.ext.updates.loading import NOT_KEPT
 from resilient.ext.updates.messages import RunsCode
 from resilient.ext.updates.source_cache import LOST, SOURCES, VERSIONS
-from resilient.protocol.messages import extras
-from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint
-from resilient_run.agent.network import OtherAgents
-from resilient_run.decisions.cluster.parts import NodePlans
+from resilient_run.core.agent.network import OtherAgents
+from resilient_run.core.decisions.cluster.parts import NodePlans
+from resilient_run.core.zygote.zygote import Launch
 from resilient_run.ext.updates import code_versions
 from resilient_run.ext.updates.code_versions import CodeVersions
-from resilient_run.zygote.zygote import Launch
 from tests.components.code.processes import Node
 from tests.support.waiting import wait_until_async
 

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from resilient.protocol.activity import Activity
-from resilient.protocol.model import Worker
-from resilient.protocol.page import Page, StepTimes
+from resilient.core.protocol.activity import Activity
+from resilient.core.protocol.model import Worker
+from resilient.core.protocol.page import Page, StepTimes
+from resilient_run.core.workers import diagnostics
+from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.ext.machines import work
-from resilient_run.workers import diagnostics
-from resilient_run.workers.process import WorkerProcess
 from tests.support.busy import busy_loops
 from tests.support.waiting import wait_until
 

@@ -12,7 +12,7 @@ $(SITE)/gpu_emulator.pth: __init__.py $(OUT)/kernels.so $(OUT)/runtime.so $(OUT)
 	@echo 'import gpu_emulator; gpu_emulator.activate()' >$@.part && mv $@.part $@
 
 # torch opens the driver and NVML by name. It finds a library with this name that is already loaded.
-$(OUT)/runtime.so: runtime.cpp nccl.cpp nvml.cpp launch.cpp clock.cpp emulator.h ../../../resilient/state/sums.cu | $(OUT)
+$(OUT)/runtime.so: runtime.cpp nccl.cpp nvml.cpp launch.cpp clock.cpp emulator.h ../../../resilient/core/state/sums.cu | $(OUT)
 	@$(call link,runtime.cpp nccl.cpp nvml.cpp launch.cpp clock.cpp -Xlinker -soname=libcuda.so.1)
 
 # Both lead to our functions. A program that would open the real NCCL by name must open nccl.so.

@@ -97,7 +97,7 @@ def activate():
 
 class _TorchFinder:
     def find_spec(self, name, path=None, target=None):
-        if name == "resilient.cuda_driver":  # a process without torch opens the driver
+        if name == "resilient.core.cuda_driver":  # a process without torch opens the driver
             ctypes.CDLL(os.path.join(os.path.dirname(__file__), "runtime.so"), ctypes.RTLD_GLOBAL)
         if name.startswith("megatron.") and name.endswith(_KERNELS_OF_MEGATRON):
             return ModuleSpec(name, self)

@@ -31,7 +31,7 @@ T& at(const T* pointer) {
 #define atomicAdd(pointer, value) (at(pointer) += (value))
 }  // namespace
 
-#include "../../../resilient/state/sums.cu"
+#include "../../../resilient/core/state/sums.cu"
 
 extern "C" {
 // NVRTC asks for the cache of the driver, and can do without it.

@@ -20,14 +20,14 @@ from typing import Any
 import torch
 
 import resilient
-from resilient.devices.gate import Gate
-from resilient.devices.words import DeviceWords, Word
+from resilient.core.devices.gate import Gate
+from resilient.core.devices.words import DeviceWords, Word
+from resilient.core.patches import around, patch
+from resilient.core.process.agent_client import AgentClient
+from resilient.core.state.committed_step.live import LiveState
+from resilient.core.state.small_state.record_writer import RecordWriter
+from resilient.core.state.verdict import Verdict
 from resilient.ext.arena.arena import Arena
-from resilient.patches import around, patch
-from resilient.process.agent_client import AgentClient
-from resilient.state.committed_step.live import LiveState
-from resilient.state.small_state.record_writer import RecordWriter
-from resilient.state.verdict import Verdict
 from tests.gpu.kills.orders import COPY_EVERY, KillOrder, read_notes, window_step, write_note
 from tests.support.waiting import wait_at_gate
 

@@ -16,8 +16,8 @@ pytestmark = [pytest.mark.gpu, needs_gpus(3)]
 SCRIPT = """
 import os, signal, sys, torch, torch.distributed as dist, resilient
 from pathlib import Path
-from resilient import cuda_driver
-from resilient.devices import groups
+from resilient.core import cuda_driver
+from resilient.core.devices import groups
 from tests.support.waiting import wait_at_gate
 
 if "impatient" in sys.argv:

@@ -19,7 +19,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
-from resilient.loop.between_steps.stopping import _StopPoll
+from resilient.core.loop.between_steps.stopping import _StopPoll
 
 KIND, OUT = sys.argv[1:]
 # The gate needs a memory checkpoint, and the job compares its replicas at each power of two.

@@ -15,15 +15,15 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-import resilient.loop.votes
-from resilient.devices import nccl
+import resilient.core.loop.votes
+from resilient.core.devices import nccl
 from tests.support.waiting import wait_until
 
 parser = argparse.ArgumentParser()
 parser.add_argument("wait", choices=["caught", "failed", "unseen"])
 parser.add_argument("--out", type=Path)
 args = parser.parse_args()
-resilient.loop.votes.ABORT_WAIT_S = 0.0  # none comes
+resilient.core.loop.votes.ABORT_WAIT_S = 0.0  # none comes
 PLAIN_WAIT, SHORT = dist.Work.wait, timedelta(milliseconds=10)
 
 

@@ -22,11 +22,11 @@ from torch.utils.data import DataLoader
 
 import resilient
 from bench.workloads.transformer_model import Transformer
-from resilient.loop.votes import Votes
-from resilient.state.committed_step.live import FIRST_STEPS, LiveState
-from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
-from resilient.state.fingerprint import checksum
-from resilient.torch_private.process_groups import backend_of
+from resilient.core.loop.votes import Votes
+from resilient.core.state.committed_step.live import FIRST_STEPS, LiveState
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.fingerprint import checksum
+from resilient.core.torch_private.process_groups import backend_of
 
 parser = argparse.ArgumentParser()
 parser.add_argument("kind", choices=("DDP", "FSDP2"))

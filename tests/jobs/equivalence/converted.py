@@ -10,7 +10,7 @@ from pathlib import Path
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import resilient
-from resilient.checks.suspicions import suspect
+from resilient.core.checks.suspicions import suspect
 from tests.jobs.equivalence.recording import record, watch_optimizers
 from tests.jobs.equivalence.table import all_rows
 

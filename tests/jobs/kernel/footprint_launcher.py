@@ -21,7 +21,7 @@ class NotingFinder:
 
 
 def note_patches():
-    from resilient import patches
+    from resilient.core import patches
 
     def patch(*arguments, **options):
         note("patch", sys._getframe(1).f_globals["__name__"])

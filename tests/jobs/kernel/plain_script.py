@@ -15,7 +15,7 @@ from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_
 from torch.distributed.fsdp import fully_shard
 
 import resilient
-from resilient import extensions
+from resilient.core import extensions
 
 NUM_STEPS, GLOBAL_BATCH, KILL_STEP, LOSS_STEP = 12, 6, 4, 8
 DATA = torch.arange(NUM_STEPS * GLOBAL_BATCH * 4.0, dtype=torch.float64).reshape(-1, 4).sin()

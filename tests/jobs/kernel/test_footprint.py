@@ -42,20 +42,24 @@ NEEDED_WHILE_OFF = {
     "resilient.ext.storage.places.disk",
     "resilient.ext.storage.places.place",
     # This is an entry point, which torch loads in each process.
-    "resilient_run.rendezvous.etcd",
-    "resilient_run.rendezvous.etcd.torchrun",
+    "resilient_run.core.rendezvous.etcd",
+    "resilient_run.core.rendezvous.etcd.torchrun",
 }
 """The only modules of an unused part that a job may load, besides the factories of an extension and
 its messages. None of them may set a patch."""
 
 LOADERS = {
-    "indexed": ("resilient.data.indexed",),
-    "stream": ("resilient.data.streams",),
-    "kept": ("resilient.data.kept", "resilient.data.reader", "resilient.data.same_samples"),
+    "indexed": ("resilient.core.data.indexed",),
+    "stream": ("resilient.core.data.streams",),
+    "kept": (
+        "resilient.core.data.kept",
+        "resilient.core.data.reader",
+        "resilient.core.data.same_samples",
+    ),
 }
-LOADER_OPTIONS = ("resilient.data.lookahead", "resilient.data.prefetch")
+LOADER_OPTIONS = ("resilient.core.data.lookahead", "resilient.core.data.prefetch")
 ADAPTERS = ("resilient.frameworks", "resilient.adapter.data", "resilient.adapter.kept")
-BACK_ENDS = ("resilient_run.rendezvous.etcd", "resilient_run.rendezvous.tcp")
+BACK_ENDS = ("resilient_run.core.rendezvous.etcd", "resilient_run.core.rendezvous.tcp")
 
 
 class Footprint(NamedTuple):
@@ -129,4 +133,4 @@ def test_a_job_loads_only_its_own_kind_of_loader(tmp_path, kind):
     imported = footprint_of(kind, tmp_path).imported
     assert set(LOADERS[kind]) <= imported
     assert within(imported, other_loaders(kind)) == []
-    assert ("resilient.data.loader" in imported) == (kind != "kept")
+    assert ("resilient.core.data.loader" in imported) == (kind != "kept")

@@ -17,13 +17,13 @@ import socket
 import sys
 import time
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import startup, wire
+from resilient.core.protocol.activity import Activity
+from resilient.core.protocol.model import ErrorInfo, StateCopy
+from resilient.core.protocol.page import Page
 from resilient.ext.inject.messages import InjectStart
 from resilient.ext.storage.messages import Persist, Persisted
-from resilient.protocol import events as ev
-from resilient.protocol import startup, wire
-from resilient.protocol.activity import Activity
-from resilient.protocol.model import ErrorInfo, StateCopy
-from resilient.protocol.page import Page
 
 LAST_STEP = 10
 # Not from os.environ, where a spare ends when it reads its rank.

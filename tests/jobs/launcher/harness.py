@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from resilient_run.zygote import store_process
+from resilient_run.core.zygote import store_process
 from tests.support.clock import SAMPLE_S
 from tests.support.waiting import WAIT_S, wait_at_most, wait_until
 from tests.support.warm import WarmServer

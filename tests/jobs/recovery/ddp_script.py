@@ -28,7 +28,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import WeightedRandomSampler
 
 import resilient
-from resilient.torch_private import gloo
+from resilient.core.torch_private import gloo
 from tests.support.waiting import ENDLESS
 
 parser = argparse.ArgumentParser()

@@ -14,12 +14,12 @@ from pathlib import Path
 import msgspec
 import torch
 
-from resilient.protocol import events as ev
-from resilient.protocol import installed
-from resilient.protocol.model import Copies, Plan
-from resilient.protocol.ranks import from_spans, iterate
-from resilient.protocol.resume_point import copies_of
-from resilient_run.journal import flat_json
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import installed
+from resilient.core.protocol.model import Copies, Plan
+from resilient.core.protocol.ranks import from_spans, iterate
+from resilient.core.protocol.resume_point import copies_of
+from resilient_run.core.journal import flat_json
 from tests.jobs.launcher.harness import Launcher, event_of, wait_steps_to_the_end
 from tests.jobs.launcher.harness import Run as Agent
 from tests.support.waiting import wait_until

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Outcome, Plan
 from resilient.ext.nan.messages import Anomaly, NanConfig, NanInfo, NanPrecautions, WrongStep
 from resilient.ext.storage.messages import Persist, Persisted
-from resilient.protocol import events as ev
-from resilient.protocol.model import Outcome, Plan
-from resilient_run.decisions.state import Decision
+from resilient_run.core.decisions.state import Decision
 from resilient_run.ext.machines.messages import OpenTrials
 
 if TYPE_CHECKING:

@@ -15,9 +15,8 @@ from typing import TYPE_CHECKING, NoReturn
 
 from msgspec.structs import replace
 
-from resilient.ext.machines.messages import WorkerSlow
-from resilient.protocol import events as ev
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import (
     INSIDE,
     ErrorInfo,
     FaultKind,
@@ -30,14 +29,15 @@ from resilient.protocol.model import (
     WaitKind,
     Worker,
 )
-from resilient.protocol.resume_point import alone, choose_copies
-from resilient_run.decisions.cluster import leader, node
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.parts import NodePlan
-from resilient_run.decisions.job.orders import TOO_LATE
-from resilient_run.decisions.records import NodeRecords
-from resilient_run.decisions.state import Decision, JobState
+from resilient.core.protocol.resume_point import alone, choose_copies
+from resilient.ext.machines.messages import WorkerSlow
+from resilient_run.core.decisions.cluster import leader, node
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.parts import NodePlan
+from resilient_run.core.decisions.job.orders import TOO_LATE
+from resilient_run.core.decisions.records import NodeRecords
+from resilient_run.core.decisions.state import Decision, JobState
 from tests.simulation.checks.anomaly_checks import AnomalyChecks
 from tests.simulation.checks.disk_checks import DiskChecks
 from tests.simulation.checks.machine_checks import MachineChecks

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import INSIDE, Outcome, Phase, ResumeKind, Worker
 from resilient.ext.storage.messages import Persist, Persisted, ScanCheckpoints, StoragePoint
-from resilient.protocol import events as ev
-from resilient.protocol.model import INSIDE, Outcome, Phase, ResumeKind, Worker
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.state import Decision, JobState
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.state import Decision, JobState
 from resilient_run.ext.storage.last_write import MAX_BACK_OFF_S
 from resilient_run.ext.storage.messages import DamagedCheckpoints
 

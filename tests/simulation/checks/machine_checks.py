@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol.model import Outcome, Phase
 from resilient.ext.machines.messages import Ground
-from resilient.protocol.model import Outcome, Phase
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials
 
 if TYPE_CHECKING:

@@ -6,10 +6,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from resilient.protocol.model import Outcome
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import node
-from resilient_run.decisions.cluster import node_messages as nm
+from resilient.core.protocol.model import Outcome
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.cluster import node
+from resilient_run.core.decisions.cluster import node_messages as nm
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks

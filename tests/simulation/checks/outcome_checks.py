@@ -10,9 +10,9 @@ from collections import Counter
 from math import inf
 from typing import TYPE_CHECKING
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import SIGKILL_STATUS, Outcome, Slot, Worker
-from resilient_run.decisions.cluster import log as ch
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import SIGKILL_STATUS, Outcome, Slot, Worker
+from resilient_run.core.decisions.cluster import log as ch
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks

@@ -5,10 +5,10 @@ from __future__ import annotations
 from math import inf
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Phase, WaitKind
 from resilient.ext.machines.messages import HealthCheckFailed
-from resilient.protocol import events as ev
-from resilient.protocol.model import Phase, WaitKind
-from resilient_run.decisions.state import Decision, JobState
+from resilient_run.core.decisions.state import Decision, JobState
 
 if TYPE_CHECKING:
     from tests.simulation.checks.checkers import Checks

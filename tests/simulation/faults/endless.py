@@ -10,7 +10,7 @@ from random import Random
 
 from msgspec.structs import replace
 
-from resilient.protocol.model import SIGKILL_STATUS
+from resilient.core.protocol.model import SIGKILL_STATUS
 from tests.simulation.faults.kinds import MESHES, PHASES, InjectedFault, Settings, settings
 from tests.simulation.world.generation_model import GenerationModel, error_of
 

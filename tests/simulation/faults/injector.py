@@ -14,9 +14,9 @@ import signal
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol.model import Slot
 from resilient.ext.machines.messages import HealthCheckFailed
-from resilient.protocol.model import Slot
-from resilient_run.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster import node_messages as nm
 from resilient_run.ext.machines.node_policy import Unfit
 from tests.simulation.faults.endless import FORMS, EndlessFault
 from tests.simulation.faults.kinds import FOR_EVER_S, HURT_S, PHASES, InjectedFault

@@ -15,10 +15,10 @@ from random import Random
 
 from msgspec.structs import replace
 
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.model import Config
 from resilient.ext.machines.messages import MachineConfig
 from resilient.ext.nan.messages import NanConfig
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.model import Config
 
 HURT_S = 300.0
 """Faults only happen before this time. Then everything is repaired."""

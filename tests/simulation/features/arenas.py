@@ -13,9 +13,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from resilient.protocol.model import ErrorInfo, Plan, Slot
-from resilient.protocol.resume_point import alone, choose_copies
-from resilient_run.decisions.faults.verdict import MISSING_COPY
+from resilient.core.protocol.model import ErrorInfo, Plan, Slot
+from resilient.core.protocol.resume_point import alone, choose_copies
+from resilient_run.core.decisions.faults.verdict import MISSING_COPY
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent

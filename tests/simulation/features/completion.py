@@ -10,11 +10,11 @@ from collections import defaultdict
 from random import Random
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import LostRecords, Plan, ResumeKind, Worker
+from resilient.core.protocol.ranks import from_ranks, from_spans, iterate, spans
 from resilient.ext.storage.messages import Persist
-from resilient.protocol import events as ev
-from resilient.protocol.model import LostRecords, Plan, ResumeKind, Worker
-from resilient.protocol.ranks import from_ranks, from_spans, iterate, spans
-from resilient_run.decisions.state import Decision
+from resilient_run.core.decisions.state import Decision
 
 if TYPE_CHECKING:
     from tests.simulation.world.cluster import Cluster

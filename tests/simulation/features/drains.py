@@ -9,10 +9,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import Plan
-from resilient_run.agent.control import REPEAT_S
-from resilient_run.decisions.cluster import log as ch
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Plan
+from resilient_run.core.agent.control import REPEAT_S
+from resilient_run.core.decisions.cluster import log as ch
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent

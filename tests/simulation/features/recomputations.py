@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import ErrorInfo, Plan
 from resilient.ext.script_checks.messages import (
     Recomputation,
     RecomputationInfo,
@@ -16,8 +18,6 @@ from resilient.ext.script_checks.messages import (
     RecomputationStage,
 )
 from resilient.ext.storage.messages import StoragePoint
-from resilient.protocol.messages import extras
-from resilient.protocol.model import ErrorInfo, Plan
 
 if TYPE_CHECKING:
     from tests.simulation.world.cluster import Cluster

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import ErrorInfo, Outcome, Plan, ResumeKind, ResumePoint
+from resilient.core.protocol.steps import StepSpans, has_step, has_steps, joined_steps
 from resilient.ext.nan.messages import NanConfig, NanInfo, NanPrecautions, Spike
-from resilient.protocol.messages import extras
-from resilient.protocol.model import ErrorInfo, Outcome, Plan, ResumeKind, ResumePoint
-from resilient.protocol.steps import StepSpans, has_step, has_steps, joined_steps
-from resilient_run.decisions.faults.verdict import CONFIG_ERROR
+from resilient_run.core.decisions.faults.verdict import CONFIG_ERROR
 from tests.simulation.world.disk import EARLIER_START
 from tests.simulation.world.state_lineage import ROOT
 

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import ErrorInfo, Plan
 from resilient.ext.nan.messages import NanInfo, Poison
 from resilient.ext.updates.messages import (
     AnnounceUpdate,
@@ -18,11 +21,8 @@ from resilient.ext.updates.messages import (
     UpdateRequested,
     UpdateStage,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.messages import extras
-from resilient.protocol.model import ErrorInfo, Plan
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.faults.verdict import CONFIG_ERROR
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.faults.verdict import CONFIG_ERROR
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials
 from resilient_run.ext.updates.messages import CodeHistory
 from resilient_run.ext.updates.node_policy import FollowUpdate, KnownCode

@@ -11,13 +11,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import NamedTuple
 
-from resilient.ext.machines.messages import JoinedMachine, Machine, RankWork, WorkMeasured
-from resilient.ext.storage.messages import Persist, Persisted
-from resilient.ext.updates.messages import RunsCode
-from resilient.protocol import events as ev
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.messages import extras
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import (
     Config,
     Copies,
     ErrorInfo,
@@ -30,10 +27,13 @@ from resilient.protocol.model import (
     Worker,
     WorkerReport,
 )
-from resilient.protocol.resume_point import in_runs
-from resilient_run.decisions.cluster import leader
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.state import JobState
+from resilient.core.protocol.resume_point import in_runs
+from resilient.ext.machines.messages import JoinedMachine, Machine, RankWork, WorkMeasured
+from resilient.ext.storage.messages import Persist, Persisted
+from resilient.ext.updates.messages import RunsCode
+from resilient_run.core.decisions.cluster import leader
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.ext.machines.slowness import SlownessAnalysis, slow_ranks_of
 from resilient_run.ext.storage.scans import DiskScan

@@ -15,18 +15,18 @@ from unittest.mock import patch
 
 from msgspec.structs import astuple
 
-from resilient.protocol.model import StateCopy
-from resilient.state import gather
-from resilient.state.boxes import MeshAxis
-from resilient.state.committed_step.context import RankContext
-from resilient.state.committed_step.memory import MemorySaver
-from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
-from resilient.state.copies.roles import encode_labels
-from resilient.state.copies.schedule import AUTOMATIC
-from resilient.state.encoding import encode
-from resilient.state.manifest import Entry, Manifest, Placement, Scope
-from resilient.state.moving import restore, shard_checks
-from resilient.state.moving.transfer import Link
+from resilient.core.protocol.model import StateCopy
+from resilient.core.state import gather
+from resilient.core.state.boxes import MeshAxis
+from resilient.core.state.committed_step.context import RankContext
+from resilient.core.state.committed_step.memory import MemorySaver
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.copies.roles import encode_labels
+from resilient.core.state.copies.schedule import AUTOMATIC
+from resilient.core.state.encoding import encode
+from resilient.core.state.manifest import Entry, Manifest, Placement, Scope
+from resilient.core.state.moving import restore, shard_checks
+from resilient.core.state.moving.transfer import Link
 
 NUM_SLOTS, STEP, GENERATION = 8, 500, 3
 CHECKPOINT_STEPS = 480, 490

@@ -8,8 +8,8 @@ from itertools import chain
 
 import pytest
 
-from resilient_run.decisions.cluster import leader
-from resilient_run.decisions.cluster import log as ch
+from resilient_run.core.decisions.cluster import leader
+from resilient_run.core.decisions.cluster import log as ch
 from resilient_run.ext.machines import slow_ranks
 from tests.simulation.scale.allocations import counting_bytes
 from tests.simulation.scale.large_job import LargeJob

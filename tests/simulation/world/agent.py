@@ -11,20 +11,20 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Outcome, Worker
+from resilient.core.protocol.resume_point import in_runs
 from resilient.errors import RendezvousError
 from resilient.ext.machines.messages import RankWork, RunNodeTest, WorkMeasured
 from resilient.ext.storage.messages import Persist, ScanCheckpoints
 from resilient.ext.updates.messages import RunsCode
-from resilient.protocol import events as ev
-from resilient.protocol.model import Outcome, Worker
-from resilient.protocol.resume_point import in_runs
-from resilient_run.decisions.cluster import leader, node
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.contacts import Contacts
-from resilient_run.decisions.cluster.job_store import Lease, LeaseLost, NameTaken
-from resilient_run.decisions.cluster.node_state import NodeConfig
-from resilient_run.decisions.cluster.parts import NodePlan, Parts
+from resilient_run.core.decisions.cluster import leader, node
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.contacts import Contacts
+from resilient_run.core.decisions.cluster.job_store import Lease, LeaseLost, NameTaken
+from resilient_run.core.decisions.cluster.node_state import NodeConfig
+from resilient_run.core.decisions.cluster.parts import NodePlan, Parts
 from resilient_run.ext.machines.node_policy import Unfit
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.ext.machines.slowness import SlownessAnalysis

@@ -12,10 +12,10 @@ from collections import Counter
 from collections.abc import Callable
 from random import Random
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import ErrorInfo, Outcome, Phase, Plan, Slot, Worker
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.state import Decision
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import ErrorInfo, Outcome, Phase, Plan, Slot, Worker
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.state import Decision
 from tests.simulation.checks.checkers import Checks
 from tests.simulation.faults.injector import FaultInjector
 from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings

@@ -10,8 +10,8 @@ from math import inf
 from random import Random
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol.model import Plan
 from resilient.ext.storage.messages import BadCheckpoint, Persist
-from resilient.protocol.model import Plan
 from tests.simulation.world.state_lineage import ROOT
 
 if TYPE_CHECKING:

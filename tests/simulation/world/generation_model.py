@@ -11,12 +11,12 @@ from bisect import bisect_left
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import ErrorInfo, Plan, ResumeKind
 from resilient.ext.nan.messages import NanInfo, NanPrecautions
 from resilient.ext.storage.messages import StorageInfo, StoragePoint
 from resilient.ext.updates.messages import UpdatePoint
-from resilient.protocol import events as ev
-from resilient.protocol.messages import extras
-from resilient.protocol.model import ErrorInfo, Plan, ResumeKind
 from tests.simulation.world.processes import COLLECTIVE_ERROR, Process, SimulatedCopy
 from tests.simulation.world.state_lineage import ROOT
 

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol.model import SIGKILL_STATUS, ErrorInfo, Plan
 from resilient.ext.machines.messages import LinkResult, NodeResult, NodeTested, RunNodeTest
-from resilient.protocol.model import SIGKILL_STATUS, ErrorInfo, Plan
 
 if TYPE_CHECKING:
     from tests.simulation.faults.endless import EndlessFault

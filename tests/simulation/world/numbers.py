@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import ErrorInfo, Plan, Slot
+from resilient.core.protocol.ranks import from_ranks, spans
+from resilient.core.protocol.steps import has_step
 from resilient.ext.nan.messages import NanInfo, NanPrecautions, Poison, WrongStep
 from resilient.ext.verify.messages import FirstResult, NextRun, VerifyInfo, VerifyPrecautions
-from resilient.protocol.messages import extras
-from resilient.protocol.model import ErrorInfo, Plan, Slot
-from resilient.protocol.ranks import from_ranks, spans
-from resilient.protocol.steps import has_step
 
 if TYPE_CHECKING:
     from tests.simulation.world.cluster import Cluster

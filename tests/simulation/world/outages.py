@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from math import inf
 from typing import TYPE_CHECKING
 
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import ErrorInfo, Outcome, Phase, Worker
 from resilient.ext.machines.messages import JudgeNode, NodeStanding
 from resilient.ext.outages.messages import OutageInfo
 from resilient.ext.services.messages import ServiceInfo
-from resilient.protocol.messages import extras
-from resilient.protocol.model import ErrorInfo, Outcome, Phase, Worker
-from resilient_run.decisions.state import Decision, JobState
+from resilient_run.core.decisions.state import Decision, JobState
 from resilient_run.ext.machines.messages import NodeEvidence
 from tests.simulation.faults.kinds import FOR_EVER_S, InjectedFault
 from tests.simulation.faults.outages import IN_PREAMBLE, IN_SET_UP

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal
 
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.contacts import Contacts
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.contacts import Contacts
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent

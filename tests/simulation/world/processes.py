@@ -13,13 +13,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from resilient.ext.nan.messages import NanInfo, NanPrecautions, Poison
-from resilient.ext.outages.messages import OutageInfo
-from resilient.ext.storage.messages import Persist, Persisted, ScanCheckpoints
-from resilient.ext.updates.messages import RunsCode, UpdatePoint
-from resilient.protocol import events as ev
-from resilient.protocol.messages import extras
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import (
     NEEDS_RANK,
     ErrorInfo,
     Plan,
@@ -28,7 +24,11 @@ from resilient.protocol.model import (
     StateCopy,
     Worker,
 )
-from resilient_run.decisions.cluster import node_messages as nm
+from resilient.ext.nan.messages import NanInfo, NanPrecautions, Poison
+from resilient.ext.outages.messages import OutageInfo
+from resilient.ext.storage.messages import Persist, Persisted, ScanCheckpoints
+from resilient.ext.updates.messages import RunsCode, UpdatePoint
+from resilient_run.core.decisions.cluster import node_messages as nm
 from tests.simulation.faults.outages import IN_SET_UP
 
 if TYPE_CHECKING:

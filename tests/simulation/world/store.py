@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from resilient.errors import RendezvousError
-from resilient_run.decisions.cluster.job_store import Candidacy, JobStore, Lease
-from resilient_run.decisions.cluster.log import Change
-from resilient_run.decisions.cluster.parts import Parts
+from resilient_run.core.decisions.cluster.job_store import Candidacy, JobStore, Lease
+from resilient_run.core.decisions.cluster.log import Change
+from resilient_run.core.decisions.cluster.parts import Parts
 
 
 class SimulatedStore(JobStore):

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from resilient.protocol import events as ev
-from resilient.protocol.setbacks import best_interval
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.setbacks import best_interval
 from resilient_run.commands.plan import poisson_interval
 from resilient_run.commands.tools import main
 from resilient_run.report.cost_model import goodput, in_repair, quantile

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from resilient.protocol.model import Config
+from resilient.core.protocol.model import Config
 from resilient_run.commands import report
 from resilient_run.commands.tools import main
 from resilient_run.report.journal import find_journal

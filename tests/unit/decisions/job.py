@@ -7,11 +7,11 @@ of scenario.py.
 
 from __future__ import annotations
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import Config, Phase, StateCopy
-from resilient_run.decisions.cluster import leader as ld
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.state import JobState
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Config, Phase, StateCopy
+from resilient_run.core.decisions.cluster import leader as ld
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.state import JobState
 from tests.scenarios.scenario import parse_report, parse_worker, show_effect, show_effects
 
 CONFIG = Config(min_nodes=1, max_nodes=2, num_spares=0)

@@ -7,6 +7,23 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import installed, resume_point
+from resilient.core.protocol.model import (
+    Config,
+    ErrorInfo,
+    Fault,
+    FaultKind,
+    Outcome,
+    Phase,
+    RankStack,
+    ResumeKind,
+    ResumePoint,
+    Slot,
+    StateCopy,
+    Worker,
+)
+from resilient.core.protocol.resume_point import alone
 from resilient.errors import ConfigError
 from resilient.ext.machines.messages import (
     HealthCheckFailed,
@@ -25,27 +42,10 @@ from resilient.ext.services.messages import ServiceAwaited, ServicesUsed, Servic
 from resilient.ext.storage.messages import Persisted
 from resilient.ext.trainings.messages import TrainingAsked
 from resilient.ext.updates.messages import CodeObtained, Update, UpdateRequested
-from resilient.protocol import events as ev
-from resilient.protocol import installed, resume_point
-from resilient.protocol.model import (
-    Config,
-    ErrorInfo,
-    Fault,
-    FaultKind,
-    Outcome,
-    Phase,
-    RankStack,
-    ResumeKind,
-    ResumePoint,
-    Slot,
-    StateCopy,
-    Worker,
-)
-from resilient.protocol.resume_point import alone
-from resilient_run.decisions.faults import verdict as policy
-from resilient_run.decisions.job import coordinator
-from resilient_run.decisions.policy import installed_policies
-from resilient_run.decisions.state import Decision, JobState
+from resilient_run.core.decisions.faults import verdict as policy
+from resilient_run.core.decisions.job import coordinator
+from resilient_run.core.decisions.policy import installed_policies
+from resilient_run.core.decisions.state import Decision, JobState
 from tests.scenarios.scenario import Scenario
 from tests.support.configs import with_options
 

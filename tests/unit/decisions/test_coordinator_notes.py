@@ -9,10 +9,9 @@ from itertools import chain, permutations
 import pytest
 from msgspec.structs import replace
 
-from resilient.ext.machines.messages import JoinedMachine, Machine
-from resilient.protocol import events as ev
-from resilient.protocol.messages import extras
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import (
     Config,
     ErrorInfo,
     FaultKind,
@@ -22,8 +21,9 @@ from resilient.protocol.model import (
     StateCopy,
     Worker,
 )
-from resilient_run.decisions.job import coordinator
-from resilient_run.decisions.state import Decision, JobState
+from resilient.ext.machines.messages import JoinedMachine, Machine
+from resilient_run.core.decisions.job import coordinator
+from resilient_run.core.decisions.state import Decision, JobState
 from tests.unit.decisions.job import CONFIG, training
 
 NOW_S = 6.0

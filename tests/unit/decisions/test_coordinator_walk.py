@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import Phase, ResumeKind, ResumePoint, Status, Wait, WaitKind
-from resilient.protocol.ranks import from_spans, iterate
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults import verdict as policy
-from resilient_run.decisions.job import completion, coordinator, transitions
-from resilient_run.decisions.members import membership, next_members
-from resilient_run.decisions.state import JobState
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Phase, ResumeKind, ResumePoint, Status, Wait, WaitKind
+from resilient.core.protocol.ranks import from_spans, iterate
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.faults import verdict as policy
+from resilient_run.core.decisions.job import completion, coordinator, transitions
+from resilient_run.core.decisions.members import membership, next_members
+from resilient_run.core.decisions.state import JobState
 from tests.support import commands
 from tests.unit.decisions import walk
 

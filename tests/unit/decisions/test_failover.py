@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import fields, replace
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import (
     Member,
     Outcome,
     Phase,
@@ -21,11 +21,11 @@ from resilient.protocol.model import (
     Worker,
     runs_of,
 )
-from resilient_run.decisions.cluster import leader as ld
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.job import coordinator, failover
-from resilient_run.decisions.records import NodeRecords
-from resilient_run.decisions.state import Durable
+from resilient_run.core.decisions.cluster import leader as ld
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.job import coordinator, failover
+from resilient_run.core.decisions.records import NodeRecords
+from resilient_run.core.decisions.state import Durable
 from tests.scenarios.scenario import parse_report, parse_worker
 from tests.unit.decisions.job import CONFIG, Job, show, training
 

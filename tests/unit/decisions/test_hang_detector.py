@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from resilient.protocol.model import Worker
-from resilient_run.decisions.cluster import hang_detector as d
-from resilient_run.decisions.faults import stalls
+from resilient.core.protocol.model import Worker
+from resilient_run.core.decisions.cluster import hang_detector as d
+from resilient_run.core.decisions.faults import stalls
 from resilient_run.ext.services.excuses import Excuses
 
 A, B = Worker("n0", 0), Worker("n0", 1)

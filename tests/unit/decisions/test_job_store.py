@@ -8,8 +8,13 @@ from __future__ import annotations
 import pytest
 
 from resilient.errors import ConfigError, RendezvousError
-from resilient_run.decisions.cluster.job_store import JobStore, LeaseLost, NameTaken, check_spec
-from resilient_run.decisions.cluster.log import Change, LeaderChanged, NodeGone
+from resilient_run.core.decisions.cluster.job_store import (
+    JobStore,
+    LeaseLost,
+    NameTaken,
+    check_spec,
+)
+from resilient_run.core.decisions.cluster.log import Change, LeaderChanged, NodeGone
 
 
 def test_a_lease_lasts_its_time_from_the_last_renewal() -> None:

@@ -5,15 +5,24 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import (
+    Config,
+    Outcome,
+    Phase,
+    Plan,
+    Slot,
+    StateCopy,
+    Status,
+    Worker,
+)
 from resilient.errors import ConfigError
 from resilient.ext.machines.messages import HealthCheckFailed
 from resilient.ext.services.messages import ExcuseRanks, ServiceAwaited
 from resilient.ext.updates.messages import RunsCode
-from resilient.protocol import events as ev
-from resilient.protocol.messages import extras
-from resilient.protocol.model import Config, Outcome, Phase, Plan, Slot, StateCopy, Status, Worker
-from resilient_run.decisions.cluster import leader as ld
-from resilient_run.decisions.cluster import log as ch
+from resilient_run.core.decisions.cluster import leader as ld
+from resilient_run.core.decisions.cluster import log as ch
 from tests.scenarios.scenario import parse_worker
 from tests.unit.decisions.job import CONFIG, Job, show, training
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from resilient_run.decisions.cluster.liveness import (
+from resilient_run.core.decisions.cluster.liveness import (
     Liveness,
     judge_silence,
 )

@@ -7,17 +7,8 @@ from collections.abc import Iterable
 import pytest
 from msgspec.structs import replace
 
-from resilient.errors import ConfigError
-from resilient.ext.machines.messages import HealthCheckFailed, HealthRestored
-from resilient.ext.storage.messages import (
-    BadCheckpoint,
-    Persist,
-    Persisted,
-    ScanCheckpoints,
-    StorageInfo,
-)
-from resilient.protocol import events as ev
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import (
     ErrorInfo,
     Member,
     Outcome,
@@ -32,13 +23,22 @@ from resilient.protocol.model import (
     WorkerReport,
     runs_of,
 )
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster import node as n
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.node_state import NodeConfig
-from resilient_run.decisions.cluster.parts import NodePlans, OrderPart, divide
-from resilient_run.decisions.cluster.rules import node_lease
-from resilient_run.decisions.state import Durable
+from resilient.errors import ConfigError
+from resilient.ext.machines.messages import HealthCheckFailed, HealthRestored
+from resilient.ext.storage.messages import (
+    BadCheckpoint,
+    Persist,
+    Persisted,
+    ScanCheckpoints,
+    StorageInfo,
+)
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.cluster import node as n
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.node_state import NodeConfig
+from resilient_run.core.decisions.cluster.parts import NodePlans, OrderPart, divide
+from resilient_run.core.decisions.cluster.rules import node_lease
+from resilient_run.core.decisions.state import Durable
 from resilient_run.ext.machines.node_policy import Unfit
 from resilient_run.ext.storage.node_policy import (
     NUM_FROZEN_PROBES,

@@ -6,16 +6,16 @@ from collections import Counter
 
 import pytest
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Plan, RankRun, ResumeKind, ResumePoint, Slot, Worker
 from resilient.ext.machines.messages import RunNodeTest
-from resilient.protocol import events as ev
-from resilient.protocol.model import Plan, RankRun, ResumeKind, ResumePoint, Slot, Worker
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.decisions.cluster.contacts import Contacts
-from resilient_run.decisions.cluster.liveness import NUM_NEAR_LEADER, NUM_WATCHERS
-from resilient_run.decisions.cluster.parts import NodePlans, OrderPart, PlanPart, divide
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.decisions.cluster.contacts import Contacts
+from resilient_run.core.decisions.cluster.liveness import NUM_NEAR_LEADER, NUM_WATCHERS
+from resilient_run.core.decisions.cluster.parts import NodePlans, OrderPart, PlanPart, divide
+from resilient_run.core.rendezvous import codec
 from resilient_run.ext.machines.node_test import rounds
 from resilient_run.ext.machines.node_testing.handover import part_of
-from resilient_run.rendezvous import codec
 
 START = ResumePoint(ResumeKind.INITIAL, 0)
 

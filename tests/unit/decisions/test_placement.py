@@ -10,12 +10,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from resilient.ext.machines.messages import HealthCheckFailed
-from resilient.ext.storage.messages import Persist, Persisted
-from resilient.protocol import events as ev
-from resilient.protocol import installed
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import installed
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.model import (
     Config,
     Outcome,
     Phase,
@@ -28,13 +26,15 @@ from resilient.protocol.model import (
     Worker,
     WorkerReport,
 )
-from resilient.protocol.ranks import iterate
-from resilient.protocol.setbacks import Setbacks
-from resilient_run.decisions.cluster.log import Published
-from resilient_run.decisions.job import coordinator, failover
-from resilient_run.decisions.members.placement import show
+from resilient.core.protocol.ranks import iterate
+from resilient.core.protocol.setbacks import Setbacks
+from resilient.ext.machines.messages import HealthCheckFailed
+from resilient.ext.storage.messages import Persist, Persisted
+from resilient_run.core.decisions.cluster.log import Published
+from resilient_run.core.decisions.job import coordinator, failover
+from resilient_run.core.decisions.members.placement import show
+from resilient_run.core.rendezvous import codec
 from resilient_run.ext.machines.messages import OpenTrials
-from resilient_run.rendezvous import codec
 from tests.scenarios.scenario import Scenario, show_effect, show_slot
 
 SHARDING_ID = 7

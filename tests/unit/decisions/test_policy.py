@@ -8,13 +8,13 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from resilient import extensions
+from resilient.core import extensions
+from resilient.core.protocol.model import Config
 from resilient.ext.machines.messages import Machine
-from resilient.protocol.model import Config
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job import coordinator, failover
-from resilient_run.decisions.policy import installed_policies
-from resilient_run.decisions.state import Durable
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job import coordinator, failover
+from resilient_run.core.decisions.policy import installed_policies
+from resilient_run.core.decisions.state import Durable
 from resilient_run.ext.machines.inquiry import Inquiry
 from resilient_run.ext.machines.messages import NodeEvidence
 from resilient_run.ext.nan.messages import NanHistory

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from resilient.protocol.model import Slot
-from resilient_run.decisions.records import Departure, Exclusion, NodeRecords, SlotDefect
+from resilient.core.protocol.model import Slot
+from resilient_run.core.decisions.records import Departure, Exclusion, NodeRecords, SlotDefect
 
 EXCLUSION = Exclusion("it has failed the node test")
 

@@ -5,11 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from resilient.ext.nan.messages import NanInfo, NanPrecautions, Spike
-from resilient.ext.storage.messages import Persisted, ScanCheckpoints
-from resilient.protocol import events as ev
-from resilient.protocol.messages import extras
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import (
     ErrorInfo,
     Outcome,
     ResumeKind,
@@ -19,6 +17,8 @@ from resilient.protocol.model import (
     Worker,
     WorkerReport,
 )
+from resilient.ext.nan.messages import NanInfo, NanPrecautions, Spike
+from resilient.ext.storage.messages import Persisted, ScanCheckpoints
 from resilient_run.ext.nan.messages import NanHistory
 from resilient_run.ext.storage.last_write import LastWrite
 from tests.support.configs import with_options

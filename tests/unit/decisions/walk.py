@@ -17,10 +17,8 @@ from typing import Any
 
 from msgspec import structs
 
-from resilient.ext.machines.messages import HealthCheckFailed, MoveRanks, Remedy, WorkerSlow
-from resilient.ext.storage.messages import Persist, Persisted, ScanCheckpoints
-from resilient.protocol import events as ev
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import (
     Config,
     ErrorInfo,
     Harm,
@@ -32,8 +30,10 @@ from resilient.protocol.model import (
     Status,
     Worker,
 )
-from resilient_run.decisions.job import coordinator
-from resilient_run.decisions.state import Decision
+from resilient.ext.machines.messages import HealthCheckFailed, MoveRanks, Remedy, WorkerSlow
+from resilient.ext.storage.messages import Persist, Persisted, ScanCheckpoints
+from resilient_run.core.decisions.job import coordinator
+from resilient_run.core.decisions.state import Decision
 from resilient_run.ext.storage.last_write import LastWrite
 from tests.scenarios.scenario import show_effects
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from resilient.gradients.batches import Dealer, microbatch_seed, mix, runs_of
+from resilient.core.gradients.batches import Dealer, microbatch_seed, mix, runs_of
 from tests.support.forms import examples
 
 dealers = st.builds(

@@ -7,8 +7,8 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
+from resilient.core.gradients.batches import run_of
 from resilient.ext.exact.sum_tree import TreeNode, merges_after, nodes_of_run
-from resilient.gradients.batches import run_of
 
 Expression = str
 

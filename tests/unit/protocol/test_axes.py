@@ -8,10 +8,10 @@ import msgspec
 import pytest
 import torch
 
+from resilient.core.protocol.mesh.axes import Axes, list_meshes
+from resilient.core.protocol.mesh.layout import Refusal, choose
+from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.errors import ConfigError
-from resilient.protocol.mesh.axes import Axes, list_meshes
-from resilient.protocol.mesh.layout import Refusal, choose
-from resilient.protocol.mesh.parallel import Parallel
 
 
 def experts(num_ranks: int) -> dict[str, int]:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from resilient.protocol.node_memory.budget import (
+from resilient.core.protocol.node_memory.budget import (
     Room,
     Use,
     Wishes,
@@ -15,7 +15,7 @@ from resilient.protocol.node_memory.budget import (
     retain_records,
     shortage,
 )
-from resilient.protocol.node_memory.images import slots_of
+from resilient.core.protocol.node_memory.images import slots_of
 
 GB = 10**9
 OWN, RECEIVED, DISK, SPARES = Use

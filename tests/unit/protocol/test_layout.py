@@ -10,10 +10,10 @@ from dataclasses import replace
 import pytest
 from hypothesis import strategies as st
 
+from resilient.core.protocol.mesh.layout import MeshLayout, Refusal, advice_on_depth, choose
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.model import Slot
 from resilient.errors import ConfigError
-from resilient.protocol.mesh.layout import MeshLayout, Refusal, advice_on_depth, choose
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.model import Slot
 from tests.support.forms import examples
 
 Alive = Mapping[str, list[int]]

@@ -7,13 +7,13 @@ import json
 import msgspec
 import pytest
 
+from resilient.core.protocol import installed
+from resilient.core.protocol.messages import Extra
+from resilient.core.protocol.model import Config
+from resilient.core.protocol.startup import WorkerSettings
 from resilient.ext.machines.messages import MachineConfig
 from resilient.ext.nan.messages import NanConfig
-from resilient.protocol import installed
-from resilient.protocol.messages import Extra
-from resilient.protocol.model import Config
-from resilient.protocol.startup import WorkerSettings
-from resilient_run.journal import flat_json
+from resilient_run.core.journal import flat_json
 
 CONFIG = MachineConfig(5.0).into(NanConfig.update(Config(), max_skips=3))
 

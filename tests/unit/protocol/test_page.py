@@ -11,10 +11,10 @@ from unittest.mock import patch
 
 import pytest
 
+from resilient.core.protocol import page as pages
+from resilient.core.protocol.activity import Activity
+from resilient.core.protocol.page import Page, StepTimes
 from resilient.ext.inject.fired import fired_on, mark_fired
-from resilient.protocol import page as pages
-from resilient.protocol.activity import Activity
-from resilient.protocol.page import Page, StepTimes
 from tests.support.clock import Deadline
 from tests.support.forms import slow
 from tests.support.seeds import SEED

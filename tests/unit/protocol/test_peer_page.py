@@ -8,10 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from resilient.protocol import peer_page
-from resilient.protocol.model import StateCopy
-from resilient.protocol.page import NUM_RECORDS, Page
-from resilient.protocol.peer_page import RecordReceiver, RecordSender
+from resilient.core.protocol import peer_page
+from resilient.core.protocol.model import StateCopy
+from resilient.core.protocol.page import NUM_RECORDS, Page
+from resilient.core.protocol.peer_page import RecordReceiver, RecordSender
 from tests.support.waiting import ENDLESS_S, wait_until
 
 

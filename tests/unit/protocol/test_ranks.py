@@ -8,9 +8,9 @@ import random
 import pytest
 from msgspec import structs
 
-from resilient.protocol import events as ev
-from resilient.protocol import ranks
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import ranks
+from resilient.core.protocol.model import (
     Config,
     Member,
     Phase,
@@ -23,9 +23,9 @@ from resilient.protocol.model import (
     Worker,
     runs_of,
 )
-from resilient.protocol.resume_point import groups_of
-from resilient_run.decisions.job import coordinator
-from resilient_run.decisions.state import JobState, Roster
+from resilient.core.protocol.resume_point import groups_of
+from resilient_run.core.decisions.job import coordinator
+from resilient_run.core.decisions.state import JobState, Roster
 
 WIDTHS = (0, 1, 2, 17, 64, 300)
 

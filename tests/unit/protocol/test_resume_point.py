@@ -7,10 +7,17 @@ import random
 
 import pytest
 
-from resilient.protocol import resume_point
-from resilient.protocol.model import Group, ResumeKind, ResumePoint, SourceName, StateCopy, Version
-from resilient.protocol.ranks import from_ranks
-from resilient.protocol.resume_point import alone
+from resilient.core.protocol import resume_point
+from resilient.core.protocol.model import (
+    Group,
+    ResumeKind,
+    ResumePoint,
+    SourceName,
+    StateCopy,
+    Version,
+)
+from resilient.core.protocol.ranks import from_ranks
+from resilient.core.protocol.resume_point import alone
 
 
 def held(*told: str) -> list[Group]:

@@ -8,7 +8,7 @@ from statistics import fmean
 
 import pytest
 
-from resilient.protocol.setbacks import (
+from resilient.core.protocol.setbacks import (
     GPU_MTTF_S,
     Setbacks,
     disk_interval_s,

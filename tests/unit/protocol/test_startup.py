@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from resilient.protocol import startup
+from resilient.core.protocol import startup
 
 
 def test_a_handover_is_taken_once_and_may_have_a_path_that_is_not_utf_8(

@@ -11,6 +11,23 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import installed, wire
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.model import (
+    ErrorInfo,
+    Fault,
+    FaultKind,
+    Outcome,
+    Phase,
+    Plan,
+    RankRun,
+    ResumeKind,
+    ResumePoint,
+    Slot,
+    StateCopy,
+    Worker,
+)
 from resilient.ext.inject.messages import InjectStart
 from resilient.ext.machines.messages import (
     ClearMachine,
@@ -34,27 +51,10 @@ from resilient.ext.storage.messages import (
 )
 from resilient.ext.trainings.messages import NextTraining, TrainingAsked
 from resilient.ext.updates.messages import AnnounceUpdate, Update
-from resilient.protocol import events as ev
-from resilient.protocol import installed, wire
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.model import (
-    ErrorInfo,
-    Fault,
-    FaultKind,
-    Outcome,
-    Phase,
-    Plan,
-    RankRun,
-    ResumeKind,
-    ResumePoint,
-    Slot,
-    StateCopy,
-    Worker,
-)
-from resilient_run.journal import flat_json
-from resilient_run.journal.lines import Record
+from resilient_run.core.journal import flat_json
+from resilient_run.core.journal.lines import Record
+from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.report.journal import parse_record
-from resilient_run.workers.process import WorkerProcess
 from tests.unit.decisions.test_coordinator import EXAMPLES
 
 STATE_COPIES = (StateCopy(40, "live"), StateCopy(39, "copy"))

@@ -11,13 +11,13 @@ from typing import Any
 
 import msgspec
 
-from resilient.protocol import events as ev
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.model import Config, ErrorInfo, Phase, StateCopy, Worker
-from resilient_run.decisions.job import coordinator
-from resilient_run.decisions.state import JobState
-from resilient_run.journal import flat_json
-from resilient_run.journal.lines import VERSION, Header, Record
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.model import Config, ErrorInfo, Phase, StateCopy, Worker
+from resilient_run.core.decisions.job import coordinator
+from resilient_run.core.decisions.state import JobState
+from resilient_run.core.journal import flat_json
+from resilient_run.core.journal.lines import VERSION, Header, Record
 from tests.support import commands
 from tests.support.configs import with_options
 

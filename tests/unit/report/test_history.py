@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import Config, ErrorInfo, Outcome, Status, WorkerReport
 from resilient.ext.machines.messages import JudgeNode, NodeStanding
 from resilient.ext.storage.messages import Persisted
 from resilient.ext.verify.messages import FirstResult, VerifyInfo
-from resilient.protocol import events as ev
-from resilient.protocol.messages import extras
-from resilient.protocol.model import Config, ErrorInfo, Outcome, Status, WorkerReport
-from resilient_run.decisions.cluster.log import Published
-from resilient_run.decisions.job import failover
+from resilient_run.core.decisions.cluster.log import Published
+from resilient_run.core.decisions.job import failover
+from resilient_run.core.journal.lines import GaveUp, Record, StepSeen, TookOver
 from resilient_run.ext.storage.last_write import LastWrite
-from resilient_run.journal.lines import GaveUp, Record, StepSeen, TookOver
 from resilient_run.report import history
 from resilient_run.report.history import History
 from resilient_run.report.incidents import incidents_of

@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import RankStack
 from resilient.ext.machines.messages import (
     Delay,
     JoinedMachine,
@@ -15,9 +18,6 @@ from resilient.ext.machines.messages import (
     Remedy,
     WorkerSlow,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.messages import extras
-from resilient.protocol.model import RankStack
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.incidents import incidents_of, machines_of
 from resilient_run.report.journal import read_journal

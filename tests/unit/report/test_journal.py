@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import FaultKind, Phase
 from resilient.errors import ConfigError
-from resilient.protocol import events as ev
-from resilient.protocol.model import FaultKind, Phase
 from resilient_run.report.journal import find_journal, parse_record, read_journal
 from resilient_run.report.summary import summarize
 from resilient_run.report.text import summary_text

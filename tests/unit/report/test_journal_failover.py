@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Config, Outcome, Phase, Status, Worker, WorkerReport
 from resilient.ext.machines.messages import HealthNoted
-from resilient.protocol import events as ev
-from resilient.protocol.model import Config, Outcome, Phase, Status, Worker, WorkerReport
-from resilient_run.decisions.cluster import leader
-from resilient_run.decisions.job import failover
-from resilient_run.journal import flat_json
-from resilient_run.journal.lines import Record, TookOver
+from resilient_run.core.decisions.cluster import leader
+from resilient_run.core.decisions.job import failover
+from resilient_run.core.journal import flat_json
+from resilient_run.core.journal.lines import Record, TookOver
 from resilient_run.report.journal import Journal, parse_record
 from resilient_run.report.summary import summarize
 from tests.components.rendezvous.test_codec import archive, plan, seeds
@@ -23,7 +23,7 @@ from tests.unit.report.journals import HEADER
 
 
 def told() -> failover.FailoverInputs:
-    from resilient_run.decisions.cluster.log import Published
+    from resilient_run.core.decisions.cluster.log import Published
 
     report = WorkerReport(Worker("n1", 3), Status.RESTORED, None, 7, 12)
     joined = ev.NodeJoined("n1", 2, 9, (report,), 4, 10, True)

@@ -11,9 +11,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from resilient.errors import ConfigError
-from resilient.protocol import events as ev
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import (
     Config,
     ErrorInfo,
     Harm,
@@ -24,9 +23,10 @@ from resilient.protocol.model import (
     ResumePoint,
     Worker,
 )
+from resilient.errors import ConfigError
 from resilient_run.commands import tools
-from resilient_run.decisions.job import coordinator
-from resilient_run.journal.lines import VERSION, Record
+from resilient_run.core.decisions.job import coordinator
+from resilient_run.core.journal.lines import VERSION, Record
 from resilient_run.report.journal import read_journal
 from tests.simulation.mutants import resume_too_early
 from tests.simulation.replay import brief, main

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from resilient.loop.metrics import MetricsLog
+from resilient.core.loop.metrics import MetricsLog
 from resilient_run.commands.tools import main
 from resilient_run.report import metrics
 from resilient_run.report.journal import read_journal

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from resilient.core.loop.metrics import MetricsLog
 from resilient.errors import ConfigError
-from resilient.loop.metrics import MetricsLog
 from resilient_run.report.metrics import curve_of
 from tests.unit.report.journals import Job
 

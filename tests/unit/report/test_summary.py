@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import ErrorInfo, FaultKind, Outcome, Phase, RankStack, StateCopy
 from resilient.ext.machines.messages import PaceChanged
 from resilient.ext.storage.messages import BadCheckpoint, Persist, Persisted, StorageInfo
-from resilient.protocol import events as ev
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.messages import extras
-from resilient.protocol.model import ErrorInfo, FaultKind, Outcome, Phase, RankStack, StateCopy
 from resilient_run.report.journal import Journal, read_journal
 from resilient_run.report.summary import Summary, summarize
 from resilient_run.report.text import summary_text

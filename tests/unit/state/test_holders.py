@@ -6,10 +6,10 @@ from collections import Counter
 
 from hypothesis import strategies as st
 
-from resilient.protocol.page import MAX_OWN_SHARDS
-from resilient.state.manifest import Placement
-from resilient.state.moving import holders
-from resilient.state.moving.holders import ShardMap, TensorHolders, pieces_of
+from resilient.core.protocol.page import MAX_OWN_SHARDS
+from resilient.core.state.manifest import Placement
+from resilient.core.state.moving import holders
+from resilient.core.state.moving.holders import ShardMap, TensorHolders, pieces_of
 from tests.support.forms import examples
 
 MIB = 1 << 20

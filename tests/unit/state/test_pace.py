@@ -7,8 +7,8 @@ from statistics import fmean
 
 import pytest
 
-from resilient.protocol.setbacks import FREE_SHARE, GPU_MTTF_S, steps_between_copies
-from resilient.state.copies.pace import Pace
+from resilient.core.protocol.setbacks import FREE_SHARE, GPU_MTTF_S, steps_between_copies
+from resilient.core.state.copies.pace import Pace
 
 NUM_STEPS = 10_000
 

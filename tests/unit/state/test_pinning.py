@@ -9,7 +9,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from resilient.state.copies import pinning
+from resilient.core.state.copies import pinning
 
 
 @given(st.integers(0, 100), st.lists(st.integers(0, 20), max_size=3), st.sampled_from([1, 2, 8]))

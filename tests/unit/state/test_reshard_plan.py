@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from resilient.state.boxes import Box, Even, cut, size_of, within
-from resilient.state.moving import reshard_plan
-from resilient.state.moving.reshard_plan import Edges, Grid, Holders, TensorLayout, World
+from resilient.core.state.boxes import Box, Even, cut, size_of, within
+from resilient.core.state.moving import reshard_plan
+from resilient.core.state.moving.reshard_plan import Edges, Grid, Holders, TensorLayout, World
 from tests.support.forms import both_forms, examples
 
 # ---------------------------------------------------------------- carrying a plan out on dicts

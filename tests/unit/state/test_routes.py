@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from resilient.protocol.model import StateCopy
-from resilient.protocol.resume_point import choose_copies, groups_of
-from resilient.state.moving import routes
-from resilient.state.moving.routes import Givers, Need
+from resilient.core.protocol.model import StateCopy
+from resilient.core.protocol.resume_point import choose_copies, groups_of
+from resilient.core.state.moving import routes
+from resilient.core.state.moving.routes import Givers, Need
 
 
 @pytest.mark.parametrize(

@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+from resilient.core.protocol.model import (
+    Config,
+    Phase,
+    Plan,
+    RankRun,
+    ResumeKind,
+    ResumePoint,
+    Worker,
+)
 from resilient.ext.services.messages import ServiceUse, ServiceWait
-from resilient.protocol.model import Config, Phase, Plan, RankRun, ResumeKind, ResumePoint, Worker
+from resilient_run.core.journal.lines import VERSION, Header, Record
 from resilient_run.ext.services.usage import REPORT_S, NodeServices
-from resilient_run.journal.lines import VERSION, Header, Record
 from resilient_run.report.journal import Journal
 from resilient_run.report.summary import summarize
 

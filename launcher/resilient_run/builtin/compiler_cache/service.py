@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
-from resilient.protocol import wire
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.service import AgentService
+from resilient.core.protocol import wire
 from resilient_run.builtin.compiler_cache import sharing
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.parts import PlanPart
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.service import AgentService
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.parts import PlanPart
+from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.options import Options
-from resilient_run.workers.process import WorkerProcess
 
 TIMEOUT_S = 10.0
 MAX_ANSWER_BYTES = 256 << 20

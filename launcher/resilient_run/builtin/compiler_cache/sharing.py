@@ -26,10 +26,10 @@ from typing import TypeVar
 
 import msgspec
 
-from resilient_run.agent.network import OtherAgents
 from resilient_run.builtin.compiler_cache import files
-from resilient_run.decisions.cluster.parts import NUM_SOURCES, NodePlan
-from resilient_run.threads import in_thread
+from resilient_run.core.agent.network import OtherAgents
+from resilient_run.core.decisions.cluster.parts import NUM_SOURCES, NodePlan
+from resilient_run.core.threads import in_thread
 
 QUESTION = "compiled"
 BATCH_BYTES, BATCH_FILES = 4 << 20, 250

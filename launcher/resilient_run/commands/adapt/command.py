@@ -23,15 +23,15 @@ from contextlib import ExitStack, suppress
 
 import psutil
 
+from resilient.core.stderr import say
+from resilient.core.system_calls import memfd_create
 from resilient.errors import ConfigError
 from resilient.ext.inject.check_records import read_trial
-from resilient.stderr import say
-from resilient.system_calls import memfd_create
 from resilient_run import slurm_step
 from resilient_run.commands.adapt import link
 from resilient_run.commands.adapt.link import Farewell
 from resilient_run.commands.adapt.stand_in import forwarded_signals
-from resilient_run.exit_codes import of_status
+from resilient_run.core.exit_codes import of_status
 
 _PR_SET_CHILD_SUBREAPER = 36
 _GRACE_S = 3.0

@@ -11,7 +11,7 @@ import sys
 from functools import partial
 
 from resilient.api import program
-from resilient.imports import find_main_spec, imports_resilient
+from resilient.core.imports import find_main_spec, imports_resilient
 
 
 def main() -> None:

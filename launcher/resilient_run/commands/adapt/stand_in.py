@@ -18,13 +18,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from typing import Any, NoReturn
 
+from resilient.core.imports import when_imported
+from resilient.core.patches import patch
+from resilient.core.stderr import say
 from resilient.ext.inject.check_records import read_trial
-from resilient.imports import when_imported
-from resilient.patches import patch
-from resilient.stderr import say
 from resilient_run.commands.adapt import JOB_VARIABLE, link
 from resilient_run.commands.adapt.launchers import launcher_of
-from resilient_run.exit_codes import of_status
+from resilient_run.core.exit_codes import of_status
 
 FORWARDED = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
 _OF_RENDEZVOUS = (

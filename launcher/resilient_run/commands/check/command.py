@@ -22,12 +22,12 @@ from subprocess import DEVNULL
 
 import msgspec
 
+from resilient.core.protocol.model import Suspicion
+from resilient.core.stderr import printable
 from resilient.errors import ConfigError
 from resilient.ext.inject.check_records import Recording, Role, TrialRun, read_recording
 from resilient.ext.inject.messages import CHECK_VARIABLE
 from resilient.ext.script_checks.evidence.lists import describe, without
-from resilient.protocol.model import Suspicion
-from resilient.stderr import printable
 from resilient_run.commands.adapt.launchers import launcher_of
 from resilient_run.commands.check.compare import (
     OF_THE_MODEL,

@@ -17,7 +17,7 @@ from typing import Any
 
 import cloudpickle
 
-from resilient.patches import patch
+from resilient.core.patches import patch
 
 
 @functools.cache

@@ -16,10 +16,10 @@ from typing import Any
 
 from resilient.errors import ConfigError, JobFailed
 from resilient_run.commands.launch.local import AgentEnd, run_agent
-from resilient_run.network.endpoints import join_host_port
-from resilient_run.rendezvous.conf import DEFAULT_TTL_S, parse_lease
-from resilient_run.rendezvous.tcp.server import Server
-from resilient_run.rendezvous_options import read_conf
+from resilient_run.core.network.endpoints import join_host_port
+from resilient_run.core.rendezvous.conf import DEFAULT_TTL_S, parse_lease
+from resilient_run.core.rendezvous.tcp.server import Server
+from resilient_run.core.rendezvous_options import read_conf
 
 
 def launch_on_ray(

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from resilient.protocol.model import Config
-    from resilient_run.agent.context import AgentContext
-    from resilient_run.agent.service import AgentService
-    from resilient_run.decisions.policy import Policy
+    from resilient.core.protocol.model import Config
+    from resilient_run.core.agent.context import AgentContext
+    from resilient_run.core.agent.service import AgentService
+    from resilient_run.core.decisions.policy import Policy
     from resilient_run.options import Options
 
 

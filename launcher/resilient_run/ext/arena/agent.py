@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from resilient.ext.arena.messages import ArenaSettings
-from resilient.ext.arena.node_arenas import NodeArenas
-from resilient.protocol.model import (
+from resilient.core.protocol.model import (
     StateCopy,
 )
-from resilient.protocol.startup import WorkerSettings
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.service import AgentService, Preparation
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.ext.arena.messages import ArenaSettings
+from resilient.ext.arena.node_arenas import NodeArenas
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.service import AgentService, Preparation
+from resilient_run.core.threads import in_thread
+from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.options import Options
 from resilient_run.report.copies import NodeCopies
-from resilient_run.threads import in_thread
-from resilient_run.workers.process import WorkerProcess
 
 if TYPE_CHECKING:
     from resilient_run.ext.arena.gpu_keeper import GpuKeeper

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from resilient.protocol import events as ev
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.verdict import MISSING_COPY
-from resilient_run.decisions.policy import Policy
+from resilient.core.protocol import events as ev
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.faults.verdict import MISSING_COPY
+from resilient_run.core.decisions.policy import Policy
 
 
 def _doubt_arenas(draft: DecisionDraft, event: ev.WorkerFailed) -> None:

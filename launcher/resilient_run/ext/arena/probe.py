@@ -17,8 +17,8 @@ import struct
 import sys
 from ctypes import byref, c_int, c_size_t, c_uint64, c_void_p, create_string_buffer
 
-from resilient import cuda_driver
-from resilient.cuda_driver import call
+from resilient.core import cuda_driver
+from resilient.core.cuda_driver import call
 
 _PATTERN = bytes(range(251)) * 16
 _PLACE = struct.Struct("QQ")  # the offset of the tensor in its page, and the size of this page

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from resilient_run.agent.context import AgentContext
-    from resilient_run.agent.service import AgentService
+    from resilient_run.core.agent.context import AgentContext
+    from resilient_run.core.agent.service import AgentService
     from resilient_run.options import Options
 
 REQUIRES = ("machines", "trainings")

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import time
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
+from resilient.core.protocol.model import (
+    Outcome,
+)
+from resilient.core.protocol.startup import WorkerSettings
 from resilient.ext.inject.injections import OF_MACHINES, parse
 from resilient.ext.inject.messages import InjectSettings, InjectStart
 from resilient.ext.trainings.messages import TrainingConfig
-from resilient.protocol import events as ev
-from resilient.protocol import wire
-from resilient.protocol.model import (
-    Outcome,
-)
-from resilient.protocol.startup import WorkerSettings
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.service import AgentResult, AgentService
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.parts import NodePlan
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.service import AgentResult, AgentService
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.parts import NodePlan
+from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.ext.inject.injected_faults import FaultLedger
 from resilient_run.options import Options
-from resilient_run.workers.process import WorkerProcess
 
 
 class InjectService(AgentService):

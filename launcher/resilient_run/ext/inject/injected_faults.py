@@ -16,11 +16,11 @@ from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from resilient.core.protocol.model import Member
+from resilient.core.protocol.page import Page
 from resilient.ext.inject import injections
 from resilient.ext.inject.fired import fired_on
 from resilient.ext.machines.messages import NodeResult
-from resilient.protocol.model import Member
-from resilient.protocol.page import Page
 
 
 def _bits(word: int) -> list[int]:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from resilient.errors import ConfigError
 from resilient.ext.inject import injections
-from resilient_run.durations import EXAMPLES, seconds_in
+from resilient_run.core.durations import EXAMPLES, seconds_in
 
 _KINDS = {kind.lower(): kind for kind in injections.KINDS}
 

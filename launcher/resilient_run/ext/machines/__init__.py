@@ -11,12 +11,12 @@ from resilient.ext.machines.messages import MachineConfig
 if TYPE_CHECKING:
     import argparse
 
-    from resilient.protocol.model import Config
-    from resilient_run.agent.context import AgentContext
-    from resilient_run.agent.service import AgentService
-    from resilient_run.decisions.cluster.node_policy import NodePolicy
-    from resilient_run.decisions.cluster.node_state import NodeConfig
-    from resilient_run.decisions.policy import Policy
+    from resilient.core.protocol.model import Config
+    from resilient_run.core.agent.context import AgentContext
+    from resilient_run.core.agent.service import AgentService
+    from resilient_run.core.decisions.cluster.node_policy import NodePolicy
+    from resilient_run.core.decisions.cluster.node_state import NodeConfig
+    from resilient_run.core.decisions.policy import Policy
     from resilient_run.options import Options
 
 

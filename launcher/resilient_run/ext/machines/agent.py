@@ -13,6 +13,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import Outcome, Phase, Slot
 from resilient.errors import ConfigError
 from resilient.ext.machines.messages import (
     HealthCheckFailed,
@@ -23,15 +26,13 @@ from resilient.ext.machines.messages import (
     NodeTested,
     RunNodeTest,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.messages import extras
-from resilient.protocol.model import Outcome, Phase, Slot
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.service import AgentService, Handlers, Preparation
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.analysis import Analysis
-from resilient_run.decisions.state import Decision, JobState
-from resilient_run.exit_codes import CannotBegin
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.service import AgentService, Handlers, Preparation
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.analysis import Analysis
+from resilient_run.core.decisions.state import Decision, JobState
+from resilient_run.core.exit_codes import CannotBegin
+from resilient_run.core.journal.lines import StepSeen
 from resilient_run.ext.machines.health.monitor import Health
 from resilient_run.ext.machines.node_policy import NodeHealth, Unfit
 from resilient_run.ext.machines.node_testing.runner import NodeTestRunner
@@ -40,7 +41,6 @@ from resilient_run.ext.machines.record_access import MachineRecords
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.ext.machines.slowness import SlownessAnalysis, slow_ranks_of
 from resilient_run.ext.machines.work import WorkMeter
-from resilient_run.journal.lines import StepSeen
 from resilient_run.options import Options
 
 UNFIT_S = 3.0  # between two health checks of a node that waits until it may train

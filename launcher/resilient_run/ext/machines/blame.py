@@ -27,21 +27,26 @@ from math import sqrt
 
 from msgspec.structs import replace
 
+from resilient.core.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, Phase, Slot
+from resilient.core.protocol.ranks import describe, from_ranks, from_spans
 from resilient.ext.machines.messages import Finding, Ground, Machine, Remedy
-from resilient.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, Phase, Slot
-from resilient.protocol.ranks import describe, from_ranks, from_spans
-from resilient_run.decisions import news
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults import hangs
-from resilient_run.decisions.faults.progress import has_new_step
-from resilient_run.decisions.faults.verdict import ANY_FAULT, diagnose, error_key, nodes_of_cause
-from resilient_run.decisions.job.orders import wait_for_killed
-from resilient_run.decisions.members.next_members import best_members, too_few
-from resilient_run.decisions.members.standby import standby_nodes, usable_nodes
-from resilient_run.decisions.members.waits import describe_nodes
-from resilient_run.decisions.news import Repetition
-from resilient_run.decisions.policy import Diagnosis, FaultVerdict
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions import news
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.faults import hangs
+from resilient_run.core.decisions.faults.progress import has_new_step
+from resilient_run.core.decisions.faults.verdict import (
+    ANY_FAULT,
+    diagnose,
+    error_key,
+    nodes_of_cause,
+)
+from resilient_run.core.decisions.job.orders import wait_for_killed
+from resilient_run.core.decisions.members.next_members import best_members, too_few
+from resilient_run.core.decisions.members.standby import standby_nodes, usable_nodes
+from resilient_run.core.decisions.members.waits import describe_nodes
+from resilient_run.core.decisions.news import Repetition
+from resilient_run.core.decisions.policy import Diagnosis, FaultVerdict
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import exchange, standing, trials
 from resilient_run.ext.machines.inquiry import Inquiry
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials, Trial

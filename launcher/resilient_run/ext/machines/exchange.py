@@ -8,12 +8,12 @@ The slots of one node count as different hardware only if each has a device of i
 
 from __future__ import annotations
 
+from resilient.core.protocol.model import Harm, Plan, Slot
+from resilient.core.protocol.ranks import describe, from_ranks
 from resilient.ext.machines.messages import Move
-from resilient.protocol.model import Harm, Plan, Slot
-from resilient.protocol.ranks import describe, from_ranks
-from resilient_run.decisions.members.standby import idle_workers
-from resilient_run.decisions.members.waits import describe_nodes
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.members.standby import idle_workers
+from resilient_run.core.decisions.members.waits import describe_nodes
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines.messages import Trial
 
 

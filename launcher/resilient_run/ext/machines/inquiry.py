@@ -6,9 +6,9 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from resilient.core.protocol.model import Worker
 from resilient.ext.machines.messages import NodeResult, Remedy
-from resilient.protocol.model import Worker
-from resilient_run.decisions.state import GenerationPart, RecoveryPart, TermPart
+from resilient_run.core.decisions.state import GenerationPart, RecoveryPart, TermPart
 
 
 class NodeTest(Struct, frozen=True):

@@ -13,14 +13,14 @@ from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Phase, Plan, Wait, WaitKind
 from resilient.ext.machines.messages import Finding, Ground, MachineConfig, NodeTested, RunNodeTest
-from resilient.protocol import events as ev
-from resilient.protocol.model import Phase, Plan, Wait, WaitKind
-from resilient_run.decisions.draft import DecisionDraft, without
-from resilient_run.decisions.faults.verdict import HANG
-from resilient_run.decisions.members.next_members import next_step
-from resilient_run.decisions.members.standby import usable_nodes
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.draft import DecisionDraft, without
+from resilient_run.core.decisions.faults.verdict import HANG
+from resilient_run.core.decisions.members.next_members import next_step
+from resilient_run.core.decisions.members.standby import usable_nodes
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import node_test, slow_links
 from resilient_run.ext.machines.inquiry import Inquiry, NodeTest, TestedNodes
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials

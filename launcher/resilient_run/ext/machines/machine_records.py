@@ -23,6 +23,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import FaultKind, Slot
 from resilient.ext.machines.messages import (
     ClearMachine,
     CountFault,
@@ -35,12 +37,10 @@ from resilient.ext.machines.messages import (
     Machine,
     NodeStanding,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.model import FaultKind, Slot
-from resilient_run.decisions.draft import DecisionDraft, without
-from resilient_run.decisions.members.standby import usable_nodes
-from resilient_run.decisions.records import SlotDefect
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.draft import DecisionDraft, without
+from resilient_run.core.decisions.members.standby import usable_nodes
+from resilient_run.core.decisions.records import SlotDefect
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import standing
 from resilient_run.ext.machines.inquiry import Forgiven
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials

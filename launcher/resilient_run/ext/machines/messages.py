@@ -6,10 +6,10 @@ from collections.abc import Collection, Mapping, Sequence
 
 from msgspec import Struct
 
+from resilient.core.protocol.model import Slot
+from resilient.core.protocol.ranks import Spans
 from resilient.ext.machines.messages import Finding, Ground, Machine, Move, Remedy
-from resilient.protocol.model import Slot
-from resilient.protocol.ranks import Spans
-from resilient_run.decisions.state import DurablePart
+from resilient_run.core.decisions.state import DurablePart
 
 
 class Trial(Struct, frozen=True):

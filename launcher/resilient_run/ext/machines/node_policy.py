@@ -5,24 +5,24 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
-from resilient.ext.machines.messages import DrainEvidence, HealthCheckFailed, HealthRestored
-from resilient.protocol import events as ev
-from resilient.protocol.messages import Extra
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import Extra
+from resilient.core.protocol.model import (
     Outcome,
     Slot,
 )
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.node_policy import (
+from resilient.ext.machines.messages import DrainEvidence, HealthCheckFailed, HealthRestored
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.node_policy import (
     Handler,
     NodePolicy,
     Result,
 )
-from resilient_run.decisions.cluster.node_state import (
+from resilient_run.core.decisions.cluster.node_state import (
     NodeState,
     StopRequest,
 )
-from resilient_run.decisions.cluster.rules import node_rules, node_stop
+from resilient_run.core.decisions.cluster.rules import node_rules, node_stop
 
 SIGTERM = 15
 

@@ -19,6 +19,9 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import FaultKind, Phase, Plan, Wait, WaitKind
+from resilient.core.protocol.ranks import from_ranks, spans
 from resilient.ext.machines.messages import (
     HealthCheckFailed,
     HealthNoted,
@@ -29,13 +32,10 @@ from resilient.ext.machines.messages import (
     WorkerSlow,
     WorkMeasured,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.model import FaultKind, Phase, Plan, Wait, WaitKind
-from resilient.protocol.ranks import from_ranks, spans
-from resilient_run.decisions import news
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job.ending import save_first
-from resilient_run.decisions.policy import (
+from resilient_run.core.decisions import news
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job.ending import save_first
+from resilient_run.core.decisions.policy import (
     Act,
     AtOnce,
     FaultVerdict,
@@ -43,7 +43,7 @@ from resilient_run.decisions.policy import (
     Policy,
     with_resume_point,
 )
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import (
     blame,
     inspection,

@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
+from resilient.core.protocol import events as ev
 from resilient.errors import UnsupportedFormat
 from resilient.ext.machines.messages import ListMachine, Machine, MachineChange
-from resilient.protocol import events as ev
-from resilient_run.threads import in_thread
-from resilient_run.waits import within
+from resilient_run.core.threads import in_thread
+from resilient_run.core.waits import within
 
 TIMEOUT_S = 10.0
 

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from resilient.core.protocol.model import FaultKind
 from resilient.ext.machines.messages import Finding, Ground, LinksDoubted, NameLinks
-from resilient.protocol.model import FaultKind
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job.orders import pause
-from resilient_run.decisions.members.waits import describe_nodes
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job.orders import pause
+from resilient_run.core.decisions.members.waits import describe_nodes
 from resilient_run.ext.machines import node_test, standing, trials
 from resilient_run.ext.machines.inquiry import Inquiry, LinkSearch
 from resilient_run.ext.machines.messages import NodeEvidence

@@ -29,12 +29,12 @@ from typing import NamedTuple, TypeVar
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
+from resilient.core.protocol.model import Phase, Plan, Slot, Worker
+from resilient.core.protocol.ranks import describe, from_ranks
 from resilient.ext.machines.messages import RankWork, Remedy, WorkMeasured
-from resilient.protocol.model import Phase, Plan, Slot, Worker
-from resilient.protocol.ranks import describe, from_ranks
-from resilient_run.decisions.cluster.analysis import AnalysisNews
-from resilient_run.decisions.members.standby import standby_nodes
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.cluster.analysis import AnalysisNews
+from resilient_run.core.decisions.members.standby import standby_nodes
+from resilient_run.core.decisions.state import JobState
 
 SLOW = 1.2
 """A rank is slow only if its steps take at least this many times as long as those of the others."""
@@ -73,7 +73,7 @@ _Value = TypeVar("_Value")
 
 
 class WorkTimes(NamedTuple):
-    """The times of one step on one rank; see `resilient.protocol.page.StepTimes`.
+    """The times of one step on one rank; see `resilient.core.protocol.page.StepTimes`.
 
     Attributes:
         queued_s: the part of the other times in which the rank has waited for a processor.

@@ -10,13 +10,13 @@ It returns if its ranks turn out to be slow on the new node, too.
 
 from __future__ import annotations
 
+from resilient.core.protocol.model import Fault, FaultKind
 from resilient.ext.machines.messages import Finding, Ground, Remedy, WorkerSlow
-from resilient.protocol.model import Fault, FaultKind
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.verdict import root_cause
-from resilient_run.decisions.job import recovery
-from resilient_run.decisions.job.orders import pause
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.faults.verdict import root_cause
+from resilient_run.core.decisions.job import recovery
+from resilient_run.core.decisions.job.orders import pause
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import standing, trials
 from resilient_run.ext.machines.inquiry import Inquiry
 

@@ -32,6 +32,7 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from resilient.core.protocol.model import Phase
 from resilient.ext.machines.messages import (
     Delay,
     LinksDoubted,
@@ -39,8 +40,7 @@ from resilient.ext.machines.messages import (
     PaceChanged,
     RankWork,
 )
-from resilient.protocol.model import Phase
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import slow_ranks
 from resilient_run.ext.machines.slow_ranks import CHANGE, MIN_DIFFERENCE_S, SLOW, SlowRanks
 

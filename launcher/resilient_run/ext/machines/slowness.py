@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
 from resilient.ext.machines.messages import HealthCheckFailed, WorkerSlow, WorkMeasured
-from resilient.protocol import events as ev
-from resilient_run.decisions.cluster.analysis import Analysis, AnalysisNews
-from resilient_run.decisions.cluster.leader import LeaderState
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.cluster.analysis import Analysis, AnalysisNews
+from resilient_run.core.decisions.cluster.leader import LeaderState
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks, compare
 from resilient_run.ext.machines.slowdowns import PaceWatch, watch
 

@@ -10,6 +10,8 @@ from collections.abc import Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Phase, Slot
 from resilient.ext.machines.messages import (
     Finding,
     Ground,
@@ -18,16 +20,14 @@ from resilient.ext.machines.messages import (
     JudgeNode,
     NodeStanding,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.model import Phase, Slot
-from resilient_run.decisions.draft import DecisionDraft, without
-from resilient_run.decisions.faults import hand_overs
-from resilient_run.decisions.job.orders import abort, pause_soon, staff
-from resilient_run.decisions.members.next_members import (
+from resilient_run.core.decisions.draft import DecisionDraft, without
+from resilient_run.core.decisions.faults import hand_overs
+from resilient_run.core.decisions.job.orders import abort, pause_soon, staff
+from resilient_run.core.decisions.members.next_members import (
     next_step,
 )
-from resilient_run.decisions.records import Exclusion, SlotDefect
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.records import Exclusion, SlotDefect
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines.inquiry import Forgiven
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials, Trial
 

@@ -25,6 +25,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from resilient.core.protocol.ranks import Ranks, describe, from_ranks
+from resilient.core.protocol.resume_point import newest_step, without_ranks
 from resilient.ext.machines.messages import (
     Finding,
     Ground,
@@ -33,14 +35,12 @@ from resilient.ext.machines.messages import (
     NodeStanding,
     Remedy,
 )
-from resilient.protocol.ranks import Ranks, describe, from_ranks
-from resilient.protocol.resume_point import newest_step, without_ranks
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job.orders import wait_for_killed
-from resilient_run.decisions.members.membership import choose_members
-from resilient_run.decisions.members.next_members import find_state, next_step
-from resilient_run.decisions.members.standby import standby_nodes
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job.orders import wait_for_killed
+from resilient_run.core.decisions.members.membership import choose_members
+from resilient_run.core.decisions.members.next_members import find_state, next_step
+from resilient_run.core.decisions.members.standby import standby_nodes
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import exchange, standing
 from resilient_run.ext.machines.inquiry import Inquiry
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials, Trial

@@ -6,13 +6,13 @@ import math
 import time
 from collections.abc import Mapping
 
+from resilient.core.protocol.activity import Activity
+from resilient.core.protocol.model import Worker
 from resilient.ext.machines.messages import WorkMeasured
-from resilient.protocol.activity import Activity
-from resilient.protocol.model import Worker
-from resilient_run.decisions.cluster.parts import NodePlan
+from resilient_run.core.decisions.cluster.parts import NodePlan
+from resilient_run.core.workers import diagnostics
+from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.ext.machines.slow_ranks import WorkSummary, WorkTimes
-from resilient_run.workers import diagnostics
-from resilient_run.workers.process import WorkerProcess
 
 
 class WorkMeter:

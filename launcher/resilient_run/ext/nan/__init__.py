@@ -12,10 +12,10 @@ if TYPE_CHECKING:
     import argparse
     from collections.abc import Iterator
 
-    from resilient.protocol.model import Config
-    from resilient_run.agent.context import AgentContext
-    from resilient_run.agent.service import AgentService
-    from resilient_run.decisions.policy import Policy
+    from resilient.core.protocol.model import Config
+    from resilient_run.core.agent.context import AgentContext
+    from resilient_run.core.agent.service import AgentService
+    from resilient_run.core.decisions.policy import Policy
     from resilient_run.options import Options
 
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from resilient.core.protocol.startup import WorkerSettings
 from resilient.ext.nan.messages import NanSettings
-from resilient.protocol.startup import WorkerSettings
-from resilient_run.agent.service import AgentService
+from resilient_run.core.agent.service import AgentService
 
 
 class NanService(AgentService):

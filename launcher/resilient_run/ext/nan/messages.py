@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from resilient.core.protocol.model import Version
+from resilient.core.protocol.steps import StepSpans
 from resilient.ext.nan.messages import Spike
-from resilient.protocol.model import Version
-from resilient.protocol.steps import StepSpans
-from resilient_run.decisions.state import DurablePart
+from resilient_run.core.decisions.state import DurablePart
 
 
 class RollBack(Struct, frozen=True):

@@ -17,6 +17,10 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Fault, FaultKind, Outcome, Phase, Plan
+from resilient.core.protocol.ranks import from_spans, full, iterate
+from resilient.core.protocol.steps import joined_steps
 from resilient.ext.nan.messages import (
     NanConfig,
     NanInfo,
@@ -27,15 +31,11 @@ from resilient.ext.nan.messages import (
     WrongStep,
     anomaly_of,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.model import Fault, FaultKind, Outcome, Phase, Plan
-from resilient.protocol.ranks import from_spans, full, iterate
-from resilient.protocol.steps import joined_steps
-from resilient_run.decisions import news
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job.orders import abort
-from resilient_run.decisions.members.waits import describe_nodes
-from resilient_run.decisions.policy import (
+from resilient_run.core.decisions import news
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job.orders import abort
+from resilient_run.core.decisions.members.waits import describe_nodes
+from resilient_run.core.decisions.policy import (
     RETURNED,
     Act,
     BeginAgain,
@@ -46,7 +46,7 @@ from resilient_run.decisions.policy import (
     with_precautions,
     with_resume_point,
 )
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.nan import roll_backs
 from resilient_run.ext.nan.messages import NanHistory
 

@@ -17,6 +17,11 @@ from functools import reduce
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import ErrorInfo, FaultKind, Outcome, Phase
+from resilient.core.protocol.resume_point import alone, choose_copies
+from resilient.core.protocol.steps import joined_steps
 from resilient.ext.nan.messages import (
     EmptyPass,
     NanConfig,
@@ -26,16 +31,11 @@ from resilient.ext.nan.messages import (
     Spike,
     anomaly_of,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.messages import extras
-from resilient.protocol.model import ErrorInfo, FaultKind, Outcome, Phase
-from resilient.protocol.resume_point import alone, choose_copies
-from resilient.protocol.steps import joined_steps
-from resilient_run.decisions import news
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job.orders import abort
-from resilient_run.decisions.policy import FaultVerdict, tell
-from resilient_run.decisions.state import GenerationPart, JobState
+from resilient_run.core.decisions import news
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job.orders import abort
+from resilient_run.core.decisions.policy import FaultVerdict, tell
+from resilient_run.core.decisions.state import GenerationPart, JobState
 from resilient_run.ext.nan.messages import NanHistory, RollBack
 
 _RETURN = "return"

@@ -6,14 +6,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from resilient.core.transient_errors import transient_cause_in_traceback
 from resilient.ext.outages.messages import OutageInfo
-from resilient.transient_errors import transient_cause_in_traceback
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
 
-    from resilient.protocol.model import Config
-    from resilient_run.decisions.policy import Policy
+    from resilient.core.protocol.model import Config
+    from resilient_run.core.decisions.policy import Policy
     from resilient_run.options import Options
     from resilient_run.output.narrator import Narrator
 

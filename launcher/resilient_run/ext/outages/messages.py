@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from resilient.protocol.model import Worker
-from resilient_run.decisions.state import DurablePart
+from resilient.core.protocol.model import Worker
+from resilient_run.core.decisions.state import DurablePart
 
 
 class Outage(Struct, frozen=True):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from resilient.protocol.model import WaitKind
-from resilient_run.decisions.state import JobState
+from resilient.core.protocol.model import WaitKind
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.outages.messages import OutageState
 from resilient_run.output.narrator import Narrator
 

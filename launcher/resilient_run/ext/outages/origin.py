@@ -21,13 +21,13 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from resilient.core.protocol.model import Fault, FaultKind, Status
+from resilient.core.protocol.ranks import Ranks
 from resilient.ext.machines.messages import Finding, Ground, JudgeNode, NodeStanding, Remedy
-from resilient.protocol.model import Fault, FaultKind, Status
-from resilient.protocol.ranks import Ranks
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job.orders import launch
-from resilient_run.decisions.members.waits import describe_nodes
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job.orders import launch
+from resilient_run.core.decisions.members.waits import describe_nodes
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.machines import exchange, standing, trials
 from resilient_run.ext.machines.messages import OpenTrials, Trial
 from resilient_run.ext.machines.trials import Case

@@ -18,15 +18,15 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import ErrorInfo, Fault, Outcome, Phase, Plan, Wait, WaitKind
 from resilient.ext.outages.messages import OutageInfo
-from resilient.protocol import events as ev
-from resilient.protocol.model import ErrorInfo, Fault, Outcome, Phase, Plan, Wait, WaitKind
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.verdict import explained_cause
-from resilient_run.decisions.job.ending import end
-from resilient_run.decisions.job.orders import staff
-from resilient_run.decisions.policy import Act, FaultVerdict, Policy, with_resume_point
-from resilient_run.decisions.state import (
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.faults.verdict import explained_cause
+from resilient_run.core.decisions.job.ending import end
+from resilient_run.core.decisions.job.orders import staff
+from resilient_run.core.decisions.policy import Act, FaultVerdict, Policy, with_resume_point
+from resilient_run.core.decisions.state import (
     GenerationPart,
     JobState,
     RecoveryPart,

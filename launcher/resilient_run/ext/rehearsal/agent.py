@@ -8,29 +8,29 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
+from resilient.core.protocol.activity import Activity
+from resilient.core.protocol.model import (
+    Member,
+    Slot,
+    Worker,
+)
+from resilient.core.protocol.startup import WorkerSettings
 from resilient.ext.rehearsal.messages import (
     Rehearsal,
     RehearsalExit,
     RehearsalOrder,
     RehearsalSettings,
 )
-from resilient.protocol import events as ev
-from resilient.protocol import wire
-from resilient.protocol.activity import Activity
-from resilient.protocol.model import (
-    Member,
-    Slot,
-    Worker,
-)
-from resilient.protocol.startup import WorkerSettings
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.service import AgentService
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.parts import NodePlan, NodeRanks
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.service import AgentService
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.parts import NodePlan, NodeRanks
+from resilient_run.core.workers import environment
+from resilient_run.core.workers.hooks import LastReport
+from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.options import Options
-from resilient_run.workers import environment
-from resilient_run.workers.hooks import LastReport
-from resilient_run.workers.process import WorkerProcess
 
 
 @dataclass

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Phase
 from resilient.ext.rehearsal.messages import RehearsalExit
-from resilient.protocol import events as ev
-from resilient.protocol.model import Phase
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job.orders import staff
-from resilient_run.decisions.policy import Policy
-from resilient_run.decisions.state import WorkerState
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job.orders import staff
+from resilient_run.core.decisions.policy import Policy
+from resilient_run.core.decisions.state import WorkerState
 
 
 class RehearsalPolicy(Policy):

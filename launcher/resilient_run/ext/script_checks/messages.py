@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from resilient.ext.script_checks.messages import Recomputation, RecomputationStage
-from resilient_run.decisions.state import DurablePart
+from resilient_run.core.decisions.state import DurablePart
 
 
 class RecomputationState(DurablePart, frozen=True):

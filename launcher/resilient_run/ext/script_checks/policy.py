@@ -23,21 +23,21 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Outcome, Plan, ResumeKind, ResumePoint
+from resilient.core.protocol.resume_point import alone, choose_copies
+from resilient.core.protocol.steps import has_steps, joined_steps
 from resilient.ext.script_checks.messages import (
     Recomputation,
     RecomputationInfo,
     RecomputationPrecautions,
     RecomputationStage,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.model import Outcome, Plan, ResumeKind, ResumePoint
-from resilient.protocol.resume_point import alone, choose_copies
-from resilient.protocol.steps import has_steps, joined_steps
-from resilient_run.decisions import news
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job import ending
-from resilient_run.decisions.job.orders import end_without_fault
-from resilient_run.decisions.policy import (
+from resilient_run.core.decisions import news
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job import ending
+from resilient_run.core.decisions.job.orders import end_without_fault
+from resilient_run.core.decisions.policy import (
     RETURNED,
     Act,
     BeginAgain,
@@ -46,7 +46,7 @@ from resilient_run.decisions.policy import (
     tell,
     with_precautions,
 )
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.nan.messages import NanHistory
 from resilient_run.ext.script_checks.messages import RecomputationState
 

@@ -7,21 +7,21 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from resilient.ext.services.messages import ExcuseRanks, WaitSettings
-from resilient.ext.services.page_rows import ServiceRows
-from resilient.protocol import events as ev
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import (
     Outcome,
 )
-from resilient.protocol.startup import WorkerSettings
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.host import AgentHost
-from resilient_run.agent.service import AgentResult, AgentService, Handlers
-from resilient_run.decisions.cluster import node_messages as nm
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.ext.services.messages import ExcuseRanks, WaitSettings
+from resilient.ext.services.page_rows import ServiceRows
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.host import AgentHost
+from resilient_run.core.agent.service import AgentResult, AgentService, Handlers
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.ext.services.excuses import Excuses
 from resilient_run.ext.services.usage import NodeServices
 from resilient_run.options import Options
-from resilient_run.workers.process import WorkerProcess
 
 if TYPE_CHECKING:
     from resilient_run.ext.services.supervisor import ServiceSupervisor

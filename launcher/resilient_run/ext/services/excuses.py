@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from math import inf
 
+from resilient.core.protocol.model import Worker
 from resilient.ext.services.messages import ServiceAwaited
-from resilient.protocol.model import Worker
-from resilient_run.decisions.cluster.hang_detector import Detector, Pulse
+from resilient_run.core.decisions.cluster.hang_detector import Detector, Pulse
 
 EXCUSE_AFTER = 0.2  # the part of the shortest limit after which the first node asks for an excuse
 

@@ -22,9 +22,9 @@ from urllib.parse import urlsplit
 
 import psutil
 
+from resilient_run.core.lifeline import Lifeline
+from resilient_run.core.waits import within
 from resilient_run.ext.services.specs import InstanceSpec, is_free
-from resilient_run.lifeline import Lifeline
-from resilient_run.waits import within
 
 TICK_S = 0.05
 PROBE_S = 1.0

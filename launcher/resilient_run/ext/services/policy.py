@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import ClassVar
 
+from resilient.core.protocol.model import Fault, Phase
 from resilient.ext.services.messages import ExcuseRanks, ServiceAwaited, ServiceInfo, ServicesUsed
-from resilient.protocol.model import Fault, Phase
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.policy import Diagnosis, Handling, Policy
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.policy import Diagnosis, Handling, Policy
+from resilient_run.core.decisions.state import JobState
 
 
 def excuse(draft: DecisionDraft, event: ServiceAwaited) -> None:

@@ -10,10 +10,10 @@ import math
 import time
 from collections.abc import Callable, Mapping
 
+from resilient.core.protocol.model import Worker
+from resilient.core.protocol.ranks import describe, from_ranks
 from resilient.ext.services.messages import ServicesUsed, ServiceUse, ServiceWait
-from resilient.protocol.model import Worker
-from resilient.protocol.ranks import describe, from_ranks
-from resilient_run.decisions.cluster.parts import NodePlan
+from resilient_run.core.decisions.cluster.parts import NodePlan
 
 REPORT_S = 10.0
 """The time between two reports of the node with rank 0, and between any two of all other nodes."""

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from resilient.protocol.model import Config
-    from resilient.protocol.node_memory.images import NodeMemory
-    from resilient_run.agent.context import AgentContext
-    from resilient_run.agent.service import AgentService
-    from resilient_run.decisions.cluster.node_policy import NodePolicy
-    from resilient_run.decisions.cluster.node_state import NodeConfig
-    from resilient_run.decisions.policy import Policy
-    from resilient_run.helpers.writer_process import SlotSink
+    from resilient.core.protocol.model import Config
+    from resilient.core.protocol.node_memory.images import NodeMemory
+    from resilient_run.core.agent.context import AgentContext
+    from resilient_run.core.agent.service import AgentService
+    from resilient_run.core.decisions.cluster.node_policy import NodePolicy
+    from resilient_run.core.decisions.cluster.node_state import NodeConfig
+    from resilient_run.core.decisions.policy import Policy
+    from resilient_run.core.helpers.writer_process import SlotSink
     from resilient_run.options import Options
     from resilient_run.output.narrator import Narrator
 

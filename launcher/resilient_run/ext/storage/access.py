@@ -12,12 +12,12 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from resilient.core.protocol.model import Outcome
+from resilient.core.transient_errors import transient_cause_of
 from resilient.errors import ConfigError
 from resilient.ext.storage.places import DiskPlace, Place, place_of
 from resilient.ext.storage.places.place import try_out
-from resilient.protocol.model import Outcome
-from resilient.transient_errors import transient_cause_of
-from resilient_run.exit_codes import CannotBegin
+from resilient_run.core.exit_codes import CannotBegin
 
 _JOB_LOCK = ".lock"
 

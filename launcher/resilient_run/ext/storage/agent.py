@@ -10,6 +10,12 @@ from datetime import timedelta
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
+from resilient.core.protocol.model import (
+    Outcome,
+)
+from resilient.core.protocol.startup import WorkerSettings
 from resilient.errors import ConfigError
 from resilient.ext.storage.messages import (
     CheckpointOptions,
@@ -21,29 +27,23 @@ from resilient.ext.storage.messages import (
     StorageSettings,
 )
 from resilient.ext.storage.places import place_of
-from resilient.protocol import events as ev
-from resilient.protocol import wire
-from resilient.protocol.model import (
-    Outcome,
-)
-from resilient.protocol.startup import WorkerSettings
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.service import AgentResult, AgentService, Handlers, Preparation
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.rules import node_rules
-from resilient_run.decisions.state import Decision, JobState
-from resilient_run.exit_codes import SUCCESSFUL, exit_code
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.service import AgentResult, AgentService, Handlers, Preparation
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.rules import node_rules
+from resilient_run.core.decisions.state import Decision, JobState
+from resilient_run.core.exit_codes import SUCCESSFUL, exit_code
+from resilient_run.core.journal.lines import Header
+from resilient_run.core.journal.writer import digest_of
+from resilient_run.core.threads import in_thread
+from resilient_run.core.workers import probe
+from resilient_run.core.workers.hooks import LastReport
+from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.ext.storage import access
 from resilient_run.ext.storage.copies import CheckpointCopies
 from resilient_run.ext.storage.node_policy import ProbeWriters, WritersProbed
-from resilient_run.journal.lines import Header
-from resilient_run.journal.writer import digest_of
 from resilient_run.options import Options
 from resilient_run.report.copies import NodeCopies
-from resilient_run.threads import in_thread
-from resilient_run.workers import probe
-from resilient_run.workers.hooks import LastReport
-from resilient_run.workers.process import WorkerProcess
 
 
 class StorageService(AgentService):

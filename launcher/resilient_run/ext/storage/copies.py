@@ -17,14 +17,14 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from resilient.core.protocol.model import Outcome
 from resilient.errors import CheckpointError, ConfigError
 from resilient.ext.storage.messages import GIVEN_UP, CheckpointOptions
 from resilient.ext.storage.places import Place, place_of
-from resilient.protocol.model import Outcome
-from resilient_run.exit_codes import CannotBegin
-from resilient_run.lifeline import Lifeline
-from resilient_run.threads import in_thread
-from resilient_run.waits import wait_until_stuck
+from resilient_run.core.exit_codes import CannotBegin
+from resilient_run.core.lifeline import Lifeline
+from resilient_run.core.threads import in_thread
+from resilient_run.core.waits import wait_until_stuck
 
 POLL_S = 0.25
 RETRY_S = 30.0

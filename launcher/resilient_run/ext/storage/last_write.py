@@ -11,24 +11,24 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from typing import NamedTuple
 
+from resilient.core.protocol.model import INSIDE, Outcome, StateCopy, Wait, WaitKind, Worker
+from resilient.core.protocol.ranks import full
+from resilient.core.protocol.resume_point import Choice, choose_copies
 from resilient.ext.storage.messages import Persist, Persisted
-from resilient.protocol.model import INSIDE, Outcome, StateCopy, Wait, WaitKind, Worker
-from resilient.protocol.ranks import full
-from resilient.protocol.resume_point import Choice, choose_copies
-from resilient_run.decisions import news
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job.ending import close
-from resilient_run.decisions.job.orders import start_reader
-from resilient_run.decisions.members import waits
-from resilient_run.decisions.members.holders import (
+from resilient_run.core.decisions import news
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job.ending import close
+from resilient_run.core.decisions.job.orders import start_reader
+from resilient_run.core.decisions.members import waits
+from resilient_run.core.decisions.members.holders import (
     held_by_waiting,
     newest_held,
     num_ranks,
     readers_by_node,
     waiting_outside,
 )
-from resilient_run.decisions.policy import policies
-from resilient_run.decisions.state import Drain, Ending, EndingPart, JobState
+from resilient_run.core.decisions.policy import policies
+from resilient_run.core.decisions.state import Drain, Ending, EndingPart, JobState
 
 MAX_BACK_OFF_S = 30
 """The back-off after a failed write grows by one second with each failure, up to this time."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from resilient_run.decisions.state import DurablePart
+from resilient_run.core.decisions.state import DurablePart
 
 
 class DamagedCheckpoints(DurablePart, frozen=True):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from resilient.core.protocol.events import Effect
 from resilient.ext.storage.messages import Persist
-from resilient.protocol.events import Effect
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.output.narrator import Narrator
 

@@ -6,22 +6,22 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 
-from resilient.ext.storage.messages import Persist, Persisted, StorageInfo
-from resilient.protocol import events as ev
-from resilient.protocol.messages import Extra
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import Extra
+from resilient.core.protocol.model import (
     Worker,
 )
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.node_policy import (
+from resilient.ext.storage.messages import Persist, Persisted, StorageInfo
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.node_policy import (
     Handler,
     NodePolicy,
     Result,
 )
-from resilient_run.decisions.cluster.node_state import (
+from resilient_run.core.decisions.cluster.node_state import (
     NodeState,
 )
-from resilient_run.decisions.cluster.rules import node_rules
+from resilient_run.core.decisions.cluster.rules import node_rules
 
 PROBE_S, NUM_FROZEN_PROBES = 0.1, 50
 """A worker that writes the last checkpoint is probed at this interval. It is killed if more probes

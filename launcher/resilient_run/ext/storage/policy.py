@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Fault, Phase, Plan, Wait
 from resilient.ext.storage.messages import Persisted, StorageInfo, StoragePoint
-from resilient.protocol import events as ev
-from resilient.protocol.model import Fault, Phase, Plan, Wait
-from resilient_run.decisions import news
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.policy import (
+from resilient_run.core.decisions import news
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.policy import (
     AtOnce,
     Diagnosis,
     FaultVerdict,
@@ -24,7 +24,7 @@ from resilient_run.decisions.policy import (
     SearchResult,
     with_point_extra,
 )
-from resilient_run.decisions.state import Drain, JobState
+from resilient_run.core.decisions.state import Drain, JobState
 from resilient_run.ext.storage import last_write, scans
 from resilient_run.ext.storage.messages import DamagedCheckpoints
 

@@ -10,18 +10,18 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Outcome, ResumeKind, ResumePoint, Wait, WaitKind, Worker
 from resilient.ext.storage.messages import BadCheckpoint, Persisted, ScanCheckpoints, StorageInfo
-from resilient.protocol import events as ev
-from resilient.protocol.model import Outcome, ResumeKind, ResumePoint, Wait, WaitKind, Worker
-from resilient_run.decisions import news
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.verdict import is_excused
-from resilient_run.decisions.job.late_workers import worker_timeout_s
-from resilient_run.decisions.members.membership import Membership
-from resilient_run.decisions.members.next_members import Found
-from resilient_run.decisions.news import Repetition
-from resilient_run.decisions.policy import Act, FaultVerdict, Search, SearchResult, policies
-from resilient_run.decisions.state import Ending, JobState, RecoveryPart
+from resilient_run.core.decisions import news
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.faults.verdict import is_excused
+from resilient_run.core.decisions.job.late_workers import worker_timeout_s
+from resilient_run.core.decisions.members.membership import Membership
+from resilient_run.core.decisions.members.next_members import Found
+from resilient_run.core.decisions.news import Repetition
+from resilient_run.core.decisions.policy import Act, FaultVerdict, Search, SearchResult, policies
+from resilient_run.core.decisions.state import Ending, JobState, RecoveryPart
 from resilient_run.ext.storage.messages import DamagedCheckpoints
 
 MAX_FAILED_SCANS = 2

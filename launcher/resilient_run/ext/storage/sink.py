@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.state.copies.memory_checkpoint import SlotContent
+from resilient.core.state.encoding import decode
 from resilient.errors import CheckpointError
 from resilient.ext.storage import checkpoint_retention, checkpoint_writer
 from resilient.ext.storage.checkpoint_files import DiskRequest
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.state.copies.memory_checkpoint import SlotContent
-from resilient.state.encoding import decode
 
 
 class DirectorySink:

@@ -17,6 +17,9 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
+from resilient.core.protocol.wire import FROZEN
+from resilient.core.stderr import one_line
+from resilient.core.transient_errors import transient_cause_of
 from resilient.errors import CheckpointCorrupt, CheckpointMissing, ConfigError
 from resilient.ext.storage import checkpoint_catalog, checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import Folder, FolderStatus, checkpoints_in
@@ -25,9 +28,6 @@ from resilient.ext.storage.checkpoint_folder import NewFolder
 from resilient.ext.storage.messages import GIVEN_UP, CheckpointOptions
 from resilient.ext.storage.places import DiskPlace, Place, place_of
 from resilient.ext.storage.places.place import try_out
-from resilient.protocol.wire import FROZEN
-from resilient.stderr import one_line
-from resilient.transient_errors import transient_cause_of
 from resilient_run.ext.storage.access import locked
 from resilient_run.ext.storage.copies import DONE, FAILED, OUTAGE, STORED, read_returns
 

@@ -14,6 +14,11 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import Outcome, Status, Worker, WorkerReport
+from resilient.core.protocol.startup import WorkerSettings
 from resilient.ext.trainings.messages import (
     NextJob,
     NextTraining,
@@ -22,20 +27,15 @@ from resilient.ext.trainings.messages import (
     TrainingConfig,
     TrainingSettings,
 )
-from resilient.protocol import events as ev
-from resilient.protocol import wire
-from resilient.protocol.messages import extras
-from resilient.protocol.model import Outcome, Status, Worker, WorkerReport
-from resilient.protocol.startup import WorkerSettings
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.service import AgentResult, AgentService, Handlers
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.exit_codes import EXIT_CODES
-from resilient_run.journal.lines import Header
-from resilient_run.journal.writer import digest_of
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.service import AgentResult, AgentService, Handlers
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.exit_codes import EXIT_CODES
+from resilient_run.core.journal.lines import Header
+from resilient_run.core.journal.writer import digest_of
+from resilient_run.core.threads import in_thread
+from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.options import Options
-from resilient_run.threads import in_thread
-from resilient_run.workers.process import WorkerProcess
 
 
 @dataclass

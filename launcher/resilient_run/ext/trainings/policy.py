@@ -18,15 +18,15 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Outcome, Phase, Plan, Worker
 from resilient.ext.trainings.messages import NextJob, Training, TrainingAsked, TrainingConfig
-from resilient.protocol import events as ev
-from resilient.protocol.model import Outcome, Phase, Plan, Worker
-from resilient_run.decisions import news
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job.ending import end
-from resilient_run.decisions.job.orders import abort
-from resilient_run.decisions.policy import Handling, Policy
-from resilient_run.decisions.state import JobState, TermPart
+from resilient_run.core.decisions import news
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job.ending import end
+from resilient_run.core.decisions.job.orders import abort
+from resilient_run.core.decisions.policy import Handling, Policy
+from resilient_run.core.decisions.state import JobState, TermPart
 
 
 class Sequel(TermPart, frozen=True):

@@ -16,15 +16,15 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs
 
+from resilient.core.stderr import write
 from resilient.ext.nan.messages import NanConfig
 from resilient.ext.trainings.messages import (
     NextJob,
     Training,
     TrainingConfig,
 )
-from resilient.stderr import write
-from resilient_run.agent.host import AgentHost
-from resilient_run.agent.service import AgentResult
+from resilient_run.core.agent.host import AgentHost
+from resilient_run.core.agent.service import AgentResult
 from resilient_run.ext.trainings.agent import Inheritance
 from resilient_run.options import Options
 

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from resilient.protocol.model import Config
-    from resilient_run.agent.context import AgentContext
-    from resilient_run.agent.service import AgentService
-    from resilient_run.decisions.cluster.node_policy import NodePolicy
-    from resilient_run.decisions.cluster.node_state import NodeConfig
-    from resilient_run.decisions.policy import Policy
+    from resilient.core.protocol.model import Config
+    from resilient_run.core.agent.context import AgentContext
+    from resilient_run.core.agent.service import AgentService
+    from resilient_run.core.decisions.cluster.node_policy import NodePolicy
+    from resilient_run.core.decisions.cluster.node_state import NodeConfig
+    from resilient_run.core.decisions.policy import Policy
+    from resilient_run.core.zygote.sources import SourceProvider
     from resilient_run.options import Options
-    from resilient_run.zygote.sources import SourceProvider
 
 
 def agent_service(options: Options, agent: AgentContext) -> AgentService:

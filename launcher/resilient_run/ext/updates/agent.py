@@ -7,26 +7,26 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from resilient.ext.updates.messages import CODE_VERSION, CodeSettings, RunsCode
-from resilient.ext.updates.source_cache import SourceCache
-from resilient.protocol import events as ev
-from resilient.protocol import wire
-from resilient.protocol.messages import extras
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import (
     Worker,
 )
-from resilient.protocol.startup import WorkerSettings
-from resilient_run.agent.context import AgentContext
-from resilient_run.agent.control import CommandHandler, ControlReply, DrainCommand, Respond
-from resilient_run.agent.service import AgentService, Handlers
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.parts import PlanPart
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.ext.updates.messages import CODE_VERSION, CodeSettings, RunsCode
+from resilient.ext.updates.source_cache import SourceCache
+from resilient_run.core.agent.context import AgentContext
+from resilient_run.core.agent.control import CommandHandler, ControlReply, DrainCommand, Respond
+from resilient_run.core.agent.service import AgentService, Handlers
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.parts import PlanPart
+from resilient_run.core.workers.starter import failed_start
 from resilient_run.ext.updates import code_versions
 from resilient_run.ext.updates.command import UpdateCommand
 from resilient_run.ext.updates.node_policy import FollowUpdate, KnownCode
 from resilient_run.options import Options
 from resilient_run.report.text import update_text
-from resilient_run.workers.starter import failed_start
 
 if TYPE_CHECKING:
     from resilient_run.ext.updates.requests import UpdateRequests

@@ -36,10 +36,10 @@ from resilient.ext.updates.source_cache import (
     source_key,
 )
 from resilient.ext.updates.version import CodeVersion, Folders, checksum, read_file, version_in
-from resilient_run.agent.network import OtherAgents
-from resilient_run.decisions.cluster.parts import NodePlan
-from resilient_run.threads import in_thread
-from resilient_run.zygote.zygote import Launch, first_path
+from resilient_run.core.agent.network import OtherAgents
+from resilient_run.core.decisions.cluster.parts import NodePlan
+from resilient_run.core.threads import in_thread
+from resilient_run.core.zygote.zygote import Launch, first_path
 
 QUESTION = "code"
 TIMEOUT_S, RETRY_S, NUM_ATTEMPTS = 10.0, 0.5, 3

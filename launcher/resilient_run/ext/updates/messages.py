@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from resilient.core.protocol.messages import Extra
 from resilient.ext.updates.messages import AnnounceUpdate, Update
-from resilient.protocol.messages import Extra
-from resilient_run.decisions.job.failover import FailoverInputs
-from resilient_run.decisions.state import DurablePart
+from resilient_run.core.decisions.job.failover import FailoverInputs
+from resilient_run.core.decisions.state import DurablePart
 
 
 class CodeHistory(DurablePart, frozen=True):

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.messages import Extra
 from resilient.ext.updates.messages import AnnounceUpdate, RunsCode, Update
-from resilient.protocol import events as ev
-from resilient.protocol.messages import Extra
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.node_policy import (
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.node_policy import (
     NodePolicy,
     Result,
 )
-from resilient_run.decisions.cluster.node_state import (
+from resilient_run.core.decisions.cluster.node_state import (
     NodeState,
 )
-from resilient_run.decisions.cluster.parts import OrderPart, PlanPart
+from resilient_run.core.decisions.cluster.parts import OrderPart, PlanPart
 
 
 class FollowUpdate(nm.PolicyEffect, frozen=True):

@@ -42,18 +42,8 @@ from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
-from resilient.ext.updates.messages import (
-    AnnounceUpdate,
-    CodeObtained,
-    Probation,
-    RunsCode,
-    Update,
-    UpdatePoint,
-    UpdateRequested,
-    UpdateStage,
-)
-from resilient.protocol import events as ev
-from resilient.protocol.model import (
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import (
     SIGKILL_STATUS,
     Config,
     Fault,
@@ -65,21 +55,31 @@ from resilient.protocol.model import (
     Wait,
     WaitKind,
 )
-from resilient.protocol.resume_point import alone, choose_copies
-from resilient_run.decisions import news
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.faults.verdict import explained_cause, is_excused, root_cause
-from resilient_run.decisions.job.ending import has_finished
-from resilient_run.decisions.job.failover import FailoverInputs
-from resilient_run.decisions.job.orders import abort, pause, staff, wait_for_killed
-from resilient_run.decisions.policy import (
+from resilient.core.protocol.resume_point import alone, choose_copies
+from resilient.ext.updates.messages import (
+    AnnounceUpdate,
+    CodeObtained,
+    Probation,
+    RunsCode,
+    Update,
+    UpdatePoint,
+    UpdateRequested,
+    UpdateStage,
+)
+from resilient_run.core.decisions import news
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.faults.verdict import explained_cause, is_excused, root_cause
+from resilient_run.core.decisions.job.ending import has_finished
+from resilient_run.core.decisions.job.failover import FailoverInputs
+from resilient_run.core.decisions.job.orders import abort, pause, staff, wait_for_killed
+from resilient_run.core.decisions.policy import (
     Handling,
     Policy,
     first_answer,
     policies,
     with_resume_point,
 )
-from resilient_run.decisions.state import GenerationPart, JobState, TermPart
+from resilient_run.core.decisions.state import GenerationPart, JobState, TermPart
 from resilient_run.ext.updates.messages import AnnouncedUpdates, CodeHistory
 
 MAX_ATTEMPTS = 3

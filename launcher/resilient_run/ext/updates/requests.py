@@ -13,6 +13,8 @@ import secrets
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import NEEDS_RANK
 from resilient.errors import ConfigError
 from resilient.ext.updates.messages import (
     CodeObtained,
@@ -21,17 +23,15 @@ from resilient.ext.updates.messages import (
     UpdateRequested,
     UpdateStage,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.model import NEEDS_RANK
-from resilient_run.agent.control import REPEAT_S, UNKNOWN, ControlReply, Respond
-from resilient_run.decisions.cluster.node_state import NodeState
-from resilient_run.decisions.draft import describe_status
+from resilient_run.core.agent.control import REPEAT_S, UNKNOWN, ControlReply, Respond
+from resilient_run.core.decisions.cluster.node_state import NodeState
+from resilient_run.core.decisions.draft import describe_status
+from resilient_run.core.waits import within
 from resilient_run.ext.updates.code_versions import CodeVersions
 from resilient_run.ext.updates.command import UpdateCommand
 from resilient_run.ext.updates.node_policy import FollowUpdate, KnownCode
 from resilient_run.options import Options
 from resilient_run.report.text import error_message, update_text
-from resilient_run.waits import within
 
 MAX_NAMED_FILES = 5
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 
+from resilient.core.protocol import startup
 from resilient.ext.updates import loading
 from resilient.ext.updates.loading import CODE
 from resilient.ext.updates.messages import CODE_VERSION, CodeSettings
-from resilient.protocol import startup
-from resilient_run.zygote.sources import SourceProvider
+from resilient_run.core.zygote.sources import SourceProvider
 
 
 class PinnedSources(SourceProvider):

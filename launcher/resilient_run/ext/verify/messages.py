@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from resilient.ext.verify.messages import FirstResult, Mismatch, Partners
-from resilient_run.decisions.state import DurablePart
+from resilient_run.core.decisions.state import DurablePart
 
 
 class VerifyHistory(DurablePart, frozen=True):

@@ -14,6 +14,8 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Fault, FaultKind, Outcome, Phase, Plan, Version
 from resilient.ext.nan.messages import NanInfo, Poison, Spike, WrongStep, anomaly_of
 from resilient.ext.verify.messages import (
     FirstResult,
@@ -23,13 +25,11 @@ from resilient.ext.verify.messages import (
     VerifyPoint,
     VerifyPrecautions,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.model import Fault, FaultKind, Outcome, Phase, Plan, Version
-from resilient_run.decisions import news
-from resilient_run.decisions.draft import DecisionDraft
-from resilient_run.decisions.job.orders import abort, end_without_fault
-from resilient_run.decisions.job.recovery import continue_from
-from resilient_run.decisions.policy import (
+from resilient_run.core.decisions import news
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job.orders import abort, end_without_fault
+from resilient_run.core.decisions.job.recovery import continue_from
+from resilient_run.core.decisions.policy import (
     RETURNED,
     Diagnosis,
     FaultVerdict,
@@ -38,8 +38,8 @@ from resilient_run.decisions.policy import (
     with_point_extra,
     with_precautions,
 )
-from resilient_run.decisions.records import SlotDefect
-from resilient_run.decisions.state import JobState
+from resilient_run.core.decisions.records import SlotDefect
+from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.verify.messages import VerifyHistory
 
 UNVERIFIED = "its state may be corrupted"

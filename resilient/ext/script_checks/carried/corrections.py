@@ -6,7 +6,7 @@ import enum
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from resilient.checks import suspicions
+from resilient.core.checks import suspicions
 
 _MAX_SHOWN = 40
 """A first value with a longer source is not repeated in the message."""

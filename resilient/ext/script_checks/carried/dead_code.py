@@ -14,9 +14,9 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from resilient.checks.liveness import FUNCTIONS, Loop, Names, forget_results
+from resilient.core.checks.liveness import FUNCTIONS, Loop, Names, forget_results
+from resilient.core.state.objects.walk import ATOMS
 from resilient.ext.script_checks.carried.helpers import UNKNOWN, value_of
-from resilient.state.objects.walk import ATOMS
 
 _SETTINGS = re.compile(r"(self\.)?(args|cfg|config|opts?|options|hparams)\b")
 _OF_RANK = re.compile(r"rank|main|master|leader", re.IGNORECASE)

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple, TypeGuard
 
 from torch import nn
 
-from resilient.checks.liveness import loops_around
-from resilient.imports import is_of_framework, is_script_module
+from resilient.core.checks.liveness import loops_around
+from resilient.core.imports import is_of_framework, is_script_module
 
 UNKNOWN = object()
 _MAX_ITEMS = 16

@@ -15,11 +15,11 @@ import traceback
 from collections.abc import Collection, Iterable
 from types import FrameType
 
-from resilient import imports
-from resilient.checks.liveness import loops_around
+from resilient.core import imports
+from resilient.core.checks.liveness import loops_around
+from resilient.core.protocol.startup import read_settings
 from resilient.ext.script_checks.carried import source_writes
 from resilient.ext.script_checks.carried.helpers import ParsedFiles
-from resilient.protocol.startup import read_settings
 
 _WITHOUT_READING = ("append", "extend", "clear")
 

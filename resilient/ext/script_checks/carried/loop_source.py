@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeGuard
 
-from resilient.checks.liveness import (
+from resilient.core.checks.liveness import (
     FUNCTIONS,
     LiveVariables,
     Loop,

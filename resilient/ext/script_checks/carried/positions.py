@@ -16,7 +16,9 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from resilient.checks.liveness import Names, read_by, stored
+from resilient.core.checks.liveness import Names, read_by, stored
+from resilient.core.state.objects.marks import MAX_COMPARED, glance_at
+from resilient.core.state.objects.walk import CODE, is_of_runtime
 from resilient.ext.script_checks.carried.corrections import Correction, LoopFindings
 from resilient.ext.script_checks.carried.helpers import UNKNOWN, ParsedFiles, value_of
 from resilient.ext.script_checks.carried.source_writes import (
@@ -26,8 +28,6 @@ from resilient.ext.script_checks.carried.source_writes import (
     written_in,
 )
 from resilient.ext.script_checks.carried.tails import calls_with_effects, outside_of_sections
-from resilient.state.objects.marks import MAX_COMPARED, glance_at
-from resilient.state.objects.walk import CODE, is_of_runtime
 
 _COUNTS = ("range", "trange", "count")
 _WRAPPERS = ("tqdm", "enumerate", "iter", "list", "cycle", "zip", "islice")

@@ -13,11 +13,11 @@ from numpy import ndarray
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from resilient.imports import is_script_module
-from resilient.state.objects.marks import MAX_COMPARED, ids_in, items_of
-from resilient.state.objects.walk import ATOMS, CONTAINERS, is_of_runtime
-from resilient.state.watch import addresses_of
-from resilient.torch_private.tensors import local_tensor
+from resilient.core.imports import is_script_module
+from resilient.core.state.objects.marks import MAX_COMPARED, ids_in, items_of
+from resilient.core.state.objects.walk import ATOMS, CONTAINERS, is_of_runtime
+from resilient.core.state.watch import addresses_of
+from resilient.core.torch_private.tensors import local_tensor
 
 _MAX_DEPTH = 32
 _OPENED = (*CONTAINERS, SimpleNamespace, nn.Module, Optimizer)

@@ -8,7 +8,7 @@ import re
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
-from resilient.checks.liveness import FILLS, FUNCTIONS, Names, read_by, remembered, stored
+from resilient.core.checks.liveness import FILLS, FUNCTIONS, Names, read_by, remembered, stored
 
 _CHANGING_CALLS = frozenset(
     {"append", "appendleft", "extend", "add", "insert", "update", "step", "update_parameters"}

@@ -13,9 +13,9 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from resilient.checks.liveness import FUNCTIONS, stored
+from resilient.core.checks.liveness import FUNCTIONS, stored
+from resilient.core.state.objects.walk import belongs_to, variables_of
 from resilient.ext.script_checks.carried.helpers import UNKNOWN, ParsedFiles, is_helper, value_of
-from resilient.state.objects.walk import belongs_to, variables_of
 
 _BUILTINS = (
     "abs|all|any|bool|dict|divmod|enumerate|float|format|getattr|hasattr|int|isinstance|len|list"

@@ -33,7 +33,7 @@ from typing import Any
 from numpy import floating, ndarray
 from torch import Tensor, nn
 
-from resilient.checks.liveness import (
+from resilient.core.checks.liveness import (
     LiveVariables,
     Loop,
     Names,
@@ -43,7 +43,21 @@ from resilient.checks.liveness import (
     read_by,
     stored,
 )
-from resilient.data.variables import Writes
+from resilient.core.data.variables import Writes
+from resilient.core.imports import is_script_module, may_be_edited
+from resilient.core.protocol.startup import read_settings
+from resilient.core.state.objects.marks import MAX_COMPARED, glance_at, items_of, module_parts
+from resilient.core.state.objects.plain import State
+from resilient.core.state.objects.values import is_generator
+from resilient.core.state.objects.walk import (
+    ATOMS,
+    CONTAINERS,
+    FRAMEWORKS,
+    attributes_of,
+    belongs_to,
+    is_of_runtime,
+    variables_of,
+)
 from resilient.ext.script_checks.carried import loop_source, source_writes
 from resilient.ext.script_checks.carried.corrections import Carried, Correction, LoopFindings
 from resilient.ext.script_checks.carried.dead_code import DeadCode
@@ -58,20 +72,6 @@ from resilient.ext.script_checks.carried.positions import LoopPositions
 from resilient.ext.script_checks.carried.restored import RestoredObjects
 from resilient.ext.script_checks.carried.tails import tail_after
 from resilient.ext.script_checks.unsaved.variables import is_container_of_library
-from resilient.imports import is_script_module, may_be_edited
-from resilient.protocol.startup import read_settings
-from resilient.state.objects.marks import MAX_COMPARED, glance_at, items_of, module_parts
-from resilient.state.objects.plain import State
-from resilient.state.objects.values import is_generator
-from resilient.state.objects.walk import (
-    ATOMS,
-    CONTAINERS,
-    FRAMEWORKS,
-    attributes_of,
-    belongs_to,
-    is_of_runtime,
-    variables_of,
-)
 
 _DATA = (list, dict, set, deque, tuple, Tensor, ndarray, SimpleNamespace, Namespace)
 

@@ -1,7 +1,7 @@
 """Finds out by repeated steps whether a value that a recovery does not restore has any effect.
 Begin to read at recomputation.py.
 
-Other packages report such a value with `suspect` of resilient/checks/suspicions.py.
+Other packages report such a value with `suspect` of resilient/core/checks/suspicions.py.
 
     files.py          lets the suspicions outlive the process and the job
     lists.py          filters them, and words them for the user

@@ -14,20 +14,20 @@ from typing import Any
 
 import torch
 
+from resilient.core.state.committed_step.live import LiveState
+from resilient.core.state.encoding import decode, encode
+from resilient.core.state.fingerprint import checksums_of, digest_of
+from resilient.core.state.gather import add_words, gather_merged
+from resilient.core.state.objects.attributes import Attributes
+from resilient.core.state.objects.optimizers import undivided_values
+from resilient.core.state.objects.plain import Fields
+from resilient.core.state.objects.protectable import Replicated
+from resilient.core.state.objects.values import is_generator
+from resilient.core.state.owners import object_of
+from resilient.core.state.small_state.record import record_of
+from resilient.core.state.snapshot import StateSnapshot, Tensors, local_of
+from resilient.core.torch_private.tensors import unobserved
 from resilient.ext.script_checks.messages import Checksums
-from resilient.state.committed_step.live import LiveState
-from resilient.state.encoding import decode, encode
-from resilient.state.fingerprint import checksums_of, digest_of
-from resilient.state.gather import add_words, gather_merged
-from resilient.state.objects.attributes import Attributes
-from resilient.state.objects.optimizers import undivided_values
-from resilient.state.objects.plain import Fields
-from resilient.state.objects.protectable import Replicated
-from resilient.state.objects.values import is_generator
-from resilient.state.owners import object_of
-from resilient.state.small_state.record import record_of
-from resilient.state.snapshot import StateSnapshot, Tensors, local_of
-from resilient.torch_private.tensors import unobserved
 
 OF_MODEL = "the parameters", "the optimizer state", "the buffers"
 

@@ -17,7 +17,7 @@ from contextlib import suppress
 
 import msgspec
 
-from resilient.protocol.model import Suspicion
+from resilient.core.protocol.model import Suspicion
 
 _PREFIX = ".suspicions-"
 

@@ -11,11 +11,11 @@ import sys
 import time
 from typing import Any
 
-from resilient.devices.generation import GenerationContext
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.state.encoding import encode
+from resilient.core.state.fingerprint import digest_of
+from resilient.core.state.objects.protectable import Replicated
 from resilient.ext.updates.loading import CODE
-from resilient.state.encoding import encode
-from resilient.state.fingerprint import digest_of
-from resilient.state.objects.protectable import Replicated
 
 # Many job scripts give each start another directory for its output.
 _NO_SETTING = re.compile(r"/|^--local[-_]rank=")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from resilient.checks.suspicions import is_covered
-from resilient.protocol.model import Suspicion
+from resilient.core.checks.suspicions import is_covered
+from resilient.core.protocol.model import Suspicion
 
 
 def without(suspicions: Iterable[Suspicion], names: Collection[str]) -> tuple[Suspicion, ...]:

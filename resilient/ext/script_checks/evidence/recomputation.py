@@ -37,7 +37,17 @@ import torch
 from msgspec.structs import replace
 from torch.optim import Optimizer
 
-from resilient.checks import suspicions
+from resilient.core.checks import suspicions
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.context import ProcessContext
+from resilient.core.loop.extension import CallExtension, Objects
+from resilient.core.patches import around, patch
+from resilient.core.protocol import startup
+from resilient.core.protocol.model import ResumeKind, Suspicion
+from resilient.core.setup import repeated_saves
+from resilient.core.state.encoding import decode, encode
+from resilient.core.state.gather import gather_merged
+from resilient.core.state.threads import start_thread
 from resilient.errors import ConfigError
 from resilient.ext.nan.skips import SkippedSteps
 from resilient.ext.script_checks.evidence import checksums, files, lists
@@ -52,17 +62,7 @@ from resilient.ext.script_checks.messages import (
 from resilient.ext.storage.messages import MayPersist, StorageSettings
 from resilient.ext.updates.loading import CODE
 from resilient.ext.updates.messages import UpdatePoint
-from resilient.loop.call import TrainCall
-from resilient.loop.context import ProcessContext
-from resilient.loop.extension import CallExtension, Objects
 from resilient.notices import warn
-from resilient.patches import around, patch
-from resilient.protocol import startup
-from resilient.protocol.model import ResumeKind, Suspicion
-from resilient.setup import repeated_saves
-from resilient.state.encoding import decode, encode
-from resilient.state.gather import gather_merged
-from resilient.state.threads import start_thread
 
 MAX_IN_PLAN = 20
 """A plan has only so many suspicions. Messages list all that the ranks know."""

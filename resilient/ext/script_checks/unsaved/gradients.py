@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from resilient.patches import around, patch
-from resilient.torch_private.tensors import local_tensor
+from resilient.core.patches import around, patch
+from resilient.core.torch_private.tensors import local_tensor
 
 _NUM_WATCHED_STEPS = 2
 

@@ -13,9 +13,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from resilient.core.torch_private.ddp import wrappers_in
+from resilient.core.torch_private.tensors import global_hooks, hook_tables, submodules, tensor_hooks
 from resilient.ext.script_checks.unsaved.variables import is_of_script
-from resilient.torch_private.ddp import wrappers_in
-from resilient.torch_private.tensors import global_hooks, hook_tables, submodules, tensor_hooks
 
 
 class ScriptHooks:

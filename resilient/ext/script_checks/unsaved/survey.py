@@ -17,8 +17,8 @@ from typing import Any
 import numpy
 from torch import Tensor
 
-from resilient.state.objects.scans import ValueScan, base_of, is_opaque
-from resilient.state.objects.walk import (
+from resilient.core.state.objects.scans import ValueScan, base_of, is_opaque
+from resilient.core.state.objects.walk import (
     CODE,
     IS_CODE,
     PROTECTED,

@@ -37,18 +37,13 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from resilient.checks.suspicions import suspect
-from resilient.errors import ConfigError
-from resilient.ext.script_checks.unsaved.gradients import CarriedGradients
-from resilient.ext.script_checks.unsaved.hooks import ScriptHooks
-from resilient.ext.script_checks.unsaved.survey import MAX_PARTS, UNREAD, Survey, Variables
-from resilient.ext.script_checks.unsaved.variables import GlobalVariables, is_of_script
-from resilient.state.objects.attributes import MODELS, Attributes
-from resilient.state.objects.optimizers import ProtectedOptimizer
-from resilient.state.objects.plain import Fields, has_state_dict
-from resilient.state.objects.shard import Shard, shards_in
-from resilient.state.objects.values import is_plain_object
-from resilient.state.objects.walk import (
+from resilient.core.checks.suspicions import suspect
+from resilient.core.state.objects.attributes import MODELS, Attributes
+from resilient.core.state.objects.optimizers import ProtectedOptimizer
+from resilient.core.state.objects.plain import Fields, has_state_dict
+from resilient.core.state.objects.shard import Shard, shards_in
+from resilient.core.state.objects.values import is_plain_object
+from resilient.core.state.objects.walk import (
     CODE,
     FRAMEWORKS,
     UNREADABLE,
@@ -61,9 +56,14 @@ from resilient.state.objects.walk import (
     script_values_in,
     walk,
 )
-from resilient.state.small_state.rank_state import RankState, is_comparison_due
-from resilient.torch_private.tensors import parameters_in
-from resilient.torch_private.waits import never_compile
+from resilient.core.state.small_state.rank_state import RankState, is_comparison_due
+from resilient.core.torch_private.tensors import parameters_in
+from resilient.core.torch_private.waits import never_compile
+from resilient.errors import ConfigError
+from resilient.ext.script_checks.unsaved.gradients import CarriedGradients
+from resilient.ext.script_checks.unsaved.hooks import ScriptHooks
+from resilient.ext.script_checks.unsaved.survey import MAX_PARTS, UNREAD, Survey, Variables
+from resilient.ext.script_checks.unsaved.variables import GlobalVariables, is_of_script
 
 MAX_COST_AROUND, MAX_COST_GLOBAL = 1 << 26, 1 << 30
 """The limits for a survey of the surroundings and of the global variables; see `ValueScan.cost`."""

@@ -18,10 +18,10 @@ from typing import Any
 import numpy
 import torch
 
+from resilient.core.imports import is_of_framework, is_script_module
+from resilient.core.packages import LIBRARIES, Globals, Packages, namespace_of
+from resilient.core.state.objects.walk import ATOMS, CODE, FRAMEWORKS, PLATFORM
 from resilient.ext.script_checks.unsaved.survey import Variables
-from resilient.imports import is_of_framework, is_script_module
-from resilient.packages import LIBRARIES, Globals, Packages, namespace_of
-from resilient.state.objects.walk import ATOMS, CODE, FRAMEWORKS, PLATFORM
 
 _OWN = ("resilient", "resilient_run")
 _LIBRARIES = PLATFORM | LIBRARIES | {*FRAMEWORKS, "sentence_transformers"}

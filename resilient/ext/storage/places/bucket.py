@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO
 
+from resilient.core.transient_errors import transient_cause_of
 from resilient.ext.storage.places.place import (
     MAX_REQUESTS,
     MAX_WHOLE_BYTES,
@@ -24,7 +25,6 @@ from resilient.ext.storage.places.place import (
     Place,
     Result,
 )
-from resilient.transient_errors import transient_cause_of
 
 _RANGE_BYTES = 8 << 20
 

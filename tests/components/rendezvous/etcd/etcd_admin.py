@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from resilient_run.rendezvous.etcd import messages
-from resilient_run.rendezvous.etcd.client import EtcdClient, Put
+from resilient_run.core.rendezvous.etcd import messages
+from resilient_run.core.rendezvous.etcd.client import EtcdClient, Put
 from tests.support.waiting import ENDLESS_S
 
 _SCHEMA = {

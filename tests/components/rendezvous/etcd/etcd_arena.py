@@ -10,9 +10,9 @@ from contextlib import aclosing, asynccontextmanager
 from typing import Any
 
 from resilient.errors import RendezvousTimeout
-from resilient_run import rendezvous as rdzv
-from resilient_run.rendezvous.etcd import client as etcd_client
-from resilient_run.rendezvous.etcd.backend import EtcdRendezvous
+from resilient_run.core import rendezvous as rdzv
+from resilient_run.core.rendezvous.etcd import client as etcd_client
+from resilient_run.core.rendezvous.etcd.backend import EtcdRendezvous
 from tests.components.rendezvous.etcd.etcd_admin import EtcdAdmin
 from tests.support.waiting import ENDLESS_S
 

@@ -26,8 +26,8 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 from pathlib import Path
 
-from resilient_run.rendezvous.etcd.client import Unavailable
-from resilient_run.rendezvous.etcd.options import TlsFiles
+from resilient_run.core.rendezvous.etcd.client import Unavailable
+from resilient_run.core.rendezvous.etcd.options import TlsFiles
 from tests.components.rendezvous.etcd.etcd_admin import EtcdAdmin
 from tests.support.waiting import wait_until
 

@@ -13,17 +13,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Worker
 from resilient.errors import ConfigError, RendezvousClosed, RendezvousTimeout
-from resilient.protocol import events as ev
-from resilient.protocol.model import Worker
-from resilient_run import rendezvous as rdzv
-from resilient_run.decisions.cluster.parts import PlanPart
-from resilient_run.rendezvous import codec
-from resilient_run.rendezvous.etcd import backend, mail
-from resilient_run.rendezvous.etcd import client as etcd_client
-from resilient_run.rendezvous.etcd import job as etcd_job
-from resilient_run.rendezvous.etcd.backend import EtcdRendezvous
-from resilient_run.rendezvous.etcd.keys import encoded
+from resilient_run.core import rendezvous as rdzv
+from resilient_run.core.decisions.cluster.parts import PlanPart
+from resilient_run.core.rendezvous import codec
+from resilient_run.core.rendezvous.etcd import backend, mail
+from resilient_run.core.rendezvous.etcd import client as etcd_client
+from resilient_run.core.rendezvous.etcd import job as etcd_job
+from resilient_run.core.rendezvous.etcd.backend import EtcdRendezvous
+from resilient_run.core.rendezvous.etcd.keys import encoded
 from tests.components.rendezvous.conformance import (
     READY,
     SOON_S,

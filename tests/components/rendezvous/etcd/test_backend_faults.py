@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from resilient.errors import RendezvousTimeout
-from resilient_run import rendezvous as rdzv
-from resilient_run.rendezvous.etcd import backend
-from resilient_run.rendezvous.etcd import client as etcd_client
-from resilient_run.rendezvous.etcd.backend import EtcdRendezvous
+from resilient_run.core import rendezvous as rdzv
+from resilient_run.core.rendezvous.etcd import backend
+from resilient_run.core.rendezvous.etcd import client as etcd_client
+from resilient_run.core.rendezvous.etcd.backend import EtcdRendezvous
 from tests.components.rendezvous.conformance import (
     READY,
     following,

@@ -19,9 +19,9 @@ import grpc
 import pytest
 
 from resilient.errors import ConfigError
-from resilient_run.rendezvous.etcd import client as ec
-from resilient_run.rendezvous.etcd import stream
-from resilient_run.rendezvous.etcd.options import TlsFiles
+from resilient_run.core.rendezvous.etcd import client as ec
+from resilient_run.core.rendezvous.etcd import stream
+from resilient_run.core.rendezvous.etcd.options import TlsFiles
 from tests.components.rendezvous.etcd import etcd_server
 from tests.components.rendezvous.etcd.certificates import Authority
 from tests.components.rendezvous.etcd.etcd_admin import EtcdAdmin

@@ -5,8 +5,8 @@ import sys
 import pytest
 
 from resilient.errors import ConfigError
-from resilient_run.rendezvous.etcd.connection import connect
-from resilient_run.rendezvous.etcd.options import EtcdOptions, TlsFiles, etcd_options
+from resilient_run.core.rendezvous.etcd.connection import connect
+from resilient_run.core.rendezvous.etcd.options import EtcdOptions, TlsFiles, etcd_options
 from tests.support import commands
 
 
@@ -124,8 +124,8 @@ def test_without_grpc_there_is_a_hint_and_options_can_be_read():
         import sys
         sys.modules["grpc"] = None
         from resilient.errors import ConfigError
-        from resilient_run.rendezvous.etcd.options import etcd_options
-        from resilient_run.rendezvous.etcd.connection import connect
+        from resilient_run.core.rendezvous.etcd.options import etcd_options
+        from resilient_run.core.rendezvous.etcd.connection import connect
         options, _ = etcd_options("a", {})
         try:
             connect(options)

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from resilient.protocol import events as ev
-from resilient_run import rendezvous as rdzv
-from resilient_run.rendezvous import codec
-from resilient_run.rendezvous.etcd.client import KeyValue, WatchEvent
-from resilient_run.rendezvous.etcd.keys import (
+from resilient.core.protocol import events as ev
+from resilient_run.core import rendezvous as rdzv
+from resilient_run.core.rendezvous import codec
+from resilient_run.core.rendezvous.etcd.client import KeyValue, WatchEvent
+from resilient_run.core.rendezvous.etcd.keys import (
     GoneValue,
     JobValue,
     Keys,
@@ -19,7 +19,7 @@ from resilient_run.rendezvous.etcd.keys import (
     NodeValue,
     encoded,
 )
-from resilient_run.rendezvous.etcd.stream import ChangeStream
+from resilient_run.core.rendezvous.etcd.stream import ChangeStream
 from tests.components.rendezvous.conformance import EXIT, READY, order, published
 
 KEYS = Keys("/resilient", "job")

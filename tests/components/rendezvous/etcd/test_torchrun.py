@@ -24,9 +24,9 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousStateError,
 )
 
-from resilient.torch_private.torchrun_handler import NodeDesc, RendezvousState
-from resilient_run.rendezvous.etcd.client import EtcdClient, OutcomeUnknown
-from resilient_run.rendezvous.etcd.torchrun_backend import EtcdBackend, create_handler
+from resilient.core.torch_private.torchrun_handler import NodeDesc, RendezvousState
+from resilient_run.core.rendezvous.etcd.client import EtcdClient, OutcomeUnknown
+from resilient_run.core.rendezvous.etcd.torchrun_backend import EtcdBackend, create_handler
 from tests.components.rendezvous.etcd import etcd_server
 
 KEY = "/resilient/torchrun/x"

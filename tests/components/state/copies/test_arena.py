@@ -20,17 +20,17 @@ import pytest
 import torch
 from torch.utils.dlpack import from_dlpack, to_dlpack
 
+from resilient.core.protocol.model import StateCopy
+from resilient.core.state.snapshot import StateSnapshot, Tensors
+from resilient.core.state.tensor_memory import is_own_memory, take_over
+from resilient.core.state.watch import WriteWatch
+from resilient.core.torch_private.tensors import mark_memory, take_marks
 from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.ext.arena import arena as arena_module
 from resilient.ext.arena import host
 from resilient.ext.arena.arena import Arena
 from resilient.ext.arena.fills import Fills, Record
 from resilient.ext.arena.node_arenas import NodeArenas, start_of
-from resilient.protocol.model import StateCopy
-from resilient.state.snapshot import StateSnapshot, Tensors
-from resilient.state.tensor_memory import is_own_memory, take_over
-from resilient.state.watch import WriteWatch
-from resilient.torch_private.tensors import mark_memory, take_marks
 from tests.components.state.test_watch import num_lines_in
 from tests.support.waiting import wait_until
 

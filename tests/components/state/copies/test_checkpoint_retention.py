@@ -9,12 +9,12 @@ import os
 
 import pytest
 
+from resilient.core.state.copies.file_names import tensors_name
 from resilient.errors import CheckpointError, ConfigError
 from resilient.ext.storage import checkpoint_catalog, checkpoint_reader, checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import find, folders_in, steps_in
 from resilient.ext.storage.checkpoint_files import INDEX
 from resilient.ext.storage.places import DiskPlace, place_of
-from resilient.state.copies.file_names import tensors_name
 from resilient_run.commands import tools
 from tests.components.storage.places import (
     KINDS,

@@ -28,6 +28,17 @@ import torch
 import torch.distributed.checkpoint as dcp
 from torch import nn
 
+from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol.wire import SELF
+from resilient.core.state.copies.file_names import manifest_name, metadata_name, tensors_name
+from resilient.core.state.copies.part_files import files_of, wrap
+from resilient.core.state.encoding import encode
+from resilient.core.state.manifest import Placement
+from resilient.core.state.parts import Part, as_part
+from resilient.core.state.protect import Protected
+from resilient.core.state.snapshot import StateSnapshot
+from resilient.core.stderr import say
 from resilient.errors import CheckpointCorrupt, CheckpointMissing
 from resilient.ext.storage import (
     checkpoint_folder,
@@ -39,17 +50,6 @@ from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_na
 from resilient.ext.storage.checkpoint_folder import NewFolder
 from resilient.ext.storage.messages import Persist
 from resilient.ext.storage.places import place_of
-from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.protocol.wire import SELF
-from resilient.state.copies.file_names import manifest_name, metadata_name, tensors_name
-from resilient.state.copies.part_files import files_of, wrap
-from resilient.state.encoding import encode
-from resilient.state.manifest import Placement
-from resilient.state.parts import Part, as_part
-from resilient.state.protect import Protected
-from resilient.state.snapshot import StateSnapshot
-from resilient.stderr import say
 from resilient_run.commands import tools
 from tests.components.state.rank_checks import _bits, _odd_tensors
 from tests.components.state.writing import disk_of, part_of, scan, step_dir, with_disk, writer_of
@@ -387,7 +387,7 @@ def test_a_fifo_in_the_place_of_random_numbers_does_not_block_a_recovery(tmp_pat
 
 UNPICKLES = {"load", "loads", "Unpickler", "_Unpickler"}
 UNPICKLES_OWN_DATA = {
-    "resilient/data/processes.py": 1,  # batches, which this process's own data workers have pickled
+    "resilient/core/data/processes.py": 1,  # batches, which this process's own data workers have pickled
     # It refuses every class and function, which test_torchtitan.py shows.
     "resilient/frameworks/torchtitan_data.py": 1,
     # It loads what the caller has written to its private directory.
@@ -397,7 +397,7 @@ UNPICKLES_OWN_DATA = {
     # It loads what the ranks of this node have written to that directory.
     "launcher/resilient_run/commands/launch/local.py": 2,
     # It loads what torch has pickled in the same process.
-    "launcher/resilient_run/rendezvous/etcd/torchrun_backend.py": 1,
+    "launcher/resilient_run/core/rendezvous/etcd/torchrun_backend.py": 1,
 }
 """The number of places in each file that may unpickle. A further one fails the test."""
 

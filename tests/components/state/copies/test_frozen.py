@@ -14,17 +14,17 @@ import pytest
 import torch
 from torch import nn
 
+from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol.wire import SELF
+from resilient.core.state.copies import copier, memory_checkpoint
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints, read_slot
+from resilient.core.state.parts import Part
 from resilient.ext.storage import checkpoint_reader
 from resilient.ext.storage.checkpoint_files import DiskRequest
 from resilient.ext.storage.messages import Persist
 from resilient.ext.storage.state import DiskSaver
-from resilient.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.protocol.wire import SELF
-from resilient.state.copies import copier, memory_checkpoint
-from resilient.state.copies.memory_checkpoint import MemoryCheckpoints, read_slot
-from resilient.state.parts import Part
-from resilient_run.helpers import peer_checkpoint
+from resilient_run.core.helpers import peer_checkpoint
 from tests.components.state.writing import step_dir, with_disk
 
 BASE_BYTES = 4 << 20

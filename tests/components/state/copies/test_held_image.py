@@ -16,26 +16,26 @@ from contextlib import closing
 import pytest
 import torch
 
-from resilient.host_memory import is_in_memory
-from resilient.protocol.model import StateCopy
-from resilient.protocol.node_memory import ledger
-from resilient.protocol.node_memory.budget import NUM_NEW_TURNS, Use
-from resilient.protocol.node_memory.images import (
+from resilient.core.host_memory import is_in_memory
+from resilient.core.protocol.model import StateCopy
+from resilient.core.protocol.node_memory import ledger
+from resilient.core.protocol.node_memory.budget import NUM_NEW_TURNS, Use
+from resilient.core.protocol.node_memory.images import (
     LARGE_SLOTS,
     RECORD_SLOTS,
     Image,
     ImageKind,
     NodeMemory,
 )
-from resilient.protocol.node_memory.ledger import LOOSE_SLOTS
-from resilient.protocol.node_memory.loose import RECEIVED, LooseImages
-from resilient.protocol.page import Page
-from resilient.state.copies import held_image
-from resilient.state.copies.held_image import ImageHolder
-from resilient.state.encoding import encode
-from resilient.state.manifest import Metadata
-from resilient.state.small_state.rank_state import RankState
-from resilient.state.small_state.record import RankRecord
+from resilient.core.protocol.node_memory.ledger import LOOSE_SLOTS
+from resilient.core.protocol.node_memory.loose import RECEIVED, LooseImages
+from resilient.core.protocol.page import Page
+from resilient.core.state.copies import held_image
+from resilient.core.state.copies.held_image import ImageHolder
+from resilient.core.state.encoding import encode
+from resilient.core.state.manifest import Metadata
+from resilient.core.state.small_state.rank_state import RankState
+from resilient.core.state.small_state.record import RankRecord
 from tests.components.state.writing import part_of, used_mib
 from tests.support.waiting import wait_until
 

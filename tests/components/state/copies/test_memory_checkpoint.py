@@ -19,22 +19,22 @@ import pytest
 import torch
 from msgspec.structs import astuple, replace
 
-from resilient.protocol.model import StateCopy, Version
-from resilient.protocol.node_memory import ledger
-from resilient.protocol.node_memory.budget import Room, Use
-from resilient.protocol.node_memory.images import NodeMemory, is_received
-from resilient.protocol.setbacks import Setbacks
-from resilient.state.boxes import MeshAxis
-from resilient.state.copies import copier, memory_checkpoint
-from resilient.state.copies.memory_checkpoint import MemoryCheckpoints
-from resilient.state.copies.part_files import PartImage
-from resilient.state.copies.roles import role_of
-from resilient.state.copies.schedule import AUTOMATIC, Readiness
-from resilient.state.encoding import encode
-from resilient.state.manifest import Entry, Manifest, Metadata, Scope
-from resilient.state.parts import Part
-from resilient.state.watch import WriteWatch
-from resilient_run.helpers import peer_checkpoint
+from resilient.core.protocol.model import StateCopy, Version
+from resilient.core.protocol.node_memory import ledger
+from resilient.core.protocol.node_memory.budget import Room, Use
+from resilient.core.protocol.node_memory.images import NodeMemory, is_received
+from resilient.core.protocol.setbacks import Setbacks
+from resilient.core.state.boxes import MeshAxis
+from resilient.core.state.copies import copier, memory_checkpoint
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.copies.part_files import PartImage
+from resilient.core.state.copies.roles import role_of
+from resilient.core.state.copies.schedule import AUTOMATIC, Readiness
+from resilient.core.state.encoding import encode
+from resilient.core.state.manifest import Entry, Manifest, Metadata, Scope
+from resilient.core.state.parts import Part
+from resilient.core.state.watch import WriteWatch
+from resilient_run.core.helpers import peer_checkpoint
 from tests.components.state.writing import part_of, used_mib
 from tests.support.waiting import wait_until
 

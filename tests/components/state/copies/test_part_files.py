@@ -18,12 +18,12 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.placement_types import _StridedShard
 
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.state.copies.part_files import PartImage, read_image
+from resilient.core.state.protect import Protected
 from resilient.ext.storage import checkpoint_reader
 from resilient.ext.storage.state import DiskSaver
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.protocol.node_memory.images import NodeMemory
-from resilient.state.copies.part_files import PartImage, read_image
-from resilient.state.protect import Protected
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
 from tests.components.state.copies import test_checkpoint_writer as disk

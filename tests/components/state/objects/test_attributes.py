@@ -14,12 +14,12 @@ import torch
 from torch import nn
 from torch.nn.utils import prune
 
+from resilient.core.state.objects import marks
+from resilient.core.state.objects.attributes import Attributes
+from resilient.core.state.objects.marks import Mark
+from resilient.core.state.objects.nested import with_nested
+from resilient.core.state.objects.walk import Classifier, is_value
 from resilient.errors import ConfigError
-from resilient.state.objects import marks
-from resilient.state.objects.attributes import Attributes
-from resilient.state.objects.marks import Mark
-from resilient.state.objects.nested import with_nested
-from resilient.state.objects.walk import Classifier, is_value
 from tests.components.state.test_rank_state import Meter, attached, committed, restored
 
 HOLDERS = ["module", "callback", "plain"]

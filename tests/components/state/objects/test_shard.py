@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from resilient.adapter import Shard
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.state.committed_step import resumption
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.state.committed_step import resumption
 from tests.components.state.writing import disk_of, with_disk
 
 

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from resilient.state.objects.scans import ValueScan
+from resilient.core.state.objects.scans import ValueScan
 
 
 @pytest.mark.parametrize("is_shared", [False, True])

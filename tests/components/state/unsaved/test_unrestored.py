@@ -18,12 +18,12 @@ from torch import nn
 from torch.nn.utils import prune
 
 import resilient
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.state.protect import Protected
+from resilient.core.state.small_state.rank_state import RankState
+from resilient.core.torch_private import ddp
 from resilient.ext.script_checks.state import RestoreChecks
 from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
-from resilient.protocol.model import ResumeKind, ResumePoint
-from resilient.state.protect import Protected
-from resilient.state.small_state.rank_state import RankState
-from resilient.torch_private import ddp
 from tests.components.ranks import run_ranks
 from tests.components.state.test_rank_state import committed
 

@@ -7,7 +7,7 @@ import re
 import pytest
 import torch
 
-from resilient import extensions
+from resilient.core import extensions
 from resilient.errors import ConfigError
 from resilient_run.commands import run
 from resilient_run.options import OPTIONS

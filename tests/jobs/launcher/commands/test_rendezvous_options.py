@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from resilient.errors import ConfigError
-from resilient_run import rendezvous_options, slurm, slurm_step
+from resilient_run import slurm, slurm_step
 from resilient_run.commands import run
-from resilient_run.decisions.cluster.job_store import check_spec
+from resilient_run.core import rendezvous_options
+from resilient_run.core.decisions.cluster.job_store import check_spec
 from resilient_run.options import JOB, NODE, OPTIONS, Option
 
 

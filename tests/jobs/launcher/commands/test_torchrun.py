@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from resilient_run import rendezvous_options
 from resilient_run.commands import run
+from resilient_run.core import rendezvous_options
+from resilient_run.core.network import nccl_files
 from resilient_run.ext.machines.node_testing.variables import of_network
-from resilient_run.network import nccl_files
 from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.jobs.launcher.harness import Launcher, Run, children_of
 from tests.jobs.launcher.workers.test_managed import FAKE, wait_spare, wait_started
@@ -151,7 +151,7 @@ def test_a_spare_gets_the_cores_of_its_rank(launch: Launcher) -> None:
 def test_the_files_of_nccl_count_more_than_our_defaults(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from resilient.devices import nccl
+    from resilient.core.devices import nccl
 
     own, system = tmp_path / "own", tmp_path / "system"
     own.write_text("#NCCL_SOCKET_IFNAME=eth9\nNCCL_SOCKET_IFNAME=ib0\nNCCL_DEBUG=INFO\n")

@@ -2,7 +2,7 @@
 
 import resource
 
-from resilient_run.zygote import store_process
+from resilient_run.core.zygote import store_process
 
 
 def serve(max_bytes: int, max_files: int, channel_fd: int, listening_fd: int) -> None:

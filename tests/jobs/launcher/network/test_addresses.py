@@ -12,14 +12,14 @@ import sys
 import pytest
 
 from resilient.errors import ConfigError
-from resilient_run.network import addresses
-from resilient_run.network.addresses import (
+from resilient_run.core.network import addresses
+from resilient_run.core.network.addresses import (
     interface_of,
     listen,
     own_address,
     parse_port_range,
 )
-from resilient_run.network.endpoints import join_host_port, split_host_port
+from resilient_run.core.network.endpoints import join_host_port, split_host_port
 from tests.support.warm import ROOT
 
 # ---------------------------------------------------------------- text
@@ -121,7 +121,7 @@ def within(commands: str, expression: str) -> str:
     """What that is on a machine with another network; it never asks for a name."""
     code = f"""
 import socket
-from resilient_run.network.addresses import *
+from resilient_run.core.network.addresses import *
 def fail(*_, **__): raise AssertionError("a name was looked up")
 socket.gethostbyaddr = socket.getnameinfo = socket.gethostname = socket.getfqdn = fail
 print({expression})

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import Config
-from resilient_run.decisions.cluster import leader
-from resilient_run.decisions.cluster import log as ch
-from resilient_run.journal.lines import VERSION, Header
-from resilient_run.journal.writer import JournalWriter
-from resilient_run.rendezvous import codec
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Config
+from resilient_run.core.decisions.cluster import leader
+from resilient_run.core.decisions.cluster import log as ch
+from resilient_run.core.journal.lines import VERSION, Header
+from resilient_run.core.journal.writer import JournalWriter
+from resilient_run.core.rendezvous import codec
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize
 from tests.support import commands

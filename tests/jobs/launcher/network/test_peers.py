@@ -15,14 +15,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from resilient_run.decisions.cluster import liveness
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.contacts import Contacts
-from resilient_run.decisions.cluster.log import NodeArrived
-from resilient_run.network import names, peers
-from resilient_run.network.neighbours import Neighbours
-from resilient_run.network.peers import AgentHello, Connection, Listener, Peers, dial, reaches
-from resilient_run.rendezvous.tcp.protocol import GREETING
+from resilient_run.core.decisions.cluster import liveness
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.contacts import Contacts
+from resilient_run.core.decisions.cluster.log import NodeArrived
+from resilient_run.core.network import names, peers
+from resilient_run.core.network.neighbours import Neighbours
+from resilient_run.core.network.peers import AgentHello, Connection, Listener, Peers, dial, reaches
+from resilient_run.core.rendezvous.tcp.protocol import GREETING
 from tests.components.timeouts import lift_timeouts
 from tests.support import commands
 from tests.support.waiting import ENDLESS_S, wait_for, wait_until_async
@@ -34,7 +34,7 @@ SOON_S = 10.0
 
 OTHER = """
 import asyncio, sys
-from resilient_run.network.peers import AgentHello, Listener
+from resilient_run.core.network.peers import AgentHello, Listener
 async def main():
     listener = Listener(lambda: AgentHello("n1", 7), lambda: b"of the job")
     print(await listener.start("127.0.0.1"), flush=True)
@@ -479,7 +479,7 @@ def test_there_may_be_more_agents_than_files() -> None:
     """Than a process may usually have open, that is."""
     code = (
         "import asyncio, resource\n"
-        "from resilient_run.network.peers import *\n"
+        "from resilient_run.core.network.peers import *\n"
         "async def main():\n"
         "    listener = Listener(lambda: AgentHello('n0', 1), lambda: b'key')\n"
         "    await listener.start('127.0.0.1')\n"
@@ -499,7 +499,9 @@ def test_which_process_is_dead() -> None:
     assert not names.is_dead(names.identity())
     assert not names.is_dead("")
     assert not names.is_dead("another-boot pid:[1] 1 1")
-    code = "from resilient_run.network import names; print(names.identity(), flush=True); input()"
+    code = (
+        "from resilient_run.core.network import names; print(names.identity(), flush=True); input()"
+    )
     path = os.pathsep.join((str(ROOT), str(ROOT / "launcher")))
     process = subprocess.Popen(
         [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,

@@ -9,17 +9,17 @@ from unittest.mock import Mock
 
 import pytest
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Config
 from resilient.errors import RendezvousError
-from resilient.protocol import events as ev
-from resilient.protocol.model import Config
-from resilient_run.agent.leading import MAX_NODES_IN_LOOP, Leading
-from resilient_run.agent.session import Presence, RendezvousSession
-from resilient_run.decisions.cluster import leader
-from resilient_run.decisions.cluster import node_messages as nm
-from resilient_run.decisions.cluster.job_store import JobStore
-from resilient_run.decisions.cluster.log import Change
-from resilient_run.rendezvous import Compacted, Lease, NodeChange
-from resilient_run.rendezvous.local import LocalRendezvous
+from resilient_run.core.agent.leading import MAX_NODES_IN_LOOP, Leading
+from resilient_run.core.agent.session import Presence, RendezvousSession
+from resilient_run.core.decisions.cluster import leader
+from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.job_store import JobStore
+from resilient_run.core.decisions.cluster.log import Change
+from resilient_run.core.rendezvous import Compacted, Lease, NodeChange
+from resilient_run.core.rendezvous.local import LocalRendezvous
 from tests.support.waiting import ENDLESS_S, wait_until_async
 
 

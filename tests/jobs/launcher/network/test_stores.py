@@ -19,11 +19,11 @@ import pytest
 import torch.distributed as dist
 
 from resilient.errors import ConfigError
-from resilient_run.agent import stores as stores_module
-from resilient_run.agent.stores import Stores
-from resilient_run.network.addresses import listen
-from resilient_run.threads import in_thread
-from resilient_run.zygote.zygote import ForkStore
+from resilient_run.core.agent import stores as stores_module
+from resilient_run.core.agent.stores import Stores
+from resilient_run.core.network.addresses import listen
+from resilient_run.core.threads import in_thread
+from resilient_run.core.zygote.zygote import ForkStore
 from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.jobs.launcher.harness import is_alive
 from tests.support.calls import wait_result

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from resilient_run import waits
 from resilient_run.commands import run
+from resilient_run.core import waits
 
 
 def main(arguments: list[str]) -> int:

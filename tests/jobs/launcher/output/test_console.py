@@ -17,11 +17,11 @@ from pathlib import Path
 import pyte
 import pytest
 
-from resilient.protocol import events as ev
-from resilient.protocol.model import Wait, WaitKind
-from resilient.stderr import say
-from resilient_run.decisions.state import Decision
-from resilient_run.network.status import SOCKET_NAME, StatusServer
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Wait, WaitKind
+from resilient.core.stderr import say
+from resilient_run.core.decisions.state import Decision
+from resilient_run.core.network.status import SOCKET_NAME, StatusServer
 from resilient_run.output.console import Console
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize

@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 from resilient_run.commands.run import parse
-from resilient_run.workers.logs import Logs
+from resilient_run.core.workers.logs import Logs
 
 
 def test_a_standby_node_starts_its_first_worker_after_a_restart(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from typing import TextIO
 
 import pytest
 
-from resilient_run.workers.diagnostics import is_stopped
+from resilient_run.core.workers.diagnostics import is_stopped
 from tests.jobs.launcher.harness import Launcher, Run, children_of, is_alive
 from tests.support.forms import slow
 from tests.support.waiting import ENDLESS_S, wait_until

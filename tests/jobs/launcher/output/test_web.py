@@ -20,10 +20,10 @@ import pytest
 
 from resilient.errors import ConfigError
 from resilient_run.commands import run as run_command
+from resilient_run.core.rendezvous_options import RendezvousOptions
 from resilient_run.options import Options
 from resilient_run.output import web
 from resilient_run.output.metrics import Metrics
-from resilient_run.rendezvous_options import RendezvousOptions
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summary import summarize

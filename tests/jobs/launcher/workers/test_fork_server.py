@@ -25,7 +25,7 @@ def is_socket(path):
 @resilient.train
 def main(job):
     multiprocessing.set_start_method("forkserver", force=True)
-    multiprocessing.set_forkserver_preload(["__main__", "resilient.data.processes"])
+    multiprocessing.set_forkserver_preload(["__main__", "resilient.core.data.processes"])
     files = glob.glob(multiprocessing.util.get_temp_dir() + "/*")
     print(f"pid {os.getpid()} finds {sum(map(is_socket, files))} sockets\\n", end="")
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))

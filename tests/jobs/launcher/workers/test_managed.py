@@ -183,8 +183,8 @@ def test_a_worker_that_was_sent_sigterm_asks_for_the_drain(launch: Launcher) -> 
 
 REACHES_MAIN_TOO_LATE = """
 import os, signal, socket, time
-from resilient.protocol import events as ev
-from resilient.protocol import startup, wire
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import startup, wire
 agent = socket.socket(fileno=startup.take_handover().socket_fd)
 def ask_for_drain(signum, frame):
     agent.send(wire.encode(ev.DrainRequested(signum)))

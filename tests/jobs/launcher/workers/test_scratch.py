@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from resilient_run.zygote import scratch
+from resilient_run.core.zygote import scratch
 from tests.jobs.launcher.harness import Launcher, Run, children_of
 from tests.support.forms import slow
 from tests.support.waiting import ENDLESS_S, wait_until

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from resilient.protocol.model import Fault, FaultKind, RankStack, Worker
-from resilient_run.decisions.faults import hangs
-from resilient_run.workers import stacks
+from resilient.core.protocol.model import Fault, FaultKind, RankStack, Worker
+from resilient_run.core.decisions.faults import hangs
+from resilient_run.core.workers import stacks
 
 OUTPUTS = Path(__file__).parent / "testdata" / "stacks"
 WORKERS = [Worker("n0", rank) for rank in range(16)]

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from resilient_run.workers.diagnostics import is_stopped
-from resilient_run.zygote import scratch
+from resilient_run.core.workers.diagnostics import is_stopped
+from resilient_run.core.zygote import scratch
 from tests.jobs.launcher.harness import Launcher, children_of
 from tests.support.forms import slow
 from tests.support.waiting import ENDLESS_S, wait_until

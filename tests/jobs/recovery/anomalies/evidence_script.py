@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import resilient
-from resilient.checks.suspicions import suspect
+from resilient.core.checks.suspicions import suspect
 
 NUM_STEPS = 24
 ADVICE = "Keep it in a resilient.State"

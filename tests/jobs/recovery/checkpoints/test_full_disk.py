@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from resilient import stderr
+from resilient.core import stderr
+from resilient.core.protocol.model import Config
 from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient.ext.storage.checkpoint_reader import load_record
-from resilient.protocol.model import Config
-from resilient_run.journal.lines import VERSION, Header
-from resilient_run.journal.writer import JournalWriter
+from resilient_run.core.journal.lines import VERSION, Header
+from resilient_run.core.journal.writer import JournalWriter
 from resilient_run.report.journal import read_journal
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import assert_same_samples, assert_same_state, at_gate, open_gate

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from resilient.core.host_memory import memory_cgroups
 from resilient.ext.storage import checkpoint_reader
-from resilient.host_memory import memory_cgroups
 from tests.components.state.writing import scan
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
@@ -80,7 +80,7 @@ def test_the_memory_limit_is_respected(limit, launcher, tmp_path, num_copies):
 GROWING_SCRIPT = """
 import sys, time, psutil, torch, resilient
 from pathlib import Path
-from resilient.host_memory import total_and_free_bytes
+from resilient.core.host_memory import total_and_free_bytes
 
 MIB, procs = 1 << 20, Path(sys.argv[1])
 for process in psutil.Process(), psutil.Process().parents()[1]:  # the agent comes after the zygote
@@ -141,8 +141,8 @@ def test_a_growing_training_displaces_the_spare_and_then_the_checkpoints(limit, 
 
 STORE_SCRIPT = """
 import os, time, torch, resilient
-from resilient.protocol import startup
-from resilient.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol import startup
+from resilient.core.protocol.node_memory.images import NodeMemory
 from tests.components.state.writing import used_mib
 
 def wait_for_mib(num_mib):

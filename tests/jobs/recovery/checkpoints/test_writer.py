@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from resilient.ext.storage.checkpoint_catalog import steps_in
-from resilient_run.helpers.writer_process import TITLE
-from resilient_run.workers.writer import DISK_SILENCE_S, MAX_ATTEMPTS
+from resilient_run.core.helpers.writer_process import TITLE
+from resilient_run.core.workers.writer import DISK_SILENCE_S, MAX_ATTEMPTS
 from tests.components.state.writing import scan
 from tests.jobs.launcher.harness import descendants_of, is_alive
 from tests.jobs.recovery.harness import Launch, assert_same_state, at_gate, kill_at_once

@@ -14,8 +14,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
+from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.ext.storage import disk_trigger
-from resilient.protocol.node_memory.images import NodeMemory
 from tests.support.waiting import wait_at_gate
 
 parser = argparse.ArgumentParser()

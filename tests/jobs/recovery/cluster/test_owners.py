@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from resilient.state.owners import object_of
+from resilient.core.state.owners import object_of
 from resilient_run.commands.export import export
 from tests.jobs.launcher.harness import descendants_of
 from tests.jobs.recovery.cluster.owners_script import NUM_STEPS

@@ -16,8 +16,8 @@ import psutil
 import pytest
 import torch.distributed as dist
 
-from resilient_run.network import peers
-from resilient_run.rendezvous.tcp.handshake import job_key
+from resilient_run.core.network import peers
+from resilient_run.core.rendezvous.tcp.handshake import job_key
 from tests.jobs.launcher.harness import Run, store_processes
 from tests.jobs.recovery.nodes import Nodes
 from tests.support.calls import wait_result

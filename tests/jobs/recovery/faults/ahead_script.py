@@ -9,7 +9,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import resilient
-from resilient.state.snapshot import MAX_DOUBLED_BYTES, local_of
+from resilient.core.state.snapshot import MAX_DOUBLED_BYTES, local_of
 
 parser = argparse.ArgumentParser()
 parser.add_argument("layout", choices=["ddp", "fsdp"])

@@ -18,8 +18,8 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
-import resilient.loop.votes
-from resilient.process.agent_client import AgentClient
+import resilient.core.loop.votes
+from resilient.core.process.agent_client import AgentClient
 from tests.support.waiting import ENDLESS, is_last_step, wait_at_gate
 
 PLACES = ("optimizer", "after-step", "subgroup", "message", "section", "task")
@@ -50,7 +50,7 @@ AgentClient.abort = on_abort_late
 
 
 if ARGS.strike == "order":
-    resilient.loop.votes.ABORT_WAIT_S = 0.0  # none comes
+    resilient.core.loop.votes.ABORT_WAIT_S = 0.0  # none comes
 
 
 class Sum:

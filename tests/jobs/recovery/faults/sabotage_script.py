@@ -13,9 +13,9 @@ import torch
 from torch.distributed import distributed_c10d
 
 from resilient import Job
-from resilient.checks import suspicions
-from resilient.devices import groups, nccl
-from resilient.torch_private.process_groups import backend_of
+from resilient.core.checks import suspicions
+from resilient.core.devices import groups, nccl
+from resilient.core.torch_private.process_groups import backend_of
 from tests.support.waiting import wait_at_gate
 
 parser = argparse.ArgumentParser()

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from resilient.core.protocol.model import Plan
+from resilient.core.state.fingerprint import checksums_of
 from resilient.ext.verify.messages import VerifyPrecautions
-from resilient.protocol.model import Plan
-from resilient.state.fingerprint import checksums_of
 from tests.jobs.recovery.harness import EXACT, Run, assert_same_state, launched
 from tests.jobs.recovery.nodes import Nodes
 from tests.support.incidents import causes_in

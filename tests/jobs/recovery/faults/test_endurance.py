@@ -17,7 +17,7 @@ from collections.abc import Callable
 import psutil
 import pytest
 
-from resilient_run.workers.rank_pages import NUM_KEPT
+from resilient_run.core.workers.rank_pages import NUM_KEPT
 from tests.jobs.launcher.harness import event_of, is_alive
 from tests.jobs.recovery.harness import (
     Launch,

@@ -15,8 +15,8 @@ from torch.distributed._functional_collectives import all_reduce
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.process import watcher
-from resilient_run.decisions.cluster.hang_detector import FLOOR_S
+from resilient.core.process import watcher
+from resilient_run.core.decisions.cluster.hang_detector import FLOOR_S
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path)

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 import torch
 
+from resilient.core.state.copies.part_files import unwrap
 from resilient.migration import FORMAT_VERSION, OLDEST_VERSION
-from resilient.state.copies.part_files import unwrap
 from resilient_run.commands.export import export
 from resilient_run.commands.tools import main as tools
 from resilient_run.report.journal import read_journal

@@ -20,9 +20,9 @@ from torch import nn
 from torch.utils.data import DataLoader, SequentialSampler
 
 import resilient
+from resilient.core.state.objects.walk import script_values_in
 from resilient.frameworks.lightning.trainer import _check_strategy
 from resilient.frameworks.names import TRAINER
-from resilient.state.objects.walk import script_values_in
 from tests.components.harness import run_alone
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
 
@@ -246,7 +246,7 @@ if __name__ == "__main__":
 def test_the_checksum_of_the_samples_sees_the_order_of_a_table() -> None:
     import datasets
 
-    from resilient.data.samples import checksum_of_samples
+    from resilient.core.data.samples import checksum_of_samples
 
     table = datasets.Dataset.from_dict({"text": [f"line {number}" for number in range(100)]})
     for part in (lambda its: its, lambda its: its["text"], lambda its: its.to_pandas()):

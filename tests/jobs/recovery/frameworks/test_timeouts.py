@@ -13,7 +13,7 @@ from datetime import timedelta
 import lightning, resilient
 from accelerate import Accelerator, InitProcessGroupKwargs, PartialState
 from lightning.pytorch.strategies import DDPStrategy
-from resilient.devices.timeouts import longest_s
+from resilient.core.devices.timeouts import longest_s
 
 @resilient.train
 def main(job):
@@ -38,7 +38,7 @@ def test_each_framework_passes_its_timeout_on(launch, shared_script):
 
 TRAINER = """
 import resilient, torch, transformers
-from resilient.devices.timeouts import longest_s
+from resilient.core.devices.timeouts import longest_s
 
 @resilient.train
 def main(job):

@@ -16,8 +16,8 @@ from megatron.core import parallel_state
 from megatron.training import checkpointing, get_train_state, losses, training
 from msgspec.structs import replace
 
-from resilient.checks import suspicions
-from resilient.protocol import startup
+from resilient.core.checks import suspicions
+from resilient.core.protocol import startup
 from tests.jobs.recovery.large import probe
 from tests.support.step_gate import wait_for_step
 

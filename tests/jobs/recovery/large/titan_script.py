@@ -28,7 +28,7 @@ from torchtitan_recipes.tests.models.deepseek_v3 import deepseek_v3_debugmodel
 from torchtitan_recipes.tests.models.llama3 import llama3_debugmodel
 
 from examples import titan_config
-from resilient.protocol import startup
+from resilient.core.protocol import startup
 from tests.gpu import IS_EMULATED
 from tests.jobs.recovery.large import probe, titan_parts
 from tests.support.step_gate import wait_for_step

@@ -16,8 +16,8 @@ from typing import Any
 
 import torch
 
-from resilient.data import libraries
-from resilient.data.interfaces import Way
+from resilient.core.data import libraries
+from resilient.core.data.interfaces import Way
 from resilient.errors import ConfigError
 from tests.components.data.loaders import KeptTraining, make_loader
 from tests.jobs.recovery.libraries import pipelines

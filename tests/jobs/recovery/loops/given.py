@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
-from resilient.gradients.batches import run_of
+from resilient.core.gradients.batches import run_of
 
 
 class Given(NamedTuple):

@@ -19,9 +19,9 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
-from resilient.state.fingerprint import checksums_of
-from resilient.state.tensor_memory import pending_writes
-from resilient.torch_private.tensors import local_tensor
+from resilient.core.state.fingerprint import checksums_of
+from resilient.core.state.tensor_memory import pending_writes
+from resilient.core.torch_private.tensors import local_tensor
 from tests.jobs.recovery.setup.patches_page import replaced
 
 WIDTH = 512  # a weight has 1 MiB

@@ -16,7 +16,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import resilient
-from resilient.checks import suspicions
+from resilient.core.checks import suspicions
 from tests.support.waiting import wait_at_gate
 
 parser = argparse.ArgumentParser()

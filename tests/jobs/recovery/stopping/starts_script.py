@@ -23,7 +23,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import resilient
-from resilient.torch_private.tensors import local_tensor
+from resilient.core.torch_private.tensors import local_tensor
 from tests.jobs.recovery.stopping import stops
 from tests.support.waiting import must_leave, wait_at_gate
 

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.protocol import events as ev
+from resilient.core.protocol import events as ev
 from tests.support.waiting import must_leave, wait_at_gate
 
 parser = argparse.ArgumentParser()

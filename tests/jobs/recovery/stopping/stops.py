@@ -17,7 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from resilient.checks import suspicions
+from resilient.core.checks import suspicions
 from tests.support.waiting import wait_at_gate
 
 STEPS_PER_STOP = 6

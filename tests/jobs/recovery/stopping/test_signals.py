@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from resilient.ext.storage import checkpoint_reader
-from resilient_run.zygote import scratch
+from resilient_run.core.zygote import scratch
 from tests.jobs.recovery.harness import final_state, flatten
 from tests.jobs.recovery.stopping.signals import (
     NUM_RANKS,

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from resilient.core.state.copies.part_files import header_bytes
 from resilient.ext.storage import checkpoint_reader
 from resilient.ext.storage.checkpoint_catalog import complete_versions, steps_in
 from resilient.ext.storage.checkpoint_files import INDEX, record_name
-from resilient.state.copies.part_files import header_bytes
 from tests.components.state.writing import step_dir
 from tests.jobs.recovery.harness import (
     Launch,
@@ -294,7 +294,7 @@ def test_a_job_begins_again_if_all_ranks_die_before_the_first_copy(launch, unbro
 
 SECTIONS_SCRIPT = """
 import os, signal, sys, torch, resilient
-from resilient.state.committed_step.sections import SectionCommit
+from resilient.core.state.committed_step.sections import SectionCommit
 from tests.support.waiting import wait_at_gate
 
 def end_late(sections, end=SectionCommit.end, **options):

@@ -442,7 +442,7 @@ def test_many_trainings_leave_nothing_in_a_process(launch, launcher):
         "        optimizer.step()\n"
         "        optimizer.zero_grad()\n"
         "        job.commit()\n"
-        "    agent = resilient.protocol.startup.read_settings().memory_path.split('/')[2]\n"
+        "    agent = resilient.core.protocol.startup.read_settings().memory_path.split('/')[2]\n"
         "    files = [len(os.listdir(f'/proc/{its}/fd')) for its in ('self', agent)]\n"
         "    return *files, threading.active_count()\n"
         "counts = [main() for _ in range(16)]\n"

@@ -17,11 +17,11 @@ import torch
 
 from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient_run.commands import tools
+from resilient_run.core.threads import in_thread
 from resilient_run.report.history import History
 from resilient_run.report.incidents import incidents_of
 from resilient_run.report.journal import find_journal
 from resilient_run.report.text import summary_text
-from resilient_run.threads import in_thread
 from tests.jobs.launcher.harness import Run as Agent
 from tests.jobs.recovery.harness import Run
 from tests.jobs.recovery.nodes import Nodes

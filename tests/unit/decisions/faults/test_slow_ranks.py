@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from resilient.ext.machines.messages import Remedy, WorkMeasured
-from resilient.protocol.mesh.parallel import Parallel
-from resilient.protocol.model import (
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.model import (
     Config,
     Member,
     Phase,
@@ -22,7 +21,8 @@ from resilient.protocol.model import (
     Worker,
     runs_of,
 )
-from resilient_run.decisions.state import JobState, WorkerState
+from resilient.ext.machines.messages import Remedy, WorkMeasured
+from resilient_run.core.decisions.state import JobState, WorkerState
 from resilient_run.ext.machines.slow_ranks import (
     SlownessReport,
     SlowRanks,

@@ -9,15 +9,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from resilient.ext.machines.messages import (
-    Delay,
-    LinksDoubted,
-    MachineConfig,
-    PaceChanged,
-    WorkMeasured,
-)
-from resilient.protocol.messages import extras
-from resilient.protocol.model import (
+from resilient.core.protocol.messages import extras
+from resilient.core.protocol.model import (
     Config,
     Member,
     Phase,
@@ -28,7 +21,14 @@ from resilient.protocol.model import (
     Worker,
     runs_of,
 )
-from resilient_run.decisions.state import GenerationState, JobState
+from resilient.ext.machines.messages import (
+    Delay,
+    LinksDoubted,
+    MachineConfig,
+    PaceChanged,
+    WorkMeasured,
+)
+from resilient_run.core.decisions.state import GenerationState, JobState
 from resilient_run.ext.machines.slow_ranks import SlowRanks, WorkSummary, WorkTimes, compare
 from resilient_run.ext.machines.slowdowns import PaceWatch, watch
 

@@ -32,11 +32,12 @@ from typing import Any
 import msgspec
 
 from resilient.errors import ConfigError
-from resilient_run import subprocess_guard, values
+from resilient_run import values
+from resilient_run.core import subprocess_guard
+from resilient_run.core.guarded import MAX_KEPT_BYTES, run_guarded
+from resilient_run.core.threads import in_thread
 from resilient_run.ext.machines.health.plugins import PREFIX
-from resilient_run.guarded import MAX_KEPT_BYTES, run_guarded
 from resilient_run.health.checks import Check, HealthVerdict
-from resilient_run.threads import in_thread
 
 TIMEOUT_S = 10.0
 LONG_GRACE_S = 10.0

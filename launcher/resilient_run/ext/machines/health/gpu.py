@@ -24,6 +24,7 @@ from pathlib import Path
 
 import msgspec
 
+from resilient_run.core.lifeline import Lifeline
 from resilient_run.ext.machines.health.gpu_verdicts import (
     Device,
     complete,
@@ -36,7 +37,6 @@ from resilient_run.ext.machines.health.gpu_verdicts import (
 )
 from resilient_run.ext.machines.health.probes import nvml_probe
 from resilient_run.health.checks import Check, HealthVerdict
-from resilient_run.lifeline import Lifeline
 
 TIMEOUT_S = 1.8
 """How long `Gpus.read` waits for an answer, unless the caller passes another time."""

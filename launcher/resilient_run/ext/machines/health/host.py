@@ -17,9 +17,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from resilient.host_memory import num_oom_kills, total_and_free_bytes
+from resilient.core.host_memory import num_oom_kills, total_and_free_bytes
+from resilient_run.core.threads import in_thread
 from resilient_run.ext.machines.health.host_verdicts import Disk, Host
-from resilient_run.threads import in_thread
 
 TIMEOUT_S = 1.5
 

@@ -16,8 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
 
+from resilient_run.core.network.nccl_variables import allows
 from resilient_run.health.checks import Check, HealthVerdict
-from resilient_run.network.nccl_variables import allows
 
 NUM_FLAPS, FLAP_S = 3, 600.0
 """A link flaps if it has gone down this many times within this time."""

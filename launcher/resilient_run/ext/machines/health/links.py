@@ -13,6 +13,9 @@ from pathlib import Path
 
 import psutil
 
+from resilient_run.core.network import nccl_files
+from resilient_run.core.network.addresses import is_reachable
+from resilient_run.core.network.nccl_variables import retry_s
 from resilient_run.ext.machines.health.link_verdicts import (
     LinkHistory,
     LinkReading,
@@ -20,9 +23,6 @@ from resilient_run.ext.machines.health.link_verdicts import (
     used_links,
 )
 from resilient_run.health.checks import Check
-from resilient_run.network import nccl_files
-from resilient_run.network.addresses import is_reachable
-from resilient_run.network.nccl_variables import retry_s
 
 _INFINIBAND = Path("/sys/class/infiniband")
 _GPU_DRIVERS = (Path("/dev/nvidiactl"), Path("/dev/kfd"))

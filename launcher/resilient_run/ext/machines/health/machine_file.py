@@ -27,6 +27,7 @@ from datetime import date
 from msgspec.structs import replace
 
 from resilient import migration
+from resilient.core.stderr import one_line, say
 from resilient.errors import ConfigError
 from resilient.ext.machines.messages import (
     ClearMachine,
@@ -35,7 +36,6 @@ from resilient.ext.machines.messages import (
     Machine,
     MachineChange,
 )
-from resilient.stderr import one_line, say
 from resilient_run import values
 from resilient_run.ext.machines.health.host_lists import NAME, names_in
 

@@ -25,14 +25,15 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Slot
 from resilient.ext.machines.messages import (
     HealthCheckFailed,
     HealthNoted,
     HealthRestored,
     NodeTested,
 )
-from resilient.protocol import events as ev
-from resilient.protocol.model import Slot
+from resilient_run.core.threads import in_thread
 from resilient_run.ext.machines.health import plugins
 from resilient_run.ext.machines.health.checks import (
     NUM_BAD,
@@ -46,7 +47,6 @@ from resilient_run.ext.machines.health.host import read_host
 from resilient_run.ext.machines.health.host_verdicts import Host, judge
 from resilient_run.health.checks import Check, HealthVerdict
 from resilient_run.options import Options
-from resilient_run.threads import in_thread
 
 if TYPE_CHECKING:
     from resilient_run.ext.machines.health.custom_checks import LongChecks

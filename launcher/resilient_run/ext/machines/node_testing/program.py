@@ -36,13 +36,13 @@ import torch
 import torch.distributed as dist
 from msgspec.structs import replace
 
-from resilient.devices import groups, nccl
-from resilient.devices.device import harm_of
-from resilient.devices.timeouts import OF_THE_RUNTIME
+from resilient.core.devices import groups, nccl
+from resilient.core.devices.device import harm_of
+from resilient.core.devices.timeouts import OF_THE_RUNTIME
+from resilient.core.process_title import set_process_title
+from resilient.core.protocol.model import Harm
+from resilient.core.stderr import one_line, write
 from resilient.ext.machines.messages import LinkResult, NodeResult
-from resilient.process_title import set_process_title
-from resilient.protocol.model import Harm
-from resilient.stderr import one_line, write
 from resilient_run.ext.machines.node_test import SLOW_S
 from resilient_run.ext.machines.node_testing import handover as messages
 from resilient_run.ext.machines.node_testing import workloads

@@ -17,14 +17,14 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Slot
 from resilient.ext.machines.messages import NodeResult, NodeTested, RunNodeTest
-from resilient.protocol import events as ev
-from resilient.protocol.model import Slot
+from resilient_run.core.workers.process import ZygoteChannel
+from resilient_run.core.zygote import zygote as zg
 from resilient_run.ext.machines.node_testing import handover as messages
 from resilient_run.ext.machines.node_testing.variables import of_tester
 from resilient_run.options import Options
-from resilient_run.workers.process import ZygoteChannel
-from resilient_run.zygote import zygote as zg
 
 MODULE = "resilient_run.ext.machines.node_testing.program"
 LOG = "node-test.log"

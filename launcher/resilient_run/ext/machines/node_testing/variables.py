@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 
-from resilient.protocol.model import Slot
-from resilient_run.agent_options import AgentOptions
-from resilient_run.network import addresses
-from resilient_run.workers.environment import of_process
+from resilient.core.protocol.model import Slot
+from resilient_run.core.agent_options import AgentOptions
+from resilient_run.core.network import addresses
+from resilient_run.core.workers.environment import of_process
 
 
 def of_tester(

@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy
 
 import resilient
-from resilient.state.small_state.record_log import RecordLog
+from resilient.core.state.small_state.record_log import RecordLog
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)

@@ -16,8 +16,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 import resilient
-from resilient.state.objects.optimizer_values import plain_parts
-from resilient.torch_private.tensors import tree_leaves
+from resilient.core.state.objects.optimizer_values import plain_parts
+from resilient.core.torch_private.tensors import tree_leaves
 
 PACKAGES = Path(torch.__file__).parents[1] / "other-optimizers"  # see the Makefile
 sys.path += str(PACKAGES), str(Path(__file__).parents[5])

@@ -6,7 +6,7 @@ The plain runs get this file, too.
 import os
 from pathlib import Path
 
-from resilient.imports import when_imported
+from resilient.core.imports import when_imported
 
 
 def add_gate(module):

@@ -1,0 +1,97 @@
+"""The life of an unmodified script, which has no train function.
+
+Such a script runs in the phase FORMING, because a script with a train function looks the same
+until it gets there. After a fault, all its processes end and start again, as with torchrun.
+"""
+
+from __future__ import annotations
+
+from resilient.core.protocol import events as ev
+from resilient.core.protocol.model import Fault, Outcome, Phase, Wait, WaitKind
+from resilient.core.protocol.ranks import count
+from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.job.ending import close
+from resilient_run.core.decisions.job.orders import SIGTERM, kill_if_late, terminate_all
+from resilient_run.core.decisions.members.scale_up import script_scale_up_due_s
+from resilient_run.core.decisions.members.standby import usable_nodes
+from resilient_run.core.decisions.state import JobState, RecoveryState, Roster
+
+
+def stop_script(draft: DecisionDraft, reason: str, signum: int = SIGTERM) -> None:
+    """End all processes of the script. They are killed when the grace period is over."""
+    draft.enter(Phase.STOPPING)
+    terminate_all(draft, signum)
+    draft.why(reason)
+
+
+def avoid_node(draft: DecisionDraft, node: str) -> None:
+    """Let a standby node take the place of one on which the script has failed before its training.
+
+    A bad mount often ends a script before any rank has reached the train function. One fault is no
+    evidence, so the node only becomes a standby node. It is excluded if its workers keep dying.
+    """
+    state = draft.state
+    assert state.plan is not None
+    # A script without an optimizer may have done its work, which must not happen twice.
+    is_early = draft.now_s - state.generation.began_s < state.config.start_s
+    is_early = is_early and count(state.roster.alive) == state.plan.world_size - 1
+    if is_early and not state.avoided_node and len(usable_nodes(state)) > state.config.max_nodes:
+        draft.set(avoided_node=node)
+        draft.why(f"trying a standby node in place of node {node}")
+
+
+def advance_script(draft: DecisionDraft) -> None:
+    """End the job when the script has ended. Restart it when nodes have come that it can use."""
+    due_s = script_scale_up_due_s(draft.state)
+    if not draft.state.roster.alive:
+        close(draft, Outcome.DONE, "every process of the script has ended with exit code 0")
+    elif due_s is None:
+        draft.set(wait=None)
+    elif draft.now_s < due_s:
+        draft.set(wait=Wait(WaitKind.SCALE_UP, "the time to restart on more nodes", due_s))
+    else:
+        draft.set(num_scale_ups=draft.state.num_scale_ups + 1)
+        stop_script(draft, "the script restarts, because more nodes have joined")
+
+
+def advance_stopping_script(draft: DecisionDraft) -> None:
+    """Wait until all processes of the script have ended. Then restart it or end the job."""
+    kill_if_late(draft)
+    if draft.anyone:
+        return
+    state = draft.state
+    max_restarts = state.config.max_restarts + state.num_scale_ups + bool(state.avoided_node)
+    moves = state.plan is not None and state.avoided_node in state.plan.nodes
+    if state.drain is not None:
+        close(draft, Outcome.SIGNALLED, state.drain.reason)
+    elif state.num_restarts < max_restarts and (moves or not _cannot_import(state.root_cause)):
+        number = state.num_restarts + 1
+        draft.set(num_restarts=number, plan=None, roster=Roster(), recovery=RecoveryState())
+        draft.do(ev.OpenStore(number))
+        draft.enter(Phase.FORMING)
+        draft.why(f"restart {number} of {max_restarts}")
+    else:
+        reason = _why_script_ends(state)
+        if state.avoided_node and not moves:
+            reason += f". It has also failed without node {state.avoided_node}"
+        close(draft, Outcome.SCRIPT_FAILED, reason)
+
+
+def _cannot_import(cause: Fault | None) -> bool:
+    """Return whether an import has failed. It would fail again after a restart."""
+    return cause is not None and cause.error is not None and cause.error.at_import
+
+
+def _why_script_ends(state: JobState) -> str:
+    """Say why an unmodified script is not restarted, and what would have kept it alive."""
+    cause, max_restarts = state.root_cause, state.config.max_restarts
+    if max_restarts and _cannot_import(cause):
+        return "the script is not restarted, because the same import would fail again"
+    if max_restarts:
+        return f"the script is not restarted again, because --max-restarts is {max_restarts}"
+    if cause is not None and cause.status is not None and cause.status > 0:
+        return "the script is not restarted, because --max-restarts is 0"
+    return (
+        "--max-restarts N would have restarted the script, and @resilient.train would have kept "
+        "the other ranks alive"
+    )

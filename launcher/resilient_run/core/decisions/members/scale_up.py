@@ -1,0 +1,88 @@
+"""Decides when a scale-up is worth its cost.
+
+A scale-up interrupts every rank. So the job scales up only after the generation has run for a
+while. This time doubles with each earlier loss of the new node, because such a node may be lost
+again soon. With a mesh, the job scales up only if the new mesh is faster.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from resilient.core.protocol.mesh.layout import fastest
+from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.protocol.model import Plan
+from resilient.core.protocol.ranks import full
+from resilient_run.core.decisions.members.placement import allowed, is_faster
+from resilient_run.core.decisions.members.standby import idle_workers, standby_nodes, usable_nodes
+from resilient_run.core.decisions.state import JobState
+
+MAX_LOSSES_COUNTED = 7
+"""Further losses of a node do not make the wait longer. So it is at most 2 ** 7 times as long."""
+
+
+def scale_up_due_s(state: JobState) -> float | None:
+    """Return when the job may scale up to the standby nodes that are ready. Return None if this is
+    not possible, or would not make the job faster."""
+    plan, config = state.plan, state.config
+    if (
+        plan is None
+        or not state.generation.stepped
+        or not config.replace
+        or state.keeps_size
+        or state.drain is not None
+    ):
+        return None
+    if plan.mesh is not None:
+        lost = _losses_of_a_faster_mesh(state, plan)
+    elif plan.num_nodes >= config.max_nodes or len(state.nodes) <= plan.num_nodes:
+        return None
+    else:
+        ready = (standby.node for standby in standby_nodes(state) if standby.ready)
+        lost = min((state.records[node].num_losses for node in ready), default=None)
+    if lost is None:
+        return None
+    return state.generation.began_s + config.grow_delay_s * 2.0 ** min(lost, MAX_LOSSES_COUNTED)
+
+
+def script_scale_up_due_s(state: JobState) -> float | None:
+    """Return when an unmodified script is restarted on more nodes; None if there are none to add.
+
+    Each of these restarts waits twice as long as the one before. The reason is that a managed
+    script looks like an unmodified one until it reaches its train function. So one of the waits
+    must be long enough for the script to get there.
+    """
+    plan, config = state.plan, state.config
+    if plan is None or plan.num_nodes >= config.max_nodes:
+        return None
+    if state.roster.alive != full(plan.world_size):  # some ranks have already ended their work
+        return None
+    if len(state.nodes) <= plan.num_nodes or not set(usable_nodes(state)) - plan.nodes:
+        return None
+    return state.generation.began_s + config.grow_delay_s * 2.0 ** min(
+        state.num_scale_ups, MAX_LOSSES_COUNTED
+    )
+
+
+def _losses_of_a_faster_mesh(state: JobState, plan: Plan) -> int | None:
+    """Return the number of losses that counts for a scale-up to a faster mesh.
+
+    The new mesh should only need reliable nodes. So the result is the smallest number n for which
+    the nodes that were lost at most n times make the mesh faster. Return None if even all nodes
+    would not make it faster.
+    """
+    parallel = allowed(state)
+    candidates = [(state.records[slot.node].num_losses, slot) for slot in idle_workers(state)]
+    room = max(state.config.max_nodes - plan.num_nodes, 0)
+    for standby in [node for node in standby_nodes(state) if node.ready][:room]:
+        lost = state.records[standby.node].num_losses
+        candidates += [(lost, slot) for slot, _ in standby.ready]
+    if not candidates or not isinstance(parallel, Parallel):
+        return None
+    current = Counter({node: len(plan.ranks_on(node)) for node in plan.nodes})
+    current_mesh = fastest(parallel, current)
+    for max_losses in sorted({lost for lost, _ in candidates}):
+        added = Counter(slot.node for lost, slot in candidates if lost <= max_losses)
+        if is_faster(fastest(parallel, current + added), current_mesh):
+            return max_losses
+    return None

@@ -1,0 +1,156 @@
+"""Holds the state that must outlive the workers of a node, and tells the leader what is there.
+
+This is the shared memory with the in-memory checkpoints, the pages of ranks that have ended, and
+the pages that the ranks of the previous node send. The ranks use the memory without the agent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING
+
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
+from resilient.core.protocol.model import ResumeKind, StateCopy
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol.node_memory.loose import LooseImages
+from resilient.core.protocol.resume_point import in_runs
+from resilient_run.core.agent_options import AgentOptions
+from resilient_run.core.decisions.cluster.parts import NodePlan
+from resilient_run.core.threads import in_thread
+from resilient_run.core.workers.hooks import PoolHooks
+from resilient_run.core.workers.memory_budget import MemoryBudget
+from resilient_run.core.workers.peer_pages import PeerPages
+from resilient_run.core.workers.process import WorkerProcess, ZygoteChannel
+from resilient_run.core.workers.rank_pages import RankPages
+from resilient_run.core.workers.table import ProcessTable
+from resilient_run.core.workers.writer import WriterProcess
+
+if TYPE_CHECKING:
+    from resilient_run.core.network.peers import AgentHello, Connection
+
+Connect = Callable[[int | None], Awaitable["Connection | None"]]
+"""Opens a connection to the next node, for the peer page of a rank. With None for the rank, it is
+for a peer checkpoint."""
+
+FAILURES_TO_NAME = 5
+"""Number of failed connections to the next node for each rank, after which a warning says so. A
+node that is lost ends the generation earlier."""
+
+
+class MemoryKeeper:
+    """The memory of one node, as its agent sees it.
+
+    Args:
+        see: takes the events for the leader.
+        say: prints one line for the user.
+        trains: returns whether this node still has a living rank in the generation of a plan.
+    """
+
+    def __init__(
+        self,
+        options: AgentOptions,
+        zygote: ZygoteChannel,
+        processes: ProcessTable,
+        hooks: Sequence[PoolHooks],
+        *,
+        see: Callable[[ev.Event], None],
+        say: Callable[[str], None],
+        connect: Connect,
+        trains: Callable[[NodePlan], bool],
+    ) -> None:
+        self._options, self._processes, self._hooks = options, processes, hooks
+        self._see, self._say, self._connect, self._trains = see, say, connect, trains
+        self.shared = NodeMemory.create(options.num_slots)
+        self.rank_pages, self.peer_pages = RankPages(), PeerPages(LooseImages(self.shared))
+        self.budget = MemoryBudget(options, self.shared, zygote, see, say)
+        self.writer = WriterProcess(zygote, self.shared, say, lambda: connect(None))
+        self._reported: tuple[StateCopy, ...] = ()
+        self._connecting: set[asyncio.Task[None]] = set()
+        self._num_failed_connections = 0  # in the newest generation
+        self._is_closed = False
+
+    def enter(self, plan: NodePlan) -> None:
+        """Prepare a generation. Call this before its members get their orders."""
+        self.shared.enter(plan.generation)
+        self._lend_records(plan)
+        self._num_failed_connections = 0
+
+    def _lend_records(self, plan: NodePlan) -> None:
+        """Give one worker the rank-local state on this node that no rank has on its own page.
+
+        This also puts the records that have arrived for memory checkpoints into the store.
+        """
+        donors = [donor for _, donor, _ in plan.hand_overs if donor.node == self._options.node]
+        workers, point = [*(member.worker for member in plan.members), *donors], plan.resume_point
+        if workers and point.kind is ResumeKind.MEMORY:
+            for page in (*self.rank_pages.outside(plan), *self.peer_pages.of_step(point.step)):
+                self._processes.send(workers[0], wire.LendRecords(point.step), (page.fd,))
+
+    def report(self) -> None:
+        """Report the checkpoints and the orphans of this node, if they have changed."""
+        if self._is_closed:
+            return
+        found = self.shared.checkpoints()
+        if self._options.memory_checkpoint_every == 0:  # a slot is then only on its way out
+            found = [image for image in found if image.step > (self.shared.persisted_step or -1)]
+        labels = [image.label for image in found]
+        orphans = (label for hook in self._hooks for label in hook.orphaned_copies())
+        if (copies := in_runs([*labels, *orphans])) != self._reported:
+            self._reported = copies
+            self._see(ev.CheckpointsInMemory(self._options.node, copies))
+
+    # ------------------------------------------------------------ the ring of nodes
+
+    def receive(self, hello: AgentHello, fd: int) -> None:
+        """Take a connection on which the previous node sends its state."""
+        if hello.rank is None:
+            self.writer.receive(fd)
+        else:
+            self.peer_pages.receive(hello.rank, fd)
+
+    def connect_rank(self, process: WorkerProcess, generation: int, plan: NodePlan | None) -> None:
+        """Begin to give a rank a connection to its peer page. plan: the newest one."""
+        task = asyncio.create_task(self._connect_rank(process, generation, plan))
+        self._connecting.add(task)
+        task.add_done_callback(self._connecting.discard)
+
+    async def _connect_rank(
+        self, process: WorkerProcess, generation: int, plan: NodePlan | None
+    ) -> None:
+        worker, connection = process.worker, None
+        rank = plan.rank_of(worker) if plan is not None and plan.generation == generation else None
+        if plan is not None and rank is not None:
+            connection = await self._connect(rank)
+            if connection is None and self._trains(plan):
+                self._note_failed_connection(plan)
+        fds = () if connection is None else (connection.writer.get_extra_info("socket").fileno(),)
+        self._processes.send(worker, wire.NextNode(generation), tuple(fd for fd in fds if fd >= 0))
+        if connection is not None:
+            connection.close()
+
+    def _note_failed_connection(self, plan: NodePlan) -> None:
+        self._num_failed_connections += 1
+        if self._num_failed_connections == FAILURES_TO_NAME * len(plan.members):
+            self._say(
+                "the agent of the next node cannot be reached, so the per-rank state "
+                "would not survive the loss of this node. Check the firewall between the nodes"
+            )
+
+    # ------------------------------------------------------------ the end
+
+    def free(self) -> None:
+        """Free the checkpoints of a complete training. The rest of the script may need room."""
+        self.shared.end_transfers()
+        in_thread(self.shared.free_except, ())
+
+    def close(self) -> None:
+        """Stop reporting and receiving. The writer process may still read the memory."""
+        self._is_closed = True
+        self.peer_pages.close()
+
+    def release(self) -> None:
+        """Give all memory back after `close`, because this process goes on without it."""
+        self.rank_pages.close()
+        self.shared.close_when_unused()

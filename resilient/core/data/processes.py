@@ -1,0 +1,653 @@
+"""The data workers of a map-style data set: processes that load microbatches in advance.
+
+A data worker draws the same random numbers as under torchrun. It returns the states of its
+generators with each microbatch, and the rank keeps those of the last microbatch that it has used.
+This includes the generators in its copy of the data set.
+So new data workers can continue from there after a fault. If the numbers must not depend on the
+rank, each request has a seed instead.
+
+The data workers are those of torch's `DataLoader`, with two differences:
+
+* A wait for data can be interrupted, see resilient/core/torch_private/data_loader.py.
+* If a data worker dies, all data workers are replaced, and the missing microbatches are requested
+  again. The others cannot continue, because the dead one may have held the lock of the pipe that
+  they share.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import itertools
+import multiprocessing
+import operator
+import os
+import pickle
+import signal
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator
+from multiprocessing.pool import ExceptionWithTraceback  # type: ignore[attr-defined]
+from multiprocessing.reduction import ForkingPickler
+from typing import Any, NamedTuple
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
+
+from resilient.core.checks.suspicions import suspect
+from resilient.core.data.contents import BatchChecksum, checksum_of
+from resilient.core.data.variables import Values, VariableWatch, Writes
+from resilient.core.patches import around, patch
+from resilient.core.state.objects.plain import Fields
+from resilient.core.state.small_state.rng import Generators, RandomState, set_seed
+from resilient.core.torch_private.data_loader import (
+    CarefulLoader,
+    Check,
+    DataWorkerDied,
+    around_new_iterators,
+    kill_data_workers,
+    kill_persistent_workers,
+    seed_as_data_worker,
+    watching,
+)
+from resilient.errors import ConfigError
+from resilient.notices import warn
+
+MAX_DEATHS = 3
+"""If data workers die this often while they load the same microbatch, this is an error."""
+
+_PR_SET_PDEATHSIG = 1
+_NUM_REPEATED = 8
+"""Number of samples that `_check_repeats` compares. With fewer samples, random values could be
+equal by chance."""
+
+
+FORK = "data workers"
+"""The key of `Writes.moments` at which torch would have started the data workers."""
+
+
+class Drawn(NamedTuple):
+    """The generators from which a data worker has drawn: the global ones, and those of its data."""
+
+    of_process: Generators = Generators()
+    of_data: Values = {}  # noqa: RUF012  it is never changed
+
+
+class LoadRequest(NamedTuple):
+    """A request to load one microbatch.
+
+    Attributes:
+        number: its place among the requests of this rank in the pass.
+        seed: seed for the random numbers that are drawn while it is loaded. None: the generators
+            continue.
+        indices: indices of its samples in the data set, or the index of a ready batch.
+        is_checked: the data set must return the same samples twice for this seed.
+        generators: the data worker returns to these states first; see `WorkerRandom.states`.
+    """
+
+    number: int
+    seed: int | None
+    indices: Any
+    is_checked: bool = False
+    generators: Drawn | None = None
+
+
+class WorkerRandom(NamedTuple):
+    """The random state of all data workers, after some microbatch.
+
+    Attributes:
+        base_seed: the seed that torch draws for the data workers.
+        states: for each data worker, the generators from which it has drawn since its start. None:
+            they are not kept, because no fault repeats these microbatches.
+    """
+
+    base_seed: int
+    states: dict[int, Drawn] | None
+
+    def after(self, worker: int, generators: Drawn) -> WorkerRandom:
+        """Return the state after a microbatch that has left a data worker with these generators."""
+        if self.states is None or generators == Drawn():
+            return self
+        return self._replace(states=self.states | {worker: generators})
+
+
+_NOTHING = LoadRequest(-1, None, None)
+"""A request that only passes the turn to the next data worker."""
+
+Requests = Callable[[int], Iterator[LoadRequest]]
+"""A function that yields the requests of a pass, from the one with this number on."""
+
+
+class Loading:
+    """Loads microbatches from a data set.
+
+    The `DataLoader` of the data workers gets this object as its data set. The index is a
+    `LoadRequest`, and the item is the microbatch.
+
+    Attributes:
+        is_batched: False: each item of the data set is a ready batch.
+        must_not_draw: the data workers outlast a pass, but no recovery restores their generators.
+    """
+
+    def __init__(self, dataset: Any, collate_fn: Callable[[Any], Any], is_batched: bool) -> None:
+        self.dataset, self.collate_fn, self.is_batched = dataset, collate_fn, is_batched
+        self._is_join_checked = self.must_not_draw = False
+        self._random: RandomState  # these three are set in a data worker
+        self._watch: VariableWatch
+        self._first: Drawn
+        self._has_loaded = False
+
+    @property
+    def pipeline(self) -> dict[str, Any]:
+        """The objects of the script that make a batch."""
+        return {"dataset": self.dataset, "collate_fn": self.collate_fn}
+
+    def begin(self) -> None:
+        """Note the generators with which this data worker begins."""
+        self._random, self._watch = RandomState(), VariableWatch(self.pipeline)
+        self._first = Drawn(self._random.read(), self._watch.generators())
+
+    def load(self, request: LoadRequest) -> Any:
+        """Return the microbatch of a request."""
+        if request.is_checked and request.seed is not None:
+            self._check_repeats(request.indices, request.seed)
+        return self.collate_fn(self._samples(request.indices))
+
+    def _samples(self, indices: Any) -> Any:
+        if not self.is_batched:
+            return self.dataset[indices]
+        if get_many := getattr(self.dataset, "__getitems__", None):
+            return get_many(indices)
+        return [self.dataset[index] for index in indices]
+
+    def _check_repeats(self, indices: Any, seed: int) -> None:
+        """Raise ConfigError if the data set returns other values for the same index and seed."""
+        checksums = set()
+        for _ in range(2):
+            few = indices[:_NUM_REPEATED] if self.is_batched else indices
+            checksums.add(checksum_of(self._samples(few)))
+            set_seed(seed)
+        if len(checksums) > 1:
+            raise ConfigError(
+                f"the dataset {type(self.dataset).__name__} returns other values for the same "
+                "index, also after a fault: it probably has its own generator (numpy.random."
+                "default_rng, torch.Generator). Use the global generators, which are restored"
+            )
+
+    def check_joins(self, indices: list[Any]) -> None:
+        """Raise ConfigError if `collate_fn` was written for one sample, and ignores the others."""
+        if self._is_join_checked or len(indices) < 2:
+            return
+        self._is_join_checked, generators = True, RandomState()
+        before = generators.read()
+        checksums = []
+        for count in (1, 2):
+            checksums.append(checksum_of(self.collate_fn(self._samples(indices[:1] * count))))
+            generators.write(before)
+        if checksums[0] == checksums[1] != 0:
+            raise ConfigError(
+                "collate_fn uses only one sample, but a batch has more on fewer ranks: pass "
+                "whole_batches=True to job.loader(), and write `if loader.step_due:` before "
+                "optimizer.step()"
+            )
+
+    def __getitem__(self, request: LoadRequest) -> bytes:
+        """Load a microbatch. This runs in a data worker.
+
+        Returns:
+            The pickled tuple (number of the request, microbatch or exception, `report`). The
+            tuple is pickled here and not in the thread of the queue, because this thread ignores
+            errors of pickle. The rank would then wait for ever. Tensors are still sent through
+            shared memory. The cause of an exception is its traceback as text.
+        """
+        if request.generators is not None:
+            self._return_to(request.generators, request)
+        if request.seed is not None:
+            set_seed(request.seed)
+        self._has_loaded |= request.number >= 0
+        try:
+            data = None if request.number < 0 else self.load(request)
+            self.check_draws()
+            return bytes(ForkingPickler.dumps((request.number, data, self.report(request.seed))))
+        except Exception as error:
+            return pickle.dumps((request.number, sendable(error), self.report(request.seed)))
+
+    def check_draws(self) -> None:
+        """Raise ConfigError if the batches depend on generators, although it `must_not_draw`.
+
+        Many transforms draw without an effect, as for a probability of 1. So some samples are
+        loaded twice, after which the generators return to their states.
+        """
+        if not self.must_not_draw or (drawn := self.report()[0]) == Drawn():
+            return
+        self.must_not_draw, self._has_loaded, name = False, True, type(self.dataset).__name__
+        with contextlib.suppress(Exception):  # a stream has no indices
+            indices = list(range(min(_NUM_REPEATED, len(self.dataset))))
+            request = LoadRequest(0, None, indices if self.is_batched else 0)
+            first, second = (BatchChecksum(self.load(request)).value() for _ in range(2))
+            self._return_to(drawn, request)
+            if first == second:
+                return
+        raise ConfigError(
+            f"the persistent data workers of {name} would draw other random numbers after a fault, "
+            "because their loader is not protected: pass persistent_workers=False. To accept "
+            f'other batches, call job.mark_handled("{name}")'
+        )
+
+    def _return_to(self, drawn: Drawn, request: LoadRequest) -> None:
+        if drawn.of_data and not self._has_loaded:  # the first load may create or seed them
+            with contextlib.suppress(Exception):
+                self.load(request)
+        self._watch.fill_generators(self._first.of_data | drawn.of_data)
+        self._random.write(self._first.of_process)
+        self._random.write(drawn.of_process)
+
+    def report(self, seed: int | None = None) -> tuple[Drawn, set[str]]:
+        """Return the generators on which the next microbatch of this data worker depends, and the
+        variables that have changed since the last call. seed: that of the last request."""
+        changed, first = self._watch.take_changed(), self._first
+        of_process = self._random.read().without(first.of_process) if seed is None else Generators()
+        of_data = dict(sorted(self._watch.generators().items() - first.of_data.items()))
+        return Drawn(of_process, of_data), changed
+
+
+# ---------------------------------------------------------------- data workers
+
+
+def sendable(error: Exception) -> Any:
+    """Return what a data worker sends, so that its rank gets this error with its traceback."""
+    raised = ExceptionWithTraceback(error, error.__traceback__)
+    try:  # keep the class of the error, so that the script can handle it
+        pickle.loads(pickle.dumps(raised))
+    except Exception:
+        raised.exc = RuntimeError(f"{type(error).__qualname__} in a data worker: {error}")
+    return raised
+
+
+class _CannotStart(Exception):
+    """Data workers cannot start, because the machine has no shared memory, processes or file
+    descriptors left."""
+
+
+class Loader:
+    """The data workers of one data set, and the requests to them.
+
+    The requests are sent in advance, in the order in which the rank needs the microbatches. If the
+    rank needs another microbatch than the next one, for example in a new pass, the requests start
+    again with this microbatch.
+    """
+
+    def __init__(
+        self,
+        loading: Loading,
+        num_workers: int,
+        options: dict[str, Any],
+        check: Check,
+        writes: Writes,
+    ) -> None:
+        """Create the object. The data workers start at the first request.
+
+        Args:
+            options: further arguments of the DataLoader that starts the data workers.
+            check: is called often during a wait, and can end it by raising an exception.
+        """
+        self.loading, self.num_workers, self.options = loading, num_workers, options
+        self._check, self._writes = check, writes
+        self._requests: Iterator[LoadRequest] = iter(())
+        self._due: tuple[Requests, int] | None = None  # the pass and the number of the next answer
+        self._loader: Any = None  # starts the data workers
+        self._stream: Any = None  # the iterator of this loader
+
+    def get(
+        self, request: LoadRequest, requests: Requests, random: WorkerRandom
+    ) -> tuple[Any, WorkerRandom]:
+        """Return a microbatch and the random state after it. Request the following ones in advance.
+
+        Args:
+            random: the state after the last microbatch.
+
+        Raises:
+            Exception: any error of the data set.
+            RuntimeError: data workers have died again and again while they loaded this microbatch.
+        """
+        worker = request.number % self.num_workers
+        for attempt in range(1, MAX_DEATHS + 1):
+            if attempt == MAX_DEATHS:  # or a later microbatch could get this one blamed
+                requests = functools.partial(_only, request)
+            try:
+                if self._due != (requests, request.number):
+                    self._restart(request.number, requests, random)
+                answer, generators = self._next(request)
+                self._due = requests, request.number + 1
+                # torch raises a RuntimeError if /dev/shm has no space for the microbatch.
+                if type(answer) in (OSError, RuntimeError):
+                    answer, _ = self._load_here(request, random, answer)
+                elif isinstance(answer, Exception):
+                    raise answer
+                return answer, random.after(worker, generators)
+            except _CannotStart as error:
+                self.close()
+                answer, generators = self._load_here(request, random, error)
+                return answer, random.after(worker, generators)
+            except DataWorkerDied as died:
+                if attempt == MAX_DEATHS:
+                    raise RuntimeError(
+                        f"data workers died {attempt} times while loading batch {request.number} "
+                        f"of the epoch; the last one: {died}. Try num_workers=0 to see what "
+                        "happens, and look for a lack of memory"
+                    ) from None
+                warn(
+                    "dead data worker", f"{died}; it is replaced, and its batches are loaded again"
+                )
+        raise AssertionError("unreachable")
+
+    def _load_here(
+        self, request: LoadRequest, random: WorkerRandom, why: Exception
+    ) -> tuple[Any, Drawn]:
+        """Do the work of a data worker in this process, with the random numbers that it would draw.
+
+        This is necessary if /dev/shm is full, because the job must not end then. If the cause was
+        an error of the data set, the data set raises it again here. The data workers still load the
+        microbatches that follow.
+        """
+        generators, worker = RandomState(), request.number % self.num_workers
+        before = generators.read()
+        seed_as_data_worker(random.base_seed, worker)
+        first = generators.read()
+        if request.seed is not None or random.states is None:
+            set_seed(request.number if request.seed is None else request.seed)
+        else:
+            generators.write(random.states.get(worker, Drawn()).of_process)
+        try:
+            microbatch = self.loading.load(request)
+            drawn = generators.read().without(first)._replace(device=b"")
+        finally:
+            generators.write(before)
+        warn(
+            "no data workers", f"data workers cannot load the data ({why}): a rank loads it itself"
+        )
+        return microbatch, Drawn(drawn)
+
+    def close(self) -> None:
+        """Kill the data workers."""
+        stream, self._stream, self._loader = self._stream, None, None
+        self._due, self._requests = None, iter(())
+        kill_data_workers(stream)
+
+    def _restart(self, first: int, requests: Requests, random: WorkerRandom) -> None:
+        """Begin the requests with the one of this number. It goes to the same data worker as in a
+        pass from the beginning, because `worker_init_fn` may have made the data workers differ."""
+        if self._loader is not None and self._loader.base_seed != random.base_seed:
+            self.close()
+        passed, later = [_NOTHING] * (first % self.num_workers), requests(first)
+        # A data worker may have drawn for microbatches that the rank has not used.
+        rewound = [
+            queued._replace(generators=states.get(queued.number % self.num_workers, Drawn()))
+            if (states := random.states) is not None
+            else queued
+            for queued in itertools.islice(later, self.num_workers)
+        ]
+        self._due, self._requests = None, itertools.chain(passed, rewound, later)
+        if self._stream is None:
+            self._start(random.base_seed)
+        else:
+            with self._waiting():
+                iter(self._loader)  # waits until the workers are done with the old requests
+        for request in passed:
+            self._next(request)
+
+    def _start(self, base_seed: int) -> None:
+        """Start the data workers.
+
+        Raises:
+            _CannotStart: the machine has no resources for them.
+        """
+        is_main = threading.current_thread() is threading.main_thread()
+        options = dict(self.options)
+        # The data workers ask the kernel to kill them when their parent ends. The kernel does so as
+        # soon as the thread ends that has created them, so this works only in the main thread. It
+        # does not work with a fork server, because then this server is the parent.
+        context = options.get("multiprocessing_context")
+        if context is None or isinstance(context, str):
+            context = multiprocessing.get_context(context)
+        is_child = context.get_start_method() != "forkserver"
+        parent_pid = os.getpid() if is_main and is_child else None
+        of_script = options.pop("worker_init_fn", None)
+        self._loader = CarefulLoader(
+            self.loading,  # type: ignore[arg-type]  # each item is a microbatch
+            batch_size=None,
+            sampler=self,
+            collate_fn=_identity,
+            persistent_workers=True,
+            generator=torch.Generator(),  # the loader of the job has drawn the seed already
+            num_workers=self.num_workers,
+            worker_init_fn=functools.partial(_init_data_worker, parent_pid, of_script),
+            **options,
+        )
+        self._loader.base_seed = base_seed
+        try:
+            with self._writes.as_at(self._writes.moments.get(FORK, {})):
+                self._stream = iter(self._loader)
+        except OSError as error:
+            raise _CannotStart(error.strerror or str(error)) from None
+
+    def __iter__(self) -> Iterator[LoadRequest]:
+        """Return the requests. This object is the sampler of the DataLoader."""
+        return self._requests
+
+    @contextlib.contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Wait for the data workers in this block, and kill them if an exception ends it. Otherwise
+        their next answers could belong to old requests."""
+        try:
+            with watching(self._stream, self._check):
+                yield
+        except BaseException:
+            self.close()
+            raise
+
+    def _next(self, request: LoadRequest) -> tuple[Any, Drawn]:
+        """Return the answer to the oldest request; see `Loading.__getitem__`."""
+        with self._waiting():
+            number, data, (generators, changed) = ForkingPickler.loads(next(self._stream))
+        assert number == request.number
+        self._writes.give_to_data(changed)
+        return data, generators
+
+
+def _only(request: LoadRequest, first: int) -> Iterator[LoadRequest]:
+    yield request
+
+
+def _identity(microbatch: Any) -> Any:
+    return microbatch
+
+
+def _init_data_worker(
+    parent_pid: int | None, of_script: Callable[[int], object] | None, worker_id: int
+) -> None:
+    """Prepare a new data worker, so that it ends together with its rank, and the script finds its
+    own data set in `get_worker_info()`.
+
+    Args:
+        parent_pid: the pid of the rank. None: the kernel cannot kill this data worker.
+        of_script: the `worker_init_fn` of the script.
+    """
+    if parent_pid is not None:
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        if os.getppid() != parent_pid:
+            os._exit(1)
+    else:
+        threading.Thread(target=_end_with_rank, daemon=True).start()
+    info: Any = get_worker_info()
+    loading: Loading = info.dataset
+    object.__setattr__(info, "dataset", loading.dataset)  # the object is frozen
+    if of_script is not None:
+        of_script(worker_id)
+    loading.begin()
+
+
+def _end_with_rank() -> None:
+    """Wait for the end of the rank. Torch would only notice the end of a fork server, which in turn
+    waits for the data workers."""
+    if (rank := multiprocessing.parent_process()) is not None:
+        rank.join()
+        os._exit(1)
+
+
+# ---------------------------------------------------------------- persistent data workers
+
+_LATE = "a loader of the loop"
+
+
+class FirstPasses(Fields):
+    """The loaders with persistent data workers that have drawn their seed. This is a protected
+    object, for any DataLoader of the script.
+
+    Torch draws this seed only in the first pass. So a loader must not draw it after a fault, if the
+    same loader has done so before. The order in which the set-up creates them shows which loaders
+    are the same. A loop may create a loader once or in each epoch, so such a loader is suspected.
+
+    Attributes:
+        protected: the ids of the protected objects. Any other generator begins again anyway.
+
+    Args:
+        is_set_up: returns whether the running code draws the same numbers in each call.
+        is_repeated: returns whether a loader is in a protected one, which repeats its draws.
+        is_of_framework: returns whether a framework runs the loop.
+        handled: the arguments of `job.mark_handled`.
+    """
+
+    NAME = "job.first_passes"
+
+    def __init__(
+        self,
+        is_set_up: Callable[[], bool],
+        is_repeated: Callable[[Any], bool],
+        is_of_framework: Callable[[], bool],
+        handled: Collection[str],
+    ) -> None:
+        self._is_of_framework, self._handled = is_of_framework, handled
+        self.protected: set[int] = set()
+        self._is_set_up, self._is_repeated = is_set_up, is_repeated
+        self._keys = weakref.WeakKeyDictionary[Any, str]()
+        self._begun, self._counts = weakref.WeakSet[Any](), Counter[str]()
+        self._drawn: set[str] = set()
+        self._noted: set[str] = set()  # see `note_drawn`
+        self._patches = contextlib.ExitStack()
+        patch(DataLoader, "__init__", around(self._create), until=self._patches)
+        around_new_iterators(self._begin, self._patches)
+
+    def _create(self, usual: Any, loader: DataLoader, /, *args: Any, **kwargs: Any) -> None:
+        usual(loader, *args, **kwargs)
+        if _has_first_pass(loader):
+            self._keys[loader] = self._new_key(loader, "") if self._is_set_up() else _LATE
+
+    def _new_key(self, loader: DataLoader, more: str) -> str:
+        kind = f"{type(loader).__name__}({type(loader.dataset).__name__}{more})"
+        self._counts[kind] += 1
+        return f"{kind} {self._counts[kind]}"
+
+    def note_drawn(self, loader: DataLoader) -> None:
+        """Count the first pass over a new loader as made, whichever values a restore writes."""
+        if self._keys.get(loader, _LATE) != _LATE:
+            self._noted.add(self._keys[loader])
+            self._drawn |= self._noted
+
+    def is_first(self, loader: DataLoader) -> bool:
+        """Return whether this is the first pass over a loader, also before a fault."""
+        if loader in self._begun:
+            return False
+        self._begun.add(loader)
+        if loader not in self._keys:  # it is older than this call, or has a constructor of its own
+            is_indexed = not isinstance(loader.dataset, IterableDataset)
+            size = operator.length_hint(loader.dataset) if is_indexed else 0
+            self._keys[loader] = self._new_key(loader, f", {size}, {loader.batch_size}")
+        key = self._keys[loader]
+        if key != _LATE:
+            is_first = key not in self._drawn or self._is_set_up()
+            self._drawn.add(key)
+            return is_first
+        if key in self._drawn and loader.generator is None:  # see `skip_first_draw`
+            self._drawn.remove(key)
+            suspect(
+                type(loader.dataset).__name__,
+                "the loop has created its DataLoader with persistent_workers=True, which draws its "
+                "seed again",
+                "Create this loader before job.protect().",
+            )
+        return True
+
+    def must_not_draw(self, dataset: Any) -> bool:
+        """Return whether to refuse random batches from the persistent data workers of a loader that
+        is not protected. A framework does not restore those of its evaluation either."""
+        is_exempt = self._is_set_up() or self._is_of_framework()
+        return not is_exempt and type(dataset).__name__ not in self._handled
+
+    def _begin(self, usual: Any, iterator: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
+        """Replaces the constructor of torch's iterators, which draws the seed."""
+        if not _has_first_pass(loader) or loader in self._begun or self._is_repeated(loader):
+            usual(iterator, loader, *args, **kwargs)
+            return
+        given = loader.generator, loader.collate_fn, loader.worker_init_fn
+        if not self.is_first(loader) and (given[0] is None or id(given[0]) in self.protected):
+            loader.generator = torch.Generator()
+        # A loader of the loop usually has only one pass, which a recovery repeats as a whole.
+        if self._keys[loader] != _LATE and self.must_not_draw(loader.dataset):
+            checking = _CheckingDraws(loader)
+            loader.collate_fn, loader.worker_init_fn = checking, checking.begin
+        try:
+            usual(iterator, loader, *args, **kwargs)
+        finally:
+            loader.generator, loader.collate_fn, loader.worker_init_fn = given
+
+    def read(self) -> dict[str, Any]:
+        late = {self._keys[loader] for loader in self._begun} & {_LATE}
+        return dict.fromkeys(sorted(self._drawn | late), True)
+
+    def write(self, values: dict[str, Any]) -> None:
+        self._drawn = self._noted.union(values)
+
+    def close(self, *, is_interrupted: bool) -> None:
+        """End the patches. A loader that outlives an interrupted call begins as a new one does."""
+        self._patches.close()
+        if is_interrupted:
+            for loader in self._begun:
+                kill_persistent_workers(loader)
+
+
+def _has_first_pass(loader: Any) -> bool:
+    kind = type(loader)
+    return loader.persistent_workers and kind is not CarefulLoader and kind.__hash__ is not None
+
+
+class _CheckingDraws:
+    """Calls `Loading.check_draws` in the first data worker of a plain DataLoader."""
+
+    def __init__(self, loader: DataLoader) -> None:
+        self._collate_fn, self._init_fn = loader.collate_fn, loader.worker_init_fn
+        self._is_batched = loader.batch_sampler is not None
+        self._loading: Loading | None = None
+
+    def begin(self, worker_id: int) -> None:
+        if self._init_fn is not None:
+            self._init_fn(worker_id)
+        if not worker_id and (info := get_worker_info()) is not None:
+            self._loading = Loading(info.dataset, self._collate_fn, self._is_batched)
+            self._loading.must_not_draw = True
+            self._loading.begin()
+
+    def __call__(self, samples: Any) -> Any:
+        batch = self._collate_fn(samples)
+        if self._loading is not None:
+            self._loading.check_draws()
+        return batch
+
+
+def skip_first_draw(loader: DataLoader) -> None:
+    """Keep a loader with persistent data workers from drawing their seed from the global generator,
+    because the same loader has drawn it before a fault. Torch draws it only in the first pass."""
+    if loader.persistent_workers and loader.generator is None:
+        loader.generator = torch.Generator()

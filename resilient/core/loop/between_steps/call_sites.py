@@ -1,0 +1,105 @@
+"""Finds out where the calls of `job.commit` and `job.section` stand in a loop without a loader.
+
+Such a loop tells the job only when a step is made, and not when its body begins or ends. Code that
+follows `job.commit()` in the body, its *tail*, would not run again if the job continued from this
+step. Code that precedes it would.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+from collections.abc import Iterator
+from itertools import starmap, takewhile
+from types import CodeType, FrameType
+from typing import NamedTuple
+
+from resilient.core.imports import instruction_at
+
+CallSite = tuple[tuple[CodeType, int], ...]
+"""The code and the offset of the instruction in each frame of a call, innermost first."""
+
+_JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
+from resilient.core.imports import OWN_DIRECTORY
+
+
+def site_of(frame: FrameType | None) -> CallSite:
+    found = []
+    while frame is not None:
+        found.append((frame.f_code, frame.f_lasti))
+        frame = frame.f_back
+    return tuple(found)
+
+
+def site_of_error(error: BaseException) -> CallSite:
+    """Return the place from which an error has come. Call this in the frame that has caught it."""
+    inner, entry = list[tuple[CodeType, int]](), error.__traceback__
+    outer = site_of(entry.tb_frame.f_back if entry else None)
+    while entry is not None:
+        inner.append((entry.tb_frame.f_code, entry.tb_lasti))
+        entry = entry.tb_next
+    return (*reversed(inner), *outer)
+
+
+def is_before(first: CallSite, second: CallSite) -> bool:
+    """Return whether a call stands before another one, in the function that contains both."""
+    for (code, own), (other_code, other) in zip(first[::-1], second[::-1], strict=False):
+        if code is not other_code:
+            return False
+        if own != other and instruction_at(code, own) != instruction_at(code, other):
+            return own < other
+    return False
+
+
+def within(site: CallSite, origin: CallSite) -> CallSite:
+    """Return a site up to the innermost frame that it shares with another one."""
+    pairs = zip(site[::-1], origin[::-1], strict=False)
+    num_shared = sum(1 for _ in takewhile(lambda pair: pair[0][0] is pair[1][0], pairs))
+    return site[: len(site) - num_shared + 1]
+
+
+def is_in_loop(site: CallSite) -> bool:
+    """Return whether a loop of the train function, or of one of its callees, surrounds a call."""
+    return any(rest.is_in_loop for rest in _rests(site))
+
+
+def has_tail(site: CallSite) -> bool:
+    """Return whether a further line may run after a call, before a loop around it begins again.
+    This may be an outer loop, as with an evaluation after the steps of each epoch."""
+    has_line = False
+    for rest in _rests(site):
+        if rest.is_in_loop and (has_line or rest.has_line_in_loop):
+            return True
+        has_line |= rest.has_line
+    return False
+
+
+class _Rest(NamedTuple):
+    """What follows a call in its function."""
+
+    is_in_loop: bool
+    has_line_in_loop: bool
+    has_line: bool
+
+
+def _rests(site: CallSite) -> Iterator[_Rest]:
+    frames = takewhile(lambda frame: not frame[0].co_filename.startswith(OWN_DIRECTORY), site)
+    return starmap(_rest_of, frames)
+
+
+@functools.lru_cache(maxsize=256)
+def _rest_of(code: CodeType, offset: int) -> _Rest:
+    lines = {at: line or 0 for start, end, line in code.co_lines() for at in range(start, end, 2)}
+    is_in_loop = has_line_in_loop = has_line = False
+    later = [
+        instruction for instruction in dis.get_instructions(code) if instruction.offset > offset
+    ]
+    for before, instruction in zip([None, *later], later, strict=False):
+        # The handlers of exceptions may stand after the end of the function, and jump into a loop.
+        if instruction.opname == "PUSH_EXC_INFO" and before and before.opname.startswith("RETURN"):
+            break
+        # A jump back to the head of a loop has the line of the head, or of the call.
+        has_line |= lines.get(instruction.offset, 0) > lines.get(offset, 0)
+        if instruction.opcode in _JUMPS and instruction.argval <= offset:
+            is_in_loop, has_line_in_loop = True, has_line
+    return _Rest(is_in_loop, has_line_in_loop, has_line)

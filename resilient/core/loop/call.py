@@ -1,0 +1,358 @@
+"""Creates the parts of one call of the train function, connects them, and releases them again.
+
+The script sees a `TrainCall` through its `Job`, and protect.py restores its state. The worker calls
+`finish` when the function has returned, and `close` in any case.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import threading
+import time
+from collections.abc import Callable, Collection
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+
+from resilient.adapter import CallPlace
+from resilient.adapter import registry as adapters
+from resilient.core import extensions
+from resilient.core.data import samples
+from resilient.core.devices.device import is_capturing
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.gradients.local import GradientObservers
+from resilient.core.loop import choices, epochs, sections
+from resilient.core.loop.between_steps.monitors import Monitors
+from resilient.core.loop.between_steps.stopping import Stopping
+from resilient.core.loop.context import ProcessContext
+from resilient.core.loop.extension import CallExtensions, Objects
+from resilient.core.loop.loaders import Loader, Loaders
+from resilient.core.loop.optimizer_hooks import OptimizerHooks
+from resilient.core.loop.steps import Steps
+from resilient.core.protocol.model import ResumeKind
+from resilient.core.setup import first_call, first_weights
+from resilient.core.setup.build import modules_in
+from resilient.core.setup.initial_globals import InitialGlobals
+from resilient.core.state.encoding import note_device
+from resilient.core.state.manifest import Mesh
+from resilient.core.state.small_state.rng import seed_rank
+from resilient.core.torch_private import ddp
+from resilient.core.torch_private.process_groups import backend_of, join_axes, split_axis
+from resilient.errors import ConfigError
+
+
+class TrainCall:
+    """Everything that belongs to one call of the train function, in one generation.
+
+    The methods that `Job` also has are described there.
+
+    Attributes:
+        is_dry_run: the results are thrown away, and no other rank answers. So the call must
+            change nothing outside of this process.
+        initial_globals: None if this process calls the train function only once.
+        handled_names: the arguments of `job.mark_handled`.
+        needs_first_weights: the set-up may have used a weight that the broadcast of DDP has
+            changed. An extension that watches the uses may find that it has not.
+        local_gradients: shows the gradients of this rank before they are averaged.
+        thread: the ids of the process and of the thread that run the train function.
+        began_s: the value of `time.monotonic` at the beginning of the call.
+    """
+
+    is_dry_run = False
+
+    def __init__(
+        self, context: ProcessContext, generation_context: GenerationContext, device: torch.device
+    ) -> None:
+        self.context, self.generation_context, self.device = context, generation_context, device
+        self._memory = context.protected.memory
+        self._result = context.protected.result
+        self._live = context.protected.live
+        self._fields = context.protected.fields
+        note_device(device)
+        self.initial_globals: InitialGlobals | None = None
+        self.handled_names: set[str] = set()
+        self.needs_first_weights = False
+        self.extensions = CallExtensions()
+        self.steps = steps = Steps(context, generation_context, device, self.extensions)
+        steps.strategy = OptimizerHooks(steps, context, generation_context, device)
+        self.epochs = epochs.Epochs(context, generation_context, steps, self.extensions)
+        self.monitors = Monitors(context, generation_context, steps)
+        self.stopping = Stopping(context, generation_context, steps, self.epochs, self.extensions)
+        self.local_gradients = GradientObservers(
+            lambda: not steps.is_in_section and not is_capturing(device)
+        )
+        self._mesh: DeviceMesh | None = None
+        self._data_mesh: DeviceMesh | None = None
+        self.thread = os.getpid(), threading.get_ident()
+        self.began_s = time.monotonic()
+        context.builds.begin_generation(
+            (generation_context.rank, generation_context.world_size, generation_context.mesh)
+        )
+        ddp.begin_generation(
+            begin=self.begin_building,
+            broadcast=self._broadcast,
+            waiting=self.steps.clock.waiting,
+            add=self.steps.gradients.add,
+            group=lambda: self.steps.gradients.group,
+        )
+        samples.begin_generation()
+        self.loaders = Loaders(
+            context,
+            generation_context,
+            steps,
+            self.epochs,
+            self.extensions,
+            verify=self.monitors.verify,
+            handled=self.handled_names,
+        )
+        self.place = CallPlace(
+            device, generation_context.rank, generation_context.resume_point.step
+        )
+        for created in extensions.create(extensions.LIBRARY, "call_extension", self):
+            for extension in created if isinstance(created, tuple) else [created]:
+                self.extensions.add(extension)
+
+    @property
+    def step(self) -> int:
+        if self.epochs.shown_step is not None:
+            return self.epochs.shown_step
+        self.epochs.note_use_of_progress()
+        return self.steps.step
+
+    @property
+    def first_world_size(self) -> int:
+        context, first = self.context, self.context.first_call
+        if not first.world_size:
+            first.world_size = self.saved_objects.get(first_call.NAME, {}).get("world_size", 0)
+        return first.world_size or context.first_world_size
+
+    def seed_generators(self, unseeded: Collection[str], seed_of_start: int) -> None:
+        """Let the set-up draw the same numbers as in the first call on this rank.
+
+        Args:
+            unseeded: the generators that the preamble has not seeded.
+            seed_of_start: becomes the seed of the training, unless an earlier start has chosen one.
+        """
+        first = self.context.first_call
+        if not first.seed:
+            first.seed = self.saved_objects.get(first_call.NAME, {}).get("seed") or seed_of_start
+        seed_rank(first.seed, self.generation_context.rank, unseeded)
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether the train function was called before, also in an earlier start."""
+        return bool(self.generation_context.generation or self.generation_context.resume_point.step)
+
+    @property
+    def goes_back(self) -> bool:
+        """Whether the user has made the job give up steps after its resume point."""
+        return any(extension.goes_back() for extension in self.extensions)
+
+    @functools.cached_property
+    def saved_objects(self) -> Objects:
+        """The small values of the newest stored state up to the resume point, or {}. Scripts need
+        some of them before `job.protect` restores them."""
+        found = (extension.saved_objects() for extension in self.extensions)
+        return next(filter(None, found), {})
+
+    # ------------------------------------------------------------ the set-up
+
+    def begin(self) -> None:
+        """Tell the extensions that the train function is about to run. Collective."""
+        for extension in self.extensions:
+            extension.begin_call()
+
+    def begin_building(self) -> None:
+        self.steps.check()
+        self.steps.reached("building")
+
+    def choose_once(self, name: str, choose: Callable[[Any], Any]) -> Any:
+        """See `Loop.choose_once`."""
+        has_group = dist.is_initialized() and backend_of(dist.group.WORLD, "cpu") is not None
+        if self.is_dry_run or (self.generation_context.world_size > 1 and not has_group):
+            return None
+        context, saved = self.context, self.saved_objects
+        return choices.choose_once(
+            context, self.generation_context, saved, name, choose, lambda: self.goes_back
+        )
+
+    def mesh(self) -> DeviceMesh:
+        self.steps.check()
+        if self._mesh is None:
+            axes, world_size = self.generation_context.axes, self.generation_context.world_size
+            names, sizes = (("dp",), (world_size,)) if axes is None else (axes.names, axes.sizes)
+            self._mesh = init_device_mesh(self.device.type, sizes, mesh_dim_names=names)
+        return self._mesh
+
+    def data_mesh(self) -> DeviceMesh:
+        axes, parallel, mesh = self.generation_context.axes, self.context.parallel, self.mesh()
+        if axes is None or parallel is None:
+            return mesh
+        if not axes.data_axes:
+            raise ConfigError("job.data_mesh needs data_axes: use an axis of job.mesh")
+        if self._data_mesh is None:
+            self._data_mesh = axis = join_axes(mesh, axes.data_axes)
+            if not isinstance(parallel.shard_data, bool):
+                shards = parallel.shards_of(*axes.mesh)
+                names = "dp_replicate", "dp_shard"
+                self._data_mesh = split_axis(axis, (axis.size() // shards, shards), names)
+        return self._data_mesh
+
+    def build(self, factory: Callable[[], Any]) -> Any:
+        self.begin_building()
+        has_mesh = self.generation_context.mesh is not None
+        result = self.context.builds.build(
+            factory, self.device, has_mesh=has_mesh, initial_globals=self.initial_globals
+        )
+        if not has_mesh and any(ddp.unwrap(module) is not module for module in modules_in(result)):
+            raise ConfigError(
+                "the factory of job.build() returns a DistributedDataParallel module, which "
+                "belongs to one generation: write DDP(job.build(make)), with a factory that makes "
+                "the plain module"
+            )
+        return result
+
+    def _broadcast(self, tensors: list[Tensor], group: Any, send: ddp.Send) -> None:
+        """Take part in the broadcast of DDP's constructor, as far as a recovery needs it."""
+        if self.steps.is_protected:  # no restore follows
+            send(tensors)
+            return
+        if self.generation_context.resume_point.kind is not ResumeKind.INITIAL:
+            tensors = first_weights.to_broadcast_again(tensors, group, self.context.protected)
+        if not tensors:
+            return
+        with self.context.builds.allowing_changes():
+            changed = first_weights.broadcast(tensors, group, send)
+            self.needs_first_weights |= bool(changed)
+            for extension in self.extensions:
+                extension.after_broadcast(changed)
+
+    def loader(self, kind: type[Loader], *arguments: Any, **options: Any) -> Loader:
+        self.begin_building()
+        return self.loaders.create(kind, self.saved_objects, *arguments, **options)
+
+    def add_task(self, task: sections.Task) -> None:
+        """See `Job.every`."""
+        self.steps.check()
+        if self.steps.is_protected:
+            raise ConfigError("job.every() comes before job.protect()")
+        self.steps.sections.recurring.add(task)
+
+    def leave_out(self, *objects: object) -> None:
+        """Note that a framework looks after the state of these objects."""
+        for extension in self.extensions:
+            extension.leave_out(*objects)
+
+    # ------------------------------------------------------------ the state
+
+    def restore(self, objects: Objects, mesh: Mesh | None) -> int:
+        """Restore the state of the objects, and return the number of committed steps."""
+        generation_context, parallel = self.generation_context, self.context.parallel
+        return self.context.protected.protect(
+            objects,
+            resume_point=generation_context.resume_point,
+            rank=generation_context.rank,
+            world_size=generation_context.world_size,
+            local_rank=generation_context.local_rank,
+            generation=generation_context.generation,
+            group=dist.group.WORLD if dist.is_initialized() else None,
+            mesh=mesh,
+            copy_every=None if parallel is None else parallel.copy_every,
+            predecessor=generation_context.predecessor,
+            confirm=self.steps.votes.confirm,
+            needs_first_weights=self.needs_first_weights,
+            handled=self.handled_names,
+            own_axes=generation_context.axes if self.context.has_own_mesh else None,
+            keeps_older=lambda: any(
+                extension.keeps_older_copies() for extension in self.extensions
+            ),
+        )
+
+    def begin_steps(self, objects: Objects, step: int) -> None:
+        """Let the extensions, and then the parts of this call, follow the steps."""
+        self.local_gradients.modules = {
+            name: value for name, value in objects.items() if isinstance(value, nn.Module)
+        }
+        self._memory.begin_training()
+        self.steps.begin(step, [*self.extensions, self.monitors, self.stopping, self.epochs])
+
+    # ------------------------------------------------------------ in the loop
+
+    def commit(self, *, has_tail: bool = False) -> None:
+        always = self.steps.is_protected and not self.steps.optimizers
+        self.steps.end_step(always=always, has_tail=has_tail)
+        self.steps.go_on()
+
+    def skip(self, *, has_tail: bool = False) -> None:
+        self.steps.begin_call()
+        if not self.steps.is_protected:
+            raise ConfigError("job.skip() comes after job.protect()")
+        self.steps.strategy.check_may_commit("job.skip()")
+        if self._live.stepped:
+            raise ConfigError("job.skip() comes instead of optimizer.step(), not after it")
+        self.epochs.new_loaders.adopt()
+        self.steps.end_step(always=True, has_tail=has_tail)
+        if not self.loaders.protected:  # `commit` may not follow
+            self.steps.go_on()
+
+    def log(self, values: dict[str, Any]) -> None:
+        self.steps.check()
+        repeated = self.epochs.repeated_step  # a repeated line takes the place of the first one
+        step = self.steps.step if repeated is None else repeated
+        self.steps.lines.add(step, values, self.context.protected.verdict)
+        self.steps.lines.write(waits=self.steps.sections.is_running)  # it may not run again
+
+    # ------------------------------------------------------------ the end
+
+    def finish(self) -> None:
+        """Commit the last step after the train function has returned, and wait for the device.
+
+        The training is finished, unless the function has returned because of a stop.
+        """
+        steps, protected = self.steps, self.context.protected
+        is_stopped = self.stopping.may_return_for_stop()
+        steps.settle()
+        self._result.is_returning = True
+        for extension in self.extensions:
+            extension.begin_return(is_stopped=is_stopped)
+        self.epochs.finish(is_stopped=is_stopped)
+        steps.end_step()
+        for extension in self.extensions:
+            extension.end_return(is_stopped=is_stopped)
+        self.monitors.name_changes()
+        steps.votes.confirm()  # the last checkpoint has the changes after the last step
+        if self.device.type != "cpu":
+            torch.accelerator.synchronize(self.device)
+        steps.lines.write(waits=True)
+        if steps.has_committed or not self.epochs.has_returned:  # else the code ran twice
+            self._result.end_function()
+        for extension in reversed(self.extensions):
+            extension.finish()
+        if is_stopped or self.context.client.deferred_exit is not None:
+            self.stopping.stop_if_due()
+        steps.check()
+        protected.publish_all_steps()  # the leader decides about this result
+
+    def close(self, *, is_interrupted: bool = False) -> None:
+        """Release everything that belongs to the generation, because the script may still have its
+        `Job`.
+
+        Args:
+            is_interrupted: the train function will be called again.
+        """
+        for extension in self.extensions:
+            extension.close()
+        self.local_gradients.close()
+        ddp.end_generation()
+        adapters.end_call()
+        self.steps.close()
+        self.epochs.close()
+        looks_at_data = is_interrupted and not self.is_dry_run
+        self.loaders.close(is_interrupted=is_interrupted, looks_at_data=looks_at_data)
+        self._mesh = self._data_mesh = None
+        self.context.protected.release()
+        self._fields.detach(resets=is_interrupted)

@@ -1,0 +1,360 @@
+"""The interface through which an extension takes part in one call of the train function.
+
+The factory `call_extension(call)` of each extension returns one `CallExtension` or several.
+The hooks are listed in the order in which a call reaches them, and each does nothing by default.
+All ranks call the extensions in the order of `resilient.ext.ORDER`, so a hook that says "all ranks"
+may run collectives. A hook ends the generation with `Steps.leave_with`.
+
+An extension that takes over a decision of the kernel does not use a hook, but sets the one object
+that makes it: `Steps.strategy`, `Gradients.custom`, `Monitors.durable` or `Monitors.schedule`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from inspect import ismethod
+from typing import Any, TypeVar
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from resilient.core import extensions
+from resilient.core.protocol.events import WorkerRestored
+from resilient.core.protocol.model import RankFinding
+from resilient.core.state.manifest import Mesh
+from resilient.errors import ConfigError
+
+Finding = RankFinding | ConfigError
+"""A reason to leave the generation that a rank has found itself. The leader gets it as a part of
+the rank's report, and a `ConfigError` ends the job."""
+
+Objects = dict[str, Any]
+"""The protected objects, by name."""
+
+Kind = TypeVar("Kind", bound="CallExtension")
+Hook = TypeVar("Hook")
+
+
+class StepHooks:
+    """The events of the steps, from the end of the restore to the end of the call."""
+
+    def extend_step(self, *, is_long: bool, ends_epoch: bool) -> None:
+        """The step goes on with a further batch, because no optimizer has stepped for the last one.
+
+        Args:
+            is_long: it has had so many batches that it may never end.
+            ends_epoch: the loader has no further batch.
+        """
+
+    def after_body(self) -> None:
+        """The code after `job.commit()` is over, because an optimizer is about to step."""
+
+    def before_vote(self) -> None:
+        """This rank is about to confirm the gradients of its step."""
+
+    def before_optimizer(self, optimizer: Optimizer | None) -> None:
+        """All ranks come here at least once in each step, before any of them changes its state.
+
+        Args:
+            optimizer: None if no optimizer is about to step.
+        """
+
+    def before_commit(self) -> None:
+        """All ranks come here when a step is made."""
+
+    def after_commit(self) -> None:
+        """A step is committed. This hook must not run collectives."""
+
+    def between_steps(self) -> None:
+        """All ranks come here before each step, ahead of the due tasks and checkpoints."""
+
+    def before_last_step(self) -> None:
+        """All ranks come here when the loop receives the last batch of an epoch."""
+
+    def after_batches(self) -> None:
+        """All ranks come here in place of `between_steps` if the step is held."""
+
+    def before_section(self) -> None:
+        """All ranks come here before a `job.section`."""
+
+    def after_section(self) -> None:
+        """All ranks come here when a `job.section` has changed the committed step."""
+
+    def check_state(self, *, waits: bool) -> None:
+        """Leave the generation if the state must not be saved or compared. All ranks come here.
+
+        Args:
+            waits: return only if the shards of all ranks are good. False: the caller waits for all
+                ranks next, which shows the same.
+        """
+
+    def check_own_state(self) -> None:
+        """Do the same for this rank alone, without collectives."""
+
+    def verify_state(self, *, may_copy: bool) -> None:
+        """All ranks come here after `check_state`, before code that may save the model.
+
+        Args:
+            may_copy: the hook may make the checkpoints of the step.
+        """
+
+    def before_comparison(self) -> None:
+        """All ranks come here before they find out in which values they differ."""
+
+
+class CallExtension(StepHooks):
+    """The part of an extension that lives as long as one call of the train function."""
+
+    def reached(self, point: str) -> None:
+        """The call has come to a named point: "building", "restoring", "loop" (before the first
+        step of a loop without `job.epochs`), "between-steps" (after all work there), or "batch"."""
+
+    # ------------------------------------------------------------ the set-up
+
+    def begin_call(self) -> None:
+        """All ranks come here just before the train function."""
+
+    def saved_objects(self) -> Objects:
+        """Return the small values of a stored state, which a script needs before the restore."""
+        return {}
+
+    def goes_back(self) -> bool:
+        """Return whether the user has made the job give up steps after its resume point."""
+        return False
+
+    def after_broadcast(self, changed: list[Tensor]) -> None:
+        """The broadcast in the constructor of DDP has changed these tensors on this rank."""
+
+    def use_first_weights(self) -> None:
+        """No restore will overwrite the parameters, because a framework loads its checkpoint."""
+
+    def leave_out(self, *objects: object) -> None:
+        """A framework or a loader looks after the state of these objects."""
+
+    # ------------------------------------------------------------ in `job.protect`
+
+    def end_set_up(self) -> None:
+        """The script has called `job.protect`."""
+
+    def own_objects(self, objects: Objects, unwrap: Callable[[Any], Any]) -> Objects:
+        """Return further objects to protect.
+
+        Args:
+            unwrap: returns a module without DDP and the wrappers of frameworks.
+        """
+        return {}
+
+    def feature_in_use(self) -> str:
+        """Return what the script uses of this extension that plain torch lacks, or ""."""
+        return ""
+
+    def check_objects(self, objects: Objects) -> None:
+        """Look at all protected objects, and raise ConfigError for those that are not supported."""
+
+    def before_restore(self, objects: Objects, mesh: Mesh | None) -> None:
+        """All ranks come here when each of them has ended its set-up."""
+
+    def keeps_older_copies(self) -> bool:
+        """Return whether the restored state must replace no memory checkpoint. All ranks come
+        here when they have this state."""
+        return False
+
+    def restored(self, objects: Objects, step: int) -> None:
+        """All ranks come here when the objects have the state of this step."""
+
+    def describe_restore(self, report: WorkerRestored) -> WorkerRestored:
+        """Return the report that tells the agent that this rank trains, with any additions."""
+        return report
+
+    def begin_training(self, objects: Objects) -> None:
+        """All ranks come here when the steps have begun, and the agent knows this."""
+
+    def before_loop(self, objects: Objects) -> None:
+        """All ranks come here at the end of `job.protect`, if no extension has left so far."""
+
+    # ------------------------------------------------------------ the loop
+
+    def substituted_steps(self, step: int) -> range:
+        """Return the next run of steps whose batches are replaced, counted from this step."""
+        return range(0)
+
+    def begin_epoch(self, number: int) -> None:
+        """All ranks come here before the code that precedes the batches of an epoch."""
+
+    def begin_task(self, step: int) -> None:
+        """All ranks come here in the section of a task of `job.every`, before its function."""
+
+    def ignores_stop(self) -> bool:
+        """Return whether a call of `job.stop` has no effect now."""
+        return False
+
+    def skip_loop(self) -> None:
+        """The script comes to a loop over `job.epochs` that has ended before this call."""
+
+    def end_loop(self, *, is_sure: bool) -> None:
+        """A training loop has ended, and the code after it may overwrite the state.
+
+        Args:
+            is_sure: False: the script has left the loop, perhaps after it has loaded other weights.
+        """
+
+    # ------------------------------------------------------------ the end
+
+    def begin_return(self, *, is_stopped: bool) -> None:
+        """The train function has returned, and its last step is not committed yet.
+
+        Args:
+            is_stopped: on this rank, a stop may be the reason.
+        """
+
+    def end_return(self, *, is_stopped: bool) -> None:
+        """All ranks come here when that step is committed."""
+
+    def finish(self) -> None:
+        """The device has done all work of the call. The extensions come in reverse order."""
+
+    def objection_to_copy(self) -> Finding | None:
+        """Return what has kept a copy of this generation from becoming a checkpoint, or None."""
+        return None
+
+    def cause_of_abort(self) -> Exception | None:
+        """Return the error to report, if this rank may have caused the timeout of a collective."""
+        return None
+
+    def explain_error(self, error: BaseException) -> Finding | None:
+        """Return what has caused an error that the script has raised in a step, or None."""
+        return None
+
+    def close(self) -> None:
+        """Remove all patches, and release the objects of the script. This comes in any case."""
+
+
+class StepStrategy:
+    """Decides when a step is made. An extension may replace `Steps.strategy` before the set-up.
+
+    Attributes:
+        ends_with_update: the update of the protected optimizers makes the step, and a vote precedes
+            it. False: they update many times in a step, and change the committed state at once.
+        has_prepared: an optimizer was about to make the step since the last commit.
+        has_stepped: an optimizer has used the newest batch, although the step is not made yet.
+    """
+
+    ends_with_update = True
+    has_prepared = has_stepped = False
+
+    @property
+    def is_made(self) -> bool:
+        """Whether the step in progress is made."""
+        return False
+
+    def add_objects(self, objects: Objects, mesh: Mesh | None) -> None:
+        """Add the state of the strategy to the protected objects."""
+
+    def watch(self, optimizers: list[Optimizer]) -> None:
+        """Hook into the protected optimizers, before the state is restored."""
+
+    def begin(self) -> None:
+        """Begin to train, because the state is restored."""
+
+    def before_request(self, *, is_at_end: bool) -> None:
+        """The script asks a protected loader for a batch. Collective."""
+
+    def begin_batch(self) -> None:
+        """The loop receives a protected batch."""
+
+    def count_batches(self, number: int) -> None:
+        """Correct the number of batches that the step has received."""
+
+    def allow_more_updates(self) -> None:
+        """The optimizers use the protected batches, although no commit is possible."""
+
+    def check_may_commit(self, call: str) -> None:
+        """Raise ConfigError if this call of the script cannot commit a step now."""
+
+    def leave_loop(self) -> None:
+        """The script has left its loop over the batches after more than one of them. Collective."""
+
+    def end_batches(self) -> None:
+        """The step gets no further batch. Collective."""
+
+    def close_step(self) -> None:
+        """The step is about to be committed or held."""
+
+    def after_commit(self) -> None:
+        """The step is committed."""
+
+    def close(self) -> None:
+        """Remove all hooks."""
+
+
+class AfterCommit(CallExtension):
+    """Calls a function after each commit."""
+
+    def __init__(self, function: Callable[[], object]) -> None:
+        self._function = function
+
+    def after_commit(self) -> None:
+        self._function()
+
+
+class StepListeners:
+    """The `StepHooks` of one call, in their order.
+
+    Each hook that runs in every step also has a list, which leaves out those that do nothing.
+    """
+
+    def __init__(self, listeners: Iterable[StepHooks] = ()) -> None:
+        self._all = each = tuple(listeners)
+        self.before_vote = _overridden(hooks.before_vote for hooks in each)
+        self.before_optimizer = _overridden(hooks.before_optimizer for hooks in each)
+        self.before_commit = _overridden(hooks.before_commit for hooks in each)
+        self.after_commit = _overridden(hooks.after_commit for hooks in each)
+        self.between_steps = _overridden(hooks.between_steps for hooks in each)
+
+    def __iter__(self) -> Iterator[StepHooks]:
+        return iter(self._all)
+
+
+class CallExtensions:
+    """The extensions of one call, in the order of their hooks."""
+
+    def __init__(self) -> None:
+        self._all: list[CallExtension] = []
+        self.reached: list[Callable[[str], None]] = []
+        self.substituted_steps: list[Callable[[int], range]] = []
+
+    def __iter__(self) -> Iterator[CallExtension]:
+        return iter(self._all)
+
+    def __reversed__(self) -> Iterator[CallExtension]:
+        return reversed(self._all)
+
+    def add(self, extension: Kind) -> Kind:
+        """Turn an extension on. It gets the `StepHooks` only if the steps have not begun yet."""
+        self._all = sorted([*self._all, extension], key=_position)  # a loop may read the old list
+        self.reached = _overridden(hooks.reached for hooks in self._all)
+        self.substituted_steps = _overridden(hooks.substituted_steps for hooks in self._all)
+        return extension
+
+    def get(self, kind: type[Kind]) -> Kind | None:
+        """Return the extension of this class, or None if it is off."""
+        return next((extension for extension in self._all if isinstance(extension, kind)), None)
+
+    def __getitem__(self, kind: type[Kind]) -> Kind:
+        """Return the extension of this class, which must be on."""
+        return next(extension for extension in self._all if isinstance(extension, kind))
+
+
+_DEFAULTS = [*vars(StepHooks).values(), *vars(CallExtension).values()]
+
+
+def _overridden(hooks: Iterable[Hook]) -> list[Hook]:
+    """Return those of these bound methods that do something."""
+    return [hook for hook in hooks if not (ismethod(hook) and hook.__func__ in _DEFAULTS)]
+
+
+def _position(extension: CallExtension) -> int:
+    """Return the position of an extension's folder in `ORDER`. Any other class comes last."""
+    folder = type(extension).__module__.removeprefix(f"{extensions.LIBRARY}.").partition(".")[0]
+    order = list(extensions.installed(extensions.LIBRARY))
+    return order.index(folder) if folder in order else len(order)

@@ -1,0 +1,368 @@
+"""The votes with which the ranks confirm that the results of their collectives are right.
+
+An aborted NCCL collective ends without an error, and passes wrong values on to ranks that have not
+yet heard of the abort. So no rank can tell by itself whether its results are right.
+
+A *vote* adds up one word of each rank. A rank gives its token only if all work on its device has
+ended, and it has not begun an abort. The *verdict* is good if the sum has all tokens. Then no rank
+has aborted one of the collectives before this vote. **A result counts only after a good verdict.**
+The section "Aborted collectives" in docs/internals/design.md has the whole argument.
+
+With NCCL, the device casts the two votes of a step, so the host need not wait (devices/words.py).
+The host casts all other votes, over the runtime's own gloo group. There, the word of a rank that
+enters a section alone cannot meet a collective of the script. Gloo gives no wrong values, so these
+votes need no sum. They only compare the words, which takes log2(ranks) rounds of messages.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import NoReturn
+
+import torch
+import torch.distributed as dist
+
+from resilient.core.devices import nccl
+from resilient.core.devices.generation import GenerationContext
+from resilient.core.devices.words import DeviceWords, Word, flags_in, word_of
+from resilient.core.loop.context import ProcessContext
+from resilient.core.state.gather import MaximaQueue, group_of
+from resilient.core.state.threads import start_thread
+from resilient.core.state.verdict import Verdict
+from resilient.core.stderr import say
+from resilient.core.torch_private import waits
+from resilient.core.torch_private.process_groups import backend_of, is_group_fake
+from resilient.errors import ConfigError, Interrupted
+
+ABORT_WAIT_S = 10.0
+"""How long to wait for an abort after a sign of a fault. It usually comes within milliseconds."""
+_PATIENCE_S = 1.0
+"""After this time, a rank begins to suspect that the ranks are at different places."""
+_MAX_PATIENCE_S = 8.0
+_LINGER_S = 0.1
+"""The time that other ranks get to end a vote that has ended here. They need no host for this."""
+_REQUEST, _FLAG = 1, 2
+"""Only one rank makes requests, so the lowest bit of the sum is apart from the flags."""
+_PAUSE = 4
+"""The flag of a rank that wants to pause. It is the largest one, so the sum shows if all do."""
+
+
+class VotePlace(enum.IntEnum):
+    """The kind of place at which a rank votes. The tokens depend on it."""
+
+    OPTIMIZER = enum.auto()
+    COMMIT = enum.auto()
+    SECTION = enum.auto()
+    """This also stands for every other place between two steps."""
+    SECTION_END = enum.auto()
+    """The end of `job.section`, where the ranks also find out whether all have completed it."""
+
+
+class Votes:
+    """The votes of one generation. All ranks call the same methods in the same order.
+
+    Each method that waits raises Interrupted, or the error of a collective, after a fault. It
+    raises ConfigError if the ranks have voted at different places.
+
+    Attributes:
+        verdict: the newest verdict that this rank needs, until the host has found it good.
+        flag: returns whether this rank raises its flag in the vote before the optimizer.
+        was_flagged: some rank has done so in the step before the newest such vote. All ranks have
+            read that verdict, so they agree.
+        request: is called before each such vote. It learns whether the one before had a request,
+            and returns whether this rank makes one. Only rank 0 may do so.
+        cause_of_abort: the error to report, if this rank has aborted the generation for it.
+
+    Args:
+        before_step_vote: is called before the vote after which other ranks may make the step.
+    """
+
+    def __init__(
+        self,
+        context: ProcessContext,
+        generation_context: GenerationContext,
+        device: torch.device,
+        before_step_vote: Callable[[], None],
+    ) -> None:
+        self.verdict: Verdict | None = None
+        self.flag: Callable[[], bool] | None = None
+        self.was_flagged = False
+        self.request: Callable[[bool], bool] | None = None
+        self.cause_of_abort: ConfigError | None = None
+        self._context, self._device, self._before_step_vote = context, device, before_step_vote
+        self._generation, self._rank = generation_context.generation, generation_context.rank
+        self._world_size = generation_context.world_size
+        self._needs_confirmation = device.type != "cpu" and self._world_size > 1
+        self._has_voted_in_step = False
+        self._num_votes = 0
+        self._flags: torch.Tensor | None = None  # the sum of the last vote before an optimizer
+        self._on_host = MaximaQueue()
+        self._unread: list[Callable[[], Sequence[int]]] = []  # the waits for the votes of the host
+        self._places: list[tuple[int, VotePlace]] = []  # of the votes that may still be open
+        self._is_closed = threading.Event()
+        nccl.coverage.reset()
+
+    def close(self) -> None:
+        """Release the votes, because the generation has ended."""
+        self._is_closed.set()
+        self._unread.clear()
+        self._on_host.close()
+        self._on_device = self.verdict = None  # they have memory on the GPU
+        self.request = None
+        nccl.coverage.reset()
+
+    # ------------------------------------------------------------ the two votes of a step
+
+    def before_optimizer(self, *, is_gated: bool = False, may_pause: bool = False) -> None:
+        """Confirm the gradients, with one vote for all optimizers of a step.
+
+        Args:
+            is_gated: the caller gives `verdict` to the optimizer, so the host need not wait.
+            may_pause: abort the generation if all ranks have heard of a pause, and may pause here.
+        """
+        if self._world_size > 1 and not self._has_voted_in_step:
+            self._before_step_vote()
+            self.settle()
+            self._read_cast()
+            flags = 0 if self._flags is None else flags_in(self._flags)
+            self.was_flagged = flags >= _FLAG
+            requests = self.request is not None and self.request(bool(flags & _REQUEST))
+            client = self._context.client
+            if may_pause and self.are_on_device and client.paused_generation == self._generation:
+                self._flags = self._vote(VotePlace.OPTIMIZER, False, _PAUSE)
+                if self._flags is not None and flags_in(self._flags) == _PAUSE * self._world_size:
+                    client.abort(self._generation)
+                    self._context.check(self._generation)
+            else:
+                own = _FLAG * bool(self.flag and self.flag()) + _REQUEST * requests
+                is_read = self.flag is not None or self.request is not None
+                self._flags = self._vote(VotePlace.OPTIMIZER, is_gated, own if is_read else None)
+            self._has_voted_in_step = True
+
+    @contextmanager
+    def committing(self, *, is_gated: bool = False) -> Iterator[None]:
+        """Confirm the collectives since the optimizer step. The block then commits the step.
+
+        Most ranks have started no such collective. They must not depend on this vote, because their
+        state is already changed, and a bad verdict would make it useless. But other ranks may have
+        started one in a smaller group. So every rank votes, and only these ranks read the verdict.
+
+        Args:
+            is_gated: the commit may be provisional, so the host need not wait.
+        """
+        self.before_optimizer()  # if no optimizer has stepped
+        needs_verdict = self._needs_confirmation and not nccl.coverage.has_all()
+        if needs_verdict:
+            self._vote(VotePlace.COMMIT, is_gated)
+        yield
+        self._has_voted_in_step = False
+        if needs_verdict or not self._has_voters():
+            return
+        if self._on_device is None:
+            self._cast(VotePlace.COMMIT)
+        elif not self._context.client.is_aborted(self._generation):  # NCCL would refuse it
+            self._on_device.send(self._next_word(VotePlace.COMMIT), self.verdict)
+            nccl.coverage.extend(self.verdict)
+
+    @waits.reported
+    def _vote(
+        self, place: VotePlace, is_gated: bool, flag: int | None = None
+    ) -> torch.Tensor | None:
+        """Vote in the back end of the job. With a flag, return the memory for the sum."""
+        if not self._has_voters():
+            return None
+        if self._on_device is None:
+            return torch.tensor(self._vote_on_host(place, flag or 0), device="cpu")
+        self._context.check(self._generation)
+        total = None
+        if flag is not None:
+            total = torch.empty((), dtype=torch.int64, device="cpu", pin_memory=True)
+        word = self._next_word(place, flag or 0)
+        self.verdict = self._on_device.add_up(word, self.verdict, total)
+        if is_gated:
+            self._context.protected.verdict = self.verdict
+        else:
+            self.settle()
+        nccl.coverage.extend(self.verdict)
+        return total
+
+    def settle(self) -> None:
+        """Wait for the verdict that this rank needs. Leave the generation if it is bad."""
+        if self.verdict is not None:
+            if not self.verdict.wait():
+                self.leave()
+            self.verdict = self._context.protected.verdict = None
+            del self._places[:-1]  # the vote of a commit may have followed
+
+    @property
+    def are_on_device(self) -> bool:
+        """Whether the devices cast the votes of a step, so that any host may be ahead of them."""
+        return self._has_voters() and self._on_device is not None
+
+    @functools.cached_property
+    def _on_device(self) -> DeviceWords | None:
+        """The way of the words if the job uses NCCL. The default group must exist."""
+        has_nccl = backend_of(dist.group.WORLD, self._device.type) in nccl.communicators()
+        return DeviceWords(self._device) if has_nccl else None
+
+    def _has_voters(self) -> bool:
+        return self._world_size > 1 and dist.is_initialized() and not self._has_fake_group
+
+    @functools.cached_property
+    def _has_fake_group(self) -> bool:
+        return is_group_fake()
+
+    def _next_word(self, place: VotePlace, flag: int = 0) -> Word:
+        if self._needs_confirmation and not self._num_votes:
+            start_thread("resilient-places", self._watch_places)
+        self._num_votes += 1
+        self._places.append((self._num_votes, place))
+        name = f"{self._generation} {self._num_votes} {place:d}"
+        return word_of(name, self._rank, self._world_size, flag=flag)
+
+    # ------------------------------------------------------------ the votes of the host
+
+    @waits.reported
+    def wait_for_all(self, place: VotePlace = VotePlace.SECTION, *, flag: bool = False) -> bool:
+        """Vote, and wait until every rank has voted.
+
+        Returns:
+            False if a rank has raised its flag, as it does if its section has failed.
+        """
+        return not (self._vote_on_host(place, flag) if self._has_voters() else flag)
+
+    def confirm(self) -> None:
+        """Vote if the collectives of this rank can be wrong without an error. In any case, no
+        other rank needs this one for an earlier vote afterwards."""
+        if self._needs_confirmation:
+            self.wait_for_all()
+        elif self._unread:
+            self.wait_for_cast()
+
+    @waits.reported
+    def wait_for_cast(self) -> None:
+        """Wait until all ranks have cast the votes that this one has cast. After a commit,
+        no rank then needs another collective to commit the step, too."""
+        self.settle()
+        self._read_cast()
+        if self._needs_confirmation:
+            torch.accelerator.synchronize(self._device)
+            self._context.client.wait_abort(self._generation, _LINGER_S)
+
+    @contextmanager
+    def in_section(self) -> Iterator[None]:
+        """Confirm the collectives of the block. If it has none, the rank votes without waiting."""
+        if not self._needs_confirmation:
+            yield
+            return
+        with self.voting_at_error(VotePlace.SECTION):
+            yield
+        if not nccl.coverage.has_all():
+            self.wait_for_all()
+        elif self._has_voters():
+            self._cast(VotePlace.SECTION)
+
+    @contextmanager
+    def voting_at_error(self, place: VotePlace) -> Iterator[None]:
+        """Vote without waiting if the block fails. The script may handle the error, and the other
+        ranks need the vote then."""
+        try:
+            yield
+        except Exception:
+            with suppress(Interrupted, RuntimeError):
+                if self._has_voters():
+                    self._cast(place, flag=_FLAG, after_device=True)
+            raise
+
+    def _vote_on_host(self, place: VotePlace, flag: int = 0) -> int:
+        """Vote over gloo, and return the flags that any rank has raised."""
+        self._context.check(self._generation)
+        self._cast(place, flag=flag, after_device=True)
+        flags = self._read_cast()
+        self._places.clear()
+        if self._needs_confirmation:
+            nccl.coverage.extend(self.verdict)
+        return flags
+
+    def _cast(self, place: VotePlace, *, flag: int = 0, after_device: bool = False) -> None:
+        """Vote over gloo without waiting for other ranks.
+
+        Args:
+            after_device: the rank may have started collectives since its last verdict.
+        """
+        self.settle()
+        name = self._next_word(place).all_tokens
+        if after_device:
+            if self._needs_confirmation:
+                torch.accelerator.synchronize(self._device)
+            self._context.check(self._generation)
+        is_alive = self._on_device is None or not after_device or self._on_device.may_give_token()
+        words = [name, -name, not is_alive, flag & _FLAG, flag & _REQUEST]
+        self._unread.append(self._on_host.start(words))
+
+    def _read_cast(self) -> int:
+        """Wait for the votes over gloo, and return the flags of the last one. A bad one stays,
+        because the script may catch the error."""
+        flag = request = 0
+        for wait in self._unread:
+            largest, minus_smallest, is_spoiled, flag, request = wait()
+            if is_spoiled or largest != -minus_smallest:
+                self.leave()
+        self._unread.clear()
+        return flag | request
+
+    # ------------------------------------------------------------ votes that fail
+
+    @waits.reported
+    def leave(self) -> NoReturn:
+        """Raise the reason for a bad verdict. Usually, another rank has begun an abort."""
+        client = self._context.client
+        if not client.wait_abort(self._generation, _PATIENCE_S):
+            if (mistake := self._compare_places()) is not None:
+                raise mistake
+            client.wait_abort(self._generation, ABORT_WAIT_S)
+        self._context.check(self._generation)
+        text = (
+            "a vote of the ranks has failed without a fault: all ranks must start the same "
+            "collectives before optimizer.step(), and before the commit, and abort no process group"
+        )
+        say(text)  # the agent takes the error of a collective for a mere consequence
+        raise dist.DistError(text)
+
+    def _watch_places(self) -> None:
+        """End the generation if it stands still because the ranks are at different places.
+
+        A vote of the host never meets one of the device, and the training thread may then block in
+        any call. To spare the store, the patience grows, and a rank asks once in each standstill.
+        Of two ranks, the later one finds the difference.
+        """
+        patience_s, num_votes, num_compared, client = _PATIENCE_S, 0, 0, self._context.client
+        while not self._is_closed.wait(patience_s):
+            if num_compared < num_votes == self._num_votes and self._places:
+                patience_s, num_compared = min(2 * patience_s, _MAX_PATIENCE_S), num_votes
+                if (mistake := self._compare_places()) is not None:
+                    self.cause_of_abort = mistake
+                    client.abort(self._generation)
+                    if not client.has_agent:
+                        say(str(mistake))
+                    return
+            num_votes = self._num_votes
+
+    def _compare_places(self) -> ConfigError | None:
+        """Put the places of the open votes into the store. Return an error if it has others."""
+        with suppress(RuntimeError, ValueError, AttributeError):  # the group or its store has ended
+            store = group_of(None).get_group_store()
+            for number, place in self._places.copy():
+                key, own = f"resilient/vote/{self._generation}/{number}", place.name.lower()
+                first = store.compare_set(key, "", f"{own} on rank {self._rank}").decode()
+                if first.partition(" ")[0] != own:
+                    return ConfigError(
+                        f"the ranks are at different places ({own} here, and {first}): all ranks "
+                        "must make the same steps and enter the same sections, so put "
+                        "`if job.rank == 0:` inside the section"
+                    )
+        return None

@@ -1,0 +1,172 @@
+"""Tells the agent how a generation has ended on this rank.
+
+After a fault, the report comes before the clean-up, because the leader can decide only when it has
+all reports.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import NoReturn
+
+from msgspec.structs import replace
+
+from resilient.core.devices import nccl
+from resilient.core.devices.device import harm_of
+from resilient.core.loop.batch_hooks import bad_batch_of
+from resilient.core.loop.between_steps.call_sites import site_of_error
+from resilient.core.loop.call import TrainCall
+from resilient.core.loop.context import ProcessContext
+from resilient.core.process import exits, failure
+from resilient.core.process.extension import Failure, Origin, WorkerExtension
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
+from resilient.core.protocol.activity import Activity
+from resilient.core.protocol.model import BadBatch, ErrorInfo, Harm, RankFinding, StateCopy
+from resilient.core.state.small_state.rank_state import RecordsLost
+
+
+class Reporter:
+    """Sends the one report with which a worker answers the order to enter a generation."""
+
+    def __init__(self, context: ProcessContext, generation: int) -> None:
+        self._context, self._client, self._generation = context, context.client, generation
+        self._live = context.protected.live
+        self._extensions = context.extensions.all(WorkerExtension)
+
+    def report_return(self) -> None:
+        """Report that the train function has returned."""
+        context = self._context
+        context.protected.finish_copies()
+        copies = context.protected.state_copies()
+        context.protected.end_sending()
+        persisted = self._persisted_step()
+        context.page.act(Activity.FINISHED)
+        self._client.send(
+            ev.WorkerFinished(wire.SELF, self._generation, context.step, copies, persisted)
+        )
+
+    def report_failure(self, failed: Failure, *, may_retry: bool) -> bool:
+        """Report the error that has ended the generation. End the process if its device is lost.
+
+        Args:
+            may_retry: a new process may not raise the error.
+
+        Returns:
+            Whether the error is the script's own, and no result of an abort or of a collective.
+        """
+        context, error, call = self._context, failed.error, failed.call
+        site, batch = site_of_error(error), None
+        if call is not None and failed.origin is not Origin.OTHER_PROGRAM:
+            batch = bad_batch_of(error, call.steps)
+        if failed.harm in (Harm.CONTEXT, Harm.HARDWARE):
+            self._end_process(self._describe(failed, batch=batch), error)
+        if failed.harm is Harm.MEMORY:
+            failure.clear(error)  # the next line needs some memory
+        copies = self._find_state_copies(call)
+        context.protected.end_sending()
+        for extension in self._extensions:
+            extension.reached("stopping")
+        is_open = call is not None and call.steps.body.is_open(context.step, site)
+        is_own = False
+        report: ev.WorkerFailed | ev.WorkerInterrupted
+        if call is not None and (info := self._finding_of(call, failed)):
+            report = self._failed(
+                info, () if info.finding and info.finding.spoils_state else copies
+            )
+        elif self._client.is_aborted(self._generation):
+            report = ev.WorkerInterrupted(
+                wire.SELF, self._generation, context.step, copies, self._persisted_step()
+            )
+        else:
+            failure.strip_own_frames(error)
+            is_own = failed.harm is not Harm.NONE or not is_in_collective(
+                error, call, failed.origin
+            )
+            info = self._describe(
+                failed,
+                reentered=may_retry and is_own,
+                batch=batch if is_own and not is_open else None,
+            )
+            report = replace(self._failed(info, copies), in_collective=not is_own)
+        self._client.send(replace(report, is_open=is_open))
+        context.page.act(Activity.WAITING)
+        return is_own
+
+    def _failed(self, info: ErrorInfo, copies: tuple[StateCopy, ...]) -> ev.WorkerFailed:
+        step, persisted = self._context.step, self._persisted_step()
+        return ev.WorkerFailed(wire.SELF, self._generation, step, info, False, copies, persisted)
+
+    def _persisted_step(self) -> int | None:
+        """Return the step of the newest complete checkpoint that is known."""
+        return self._client.page.read().persisted_step
+
+    def _describe(
+        self, failed: Failure, *, reentered: bool = False, batch: BadBatch | None = None
+    ) -> ErrorInfo:
+        info = failure.describe(failed.error, failed.harm, reentered=reentered, batch=batch)
+        for extension in self._extensions:
+            info = extension.describe_error(info, failed)
+        return info
+
+    def _finding_of(self, call: TrainCall, failed: Failure) -> ErrorInfo | None:
+        """Return what this rank has found, if this is why the call has ended."""
+        error = failed.error
+        if isinstance(error, RecordsLost):
+            return error.request.as_error()
+        steps, finding = call.steps, call.steps.finding
+        causes = (extension.cause_of_abort() for extension in call.extensions)
+        cause = next(filter(None, causes), steps.votes.cause_of_abort)
+        if finding is None and cause is not None:
+            info = self._describe(dataclasses.replace(failed, error=cause, harm=Harm.NONE))
+            return replace(info, frame=failure.describe(error).frame)
+        is_own = failed.harm is Harm.NONE and not self._client.is_aborted(self._generation)
+        is_of_step = finding is None and is_own and steps.is_protected
+        if is_of_step and not is_in_collective(error, call, failed.origin):
+            explanations = (extension.explain_error(error) for extension in call.extensions)
+            finding = next((found for found in explanations if found is not None), None)
+        return finding.as_error() if isinstance(finding, RankFinding) else None
+
+    def _find_state_copies(self, call: TrainCall | None) -> tuple[StateCopy, ...]:
+        """Return the copies of the state that this process has after a fault.
+
+        This reads the state, so it can meet an error of the device.
+        """
+        try:
+            if call is not None:
+                call.steps.settle_after_abort()
+            self._live.distrust(nccl.unconfirmed)
+            nccl.unconfirmed.clear()
+            return self._context.protected.state_copies()
+        except RuntimeError as error:
+            harm = harm_of(error, self._context.device)
+            if harm is Harm.NONE:
+                raise
+            if harm is not Harm.MEMORY:
+                self._end_process(failure.describe(error, harm), error)
+            return ()
+
+    def _end_process(self, info: ErrorInfo, error: BaseException) -> NoReturn:
+        """Report the error, and end this process, because its device is lost.
+
+        The device answers every further call with an error. So the state on the device cannot be
+        read any more, and the process groups cannot be destroyed.
+        """
+        context = self._context
+        step = context.step - self._live.is_provisional
+        report = replace(self._failed(info, ()), step=step)
+        if info.harm is Harm.HARDWARE:
+            for extension in self._extensions:
+                extension.distrust_device()
+        context.protected.end_sending()
+        self._client.send(report)
+        exits.show_traceback(error)
+        exits.give_up_rank(f"the device is lost ({info.harm.value})")
+
+
+def is_in_collective(error: BaseException, call: TrainCall | None, origin: Origin) -> bool:
+    """Return whether a failed collective of this job has caused the error."""
+    has_lost_connection = call is not None and call.steps.has_lost_connection
+    return origin is not Origin.OTHER_PROGRAM and failure.is_in_collective(
+        error, has_lost_connection
+    )

@@ -1,0 +1,423 @@
+"""The progress page: shared memory in which a worker shows its progress to the agent of its node.
+
+The training thread writes the page, and the agent reads it. No messages are needed, so a step costs
+only a few memory writes, and the agent can still read the page if the worker is stopped or never
+releases the GIL. The page is a memfd that the agent holds open, so its content survives the worker.
+
+The page has five parts:
+
+* The *progress words* are the step, the activity, the time of the last progress and similar
+  numbers. Each word is written with a single aligned 64-bit store. So a reader may see one word
+  that is newer than another one, which does no harm.
+* The *sight* says what the training thread does while it makes no progress. Another thread writes
+  it; see process/watcher.py.
+* The *times* of the newest steps say how long the rank has worked, and how long it has waited for
+  the other ranks.
+* The *services* are the sums of `job.wait` for each name; see ext/services/waiting.py.
+* The *records* and *areas* keep the small state of the rank at the last steps, such as its random
+  number generators. No other rank could provide this state after a fault. The next node has a copy
+  of this part; see peer_page.py.
+
+A record has a sequence number, the step, and the length and checksum of the bytes in its own area.
+A write replaces the oldest record, but spares the newest one of each of the three steps before. So
+if the worker is killed while it writes, only this write is lost.
+
+The worker may leave the *tail* of a record to its GPU, which then also writes a *ticket*; see
+state/small_state/record_writer.py. Such an area has the ticket, the tail, and then the worker's
+bytes. **The record counts only if its ticket is the sum of `ticket_base` and the words of the
+tail.**
+
+The records for the memory checkpoints must stay longer. They are in node_memory/loose.py.
+"""
+
+from __future__ import annotations
+
+import math
+import mmap
+import os
+import resource
+import struct
+import time
+import zlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from resilient.core.protocol.activity import Activity, Sight
+from resilient.core.system_calls import memfd_create
+
+HEADER_BYTES = max(8192, mmap.ALLOCATIONGRANULARITY)
+AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory
+NUM_RECORDS = 8
+PAGE_BYTES = HEADER_BYTES + NUM_RECORDS * AREA_BYTES
+TICKET_BYTES, NO_TICKET = 8, b"\xff" * 8
+_SECTION_OFFSET, _PLACE_OFFSET, TEXT_BYTES = 1024, 1152, 128
+
+# Indexes of the progress words.
+_GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _PERSISTED, _FAULT_NS = range(8)
+_SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(9, 13)
+_LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
+_OPEN_STEP, _NUM_SHARDS, _NEEDED_BYTES, _IS_PROVISIONAL, _NUM_OWN_SHARDS, _SHARDS = range(19, 25)
+
+MAX_OWN_SHARDS = 4
+"""The most shards that one rank holds. Each of them belongs to another component of the state."""
+
+_NUM_SPARED = 3
+"""A write spares the newest record of this many steps before. The last of them may still lack its
+ticket, and the other ranks may be a step behind the GPU of this one."""
+
+# Index of the first record. Its words are the sequence number, the step, the length and the
+# checksum of the worker's bytes, and the length of the ticket with the tail.
+_RECORDS, _RECORD_WORDS = 192, 5
+_STARTS = range(_RECORDS, _RECORDS + NUM_RECORDS * _RECORD_WORDS, _RECORD_WORDS)
+
+# index of the times of the newest steps, in rotation; each is a `StepTimes`
+_TIMES, _TIMES_WORDS, _NUM_TIMES = 296, 5, 32
+NUM_READABLE = 24
+"""Steps whose times can be read. The others may be overwritten at the same moment."""
+
+EXTENSION_WORDS = range(512, 1024)
+"""The words that the kernel leaves to the extensions. Each of them names its own ones."""
+LASTING_WORD = EXTENSION_WORDS[-1]
+"""The only one of them that `Page.reset` keeps."""
+
+
+class StepTimes(NamedTuple):
+    """How a rank has spent the time of one step.
+
+    Attributes:
+        step: number of committed steps when these times were known. On a GPU, this is a step later.
+        data_ns: the rank waited for its batch, or loaded it.
+        compute_ns: the rank did all its other work.
+        wait_ns: the rank waited for the other ranks.
+        num_samples: samples that the rank has trained on.
+    """
+
+    step: int
+    data_ns: int
+    compute_ns: int
+    wait_ns: int
+    num_samples: int
+
+
+@dataclass(frozen=True)
+class Reading:
+    """The progress words at one moment.
+
+    All times are values of `time.monotonic_ns()`, which all processes of a machine share.
+
+    Attributes:
+        generation: -1 before the first generation.
+        step: the number of committed steps, without a provisional one.
+        progress_ns: the time of the last sign of progress.
+        section: the name of the section that is running, or "".
+        section_timeout_ns: the hang timeout of this section. 0: the usual one.
+        ticks: the number of optimizer steps of an unmodified script.
+        persisted_step: the newest step with a complete checkpoint that this worker knows of, or
+            None.
+        fault_ns: the time of the last call of `mark_fault`, or 0.
+        commit_ns: the time of the last commit, or 0.
+        total_steps: the step with which the training loop will end; 0 if it is not known.
+        loss: the newest value of `job.log(loss=...)`, if there is a finite one.
+        finished_step: the number of steps whose code the script has run to its end. None: the last
+            one is provisional, so only its record can tell.
+        shards: the parts of the state that the worker has.
+        num_shards: the number of different parts of the state; 0 before it is protected.
+    """
+
+    generation: int
+    step: int
+    activity: Activity
+    progress_ns: int
+    section: str
+    section_timeout_ns: int
+    ticks: int
+    persisted_step: int | None
+    fault_ns: int
+    commit_ns: int
+    total_steps: int
+    loss: float | None
+    finished_step: int | None
+    shards: tuple[int, ...]
+    num_shards: int
+
+    @property
+    def step_ns(self) -> int:
+        """The time of the last step, or 0. For an unmodified script, it is the time of the last
+        progress."""
+        return self.commit_ns or (self.progress_ns if self.ticks else 0)
+
+    def fault_age_s(self, now_ns: int) -> float | None:
+        """Return the age of an injected fault, unless the worker has committed a step since."""
+        return (now_ns - self.fault_ns) / 1e9 if self.fault_ns > self.commit_ns else None
+
+
+class Page:
+    """The progress page of a worker. The agent creates it, and the worker maps the same memory.
+
+    Attributes:
+        area_bytes: the size of the largest record. It is AREA_BYTES, if `ulimit -f` allows this.
+    """
+
+    def __init__(self, fd: int) -> None:
+        """Map the memory behind the file descriptor. `close` also closes the descriptor."""
+        self.fd = fd
+        self.area_bytes = (os.fstat(fd).st_size - HEADER_BYTES) // NUM_RECORDS
+        self._map = mmap.mmap(fd, HEADER_BYTES)
+        self.words = memoryview(self._map).cast("q")
+        self._areas: dict[int, mmap.mmap] = {}  # only as far as written, because of `ulimit -v`
+
+    @classmethod
+    def create(cls, name: str = "worker") -> Page:
+        fd = memfd_create(f"resilient-{name}")
+        num_bytes, limit_bytes = PAGE_BYTES, resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+        if limit_bytes != resource.RLIM_INFINITY and limit_bytes < num_bytes:
+            unit_bytes = NUM_RECORDS * mmap.ALLOCATIONGRANULARITY
+            num_bytes = limit_bytes - (limit_bytes - HEADER_BYTES) % unit_bytes
+        os.ftruncate(fd, num_bytes)
+        page = cls(fd)
+        page.reset()
+        return page
+
+    def reset(self) -> None:
+        """Forget a training while the worker waits. What belongs to its process stays."""
+        kept = self.words[LASTING_WORD], self.words[_SEQUENCE]
+        self._map[:] = bytes(HEADER_BYTES)
+        self.words[LASTING_WORD], self.words[_SEQUENCE] = kept
+        self.words[_GENERATION] = self.words[_PERSISTED] = -1
+        self.words[_PROGRESS_NS] = time.monotonic_ns()
+        self.set_loss(None)
+
+    def close(self) -> None:
+        self.words.release()
+        self._map.close()
+        self._areas.clear()
+        os.close(self.fd)
+
+    # ------------------------------------------------------------ writer (the worker)
+
+    def enter(self, generation: int) -> None:
+        self.words[_GENERATION] = generation
+
+    def act(self, activity: Activity) -> None:
+        """Set the activity. This counts as progress."""
+        self.words[_ACTIVITY] = activity
+        self.words[_PROGRESS_NS] = time.monotonic_ns()
+
+    def progress(self) -> None:
+        self.words[_PROGRESS_NS] = time.monotonic_ns()
+
+    def commit(self, step: int) -> None:
+        """Record a commit. step: the number of committed steps, including this one."""
+        now = time.monotonic_ns()
+        self.words[_STEP], self.words[_IS_PROVISIONAL] = step, False
+        self.words[_COMMIT_NS] = now
+        self.words[_PROGRESS_NS] = now
+
+    def commit_provisionally(self) -> None:
+        """Show that the script is one step further than the page says, until `commit`."""
+        self.words[_IS_PROVISIONAL] = True
+        self.words[_PROGRESS_NS] = time.monotonic_ns()
+
+    @property
+    def has_provisional_step(self) -> bool:
+        return bool(self.words[_IS_PROVISIONAL])
+
+    def add_times(self, times: StepTimes) -> None:
+        """Show the times of the step that is about to be committed."""
+        first = _TIMES + _TIMES_WORDS * (times.step % _NUM_TIMES)
+        for index, value in enumerate(times, first):
+            self.words[index] = value
+
+    def set_step(self, step: int) -> None:
+        """Set the number of committed steps after a restore, which is not a commit."""
+        self.words[_STEP], self.words[_IS_PROVISIONAL] = step, False
+
+    def set_total_steps(self, num_steps: int) -> None:
+        self.words[_TOTAL_STEPS] = num_steps if num_steps < 2**63 else 0
+
+    @property
+    def needed_bytes(self) -> int:
+        """The memory that a successor of this rank will take, on the CPU or on its GPU, or 0."""
+        return self.words[_NEEDED_BYTES]
+
+    def set_needed_bytes(self, num_bytes: int) -> None:
+        self.words[_NEEDED_BYTES] = num_bytes
+
+    def set_open_step(self, step: int) -> None:
+        """Show that the body of the loop goes on after the commit of this step. 0: it has ended."""
+        self.words[_OPEN_STEP] = step
+
+    def set_shards(self, shards: Sequence[int], num_shards: int) -> None:
+        for index, shard in enumerate(shards, _SHARDS):
+            self.words[index] = shard
+        self.words[_NUM_OWN_SHARDS], self.words[_NUM_SHARDS] = len(shards), num_shards
+
+    def set_loss(self, loss: float | None) -> None:
+        bits = struct.pack("d", math.nan if loss is None else loss)
+        (self.words[_LOSS],) = struct.unpack("q", bits)
+
+    def tick(self) -> None:
+        """Count an optimizer step of an unmodified script."""
+        self.words[_TICKS] += 1
+        self.words[_PROGRESS_NS] = time.monotonic_ns()
+
+    def enter_section(self, name: str, timeout_ns: int) -> None:
+        self.write_text(_SECTION_OFFSET, name)
+        self.words[_SECTION_NS] = timeout_ns
+        self.act(Activity.SECTION)
+
+    def leave_section(self, activity: Activity) -> None:
+        self.write_text(_SECTION_OFFSET, "")
+        self.words[_SECTION_NS] = 0
+        self.act(activity)
+
+    def show(self, sight: Sight) -> None:
+        self.write_text(_PLACE_OFFSET, sight.place)
+        self.words[_TIMEOUT_MS] = int(1e3 * sight.timeout_s)
+        self.words[_WAITED_MS] = int(1e3 * sight.waited_s)
+        self.words[_IS_DEBUGGED] = sight.is_debugged
+        self.words[_IS_IN_VOTE] = sight.is_in_vote
+        self.words[_WAITS_FOR_DATA] = sight.waits_for_data
+        self.words[_LOOKED_NS] = int(1e9 * sight.looked_s)
+
+    def write_text(self, offset: int, text: str) -> None:
+        data = text.encode(errors="replace")[: TEXT_BYTES - 1]
+        self._map[offset : offset + TEXT_BYTES] = data.ljust(TEXT_BYTES, b"\0")
+
+    def set_persisted(self, step: int) -> None:
+        self.words[_PERSISTED] = step
+
+    def mark_fault(self) -> None:
+        """Record that a fault is about to happen, so that the report knows when it has begun."""
+        self.words[_FAULT_NS] = time.monotonic_ns()
+
+    def keep(self, step: int, data: bytes, device_bytes: int = 0) -> int | None:
+        """Keep the small state of the rank at a step.
+
+        Args:
+            device_bytes: the room for a ticket and a tail, in whole words.
+
+        Returns:
+            The number of its area. None: it is larger than `area_bytes`, and is not kept.
+        """
+        if len(data) + device_bytes > self.area_bytes:
+            return None
+        self.words[_SEQUENCE] += 1
+        self._write(area := self.next_area(step), self.words[_SEQUENCE], step, data, device_bytes)
+        return area
+
+    def next_area(self, step: int) -> int:
+        """Return the area that `keep` would overwrite."""
+        words, to_spare = self.words, set(range(step - _NUM_SPARED, step))
+        for record in sorted(_STARTS, key=words.__getitem__)[::-1]:
+            if words[record] and words[record + 1] in to_spare:
+                to_spare.remove(words[record + 1])
+            else:
+                oldest = record
+        return oldest
+
+    def ticket_base(self, area: int) -> int:
+        """Return a number that no other record of this page has, and that looks random."""
+        return self.words[area] * 0x9E3779B97F4A7C15 % 2**63
+
+    def map_areas(self, num_bytes: int) -> dict[int, mmap.mmap]:
+        """Return a new mapping of the first bytes of each area."""
+        return {a: mmap.mmap(self.fd, num_bytes, offset=self._start_of(a)) for a in _STARTS}
+
+    def _start_of(self, record: int) -> int:
+        """Return the position of the first byte in the area of a record."""
+        return HEADER_BYTES + _STARTS.index(record) * self.area_bytes
+
+    def _write(
+        self, record: int, sequence: int, step: int, data: bytes, device_bytes: int = 0
+    ) -> None:
+        words, end = self.words, device_bytes + len(data)
+        if (area := self._areas.get(record)) is None or len(area) < end:
+            num_bytes = min(2 * end + TICKET_BYTES, self.area_bytes)
+            area = mmap.mmap(self.fd, num_bytes, offset=self._start_of(record))
+            self._areas[record] = area
+        words[record] = 0  # the record is invalid while it is being written
+        area[:TICKET_BYTES] = NO_TICKET
+        area[device_bytes:end] = data
+        words[record + 1], words[record + 2], words[record + 3] = step, len(data), zlib.crc32(data)
+        words[record + 4], words[record] = device_bytes, sequence
+
+    # ------------------------------------------------------------ reader (agent, next worker)
+
+    def read(self) -> Reading:
+        words = self.words
+        section = self.read_text(_SECTION_OFFSET) if words[_ACTIVITY] == Activity.SECTION else ""
+        activity = words[_ACTIVITY]
+        persisted = words[_PERSISTED]
+        (loss,) = struct.unpack("d", struct.pack("q", words[_LOSS]))
+        finished_step = (words[_OPEN_STEP] or words[_STEP] + words[_IS_PROVISIONAL] + 1) - 1
+        return Reading(
+            generation=words[_GENERATION],
+            step=words[_STEP],
+            activity=Activity(activity) if 0 <= activity < len(Activity) else Activity.STARTING,
+            progress_ns=words[_PROGRESS_NS],
+            section=section,
+            section_timeout_ns=words[_SECTION_NS],
+            ticks=words[_TICKS],
+            persisted_step=None if persisted < 0 else persisted,
+            fault_ns=words[_FAULT_NS],
+            commit_ns=words[_COMMIT_NS],
+            total_steps=words[_TOTAL_STEPS],
+            loss=loss if math.isfinite(loss) else None,
+            finished_step=finished_step if finished_step <= words[_STEP] else None,
+            shards=tuple(words[_SHARDS : _SHARDS + MAX_OWN_SHARDS])[: words[_NUM_OWN_SHARDS]],
+            num_shards=words[_NUM_SHARDS],
+        )
+
+    def sight(self) -> Sight:
+        words = self.words
+        if not words[_LOOKED_NS]:
+            return Sight()
+        return Sight(
+            looked_s=words[_LOOKED_NS] / 1e9,
+            waited_s=words[_WAITED_MS] / 1e3,
+            timeout_s=words[_TIMEOUT_MS] / 1e3,
+            is_debugged=bool(words[_IS_DEBUGGED]),
+            place=self.read_text(_PLACE_OFFSET),
+            is_in_vote=bool(words[_IS_IN_VOTE]),
+            waits_for_data=bool(words[_WAITS_FOR_DATA]),
+        )
+
+    def read_text(self, offset: int) -> str:
+        return self._map[offset : offset + TEXT_BYTES].partition(b"\0")[0].decode(errors="replace")
+
+    def step_times(self, after: int) -> list[StepTimes]:
+        """Return the times of the committed steps after that one, of the newest `NUM_READABLE`."""
+        newest, found = self.words[_STEP], []
+        for step in range(max(after, newest - NUM_READABLE) + 1, newest + 1):
+            first = _TIMES + _TIMES_WORDS * (step % _NUM_TIMES)
+            times = StepTimes(*self.words[first : first + _TIMES_WORDS])
+            if times.step == step:
+                found.append(times)
+        return found
+
+    def kept(self, step: int) -> bytes | None:
+        """Return the newest small state of the rank at this step, or None if there is no intact
+        copy."""
+        return next(self.all_kept(step), None)
+
+    def all_kept(self, step: int) -> Iterator[bytes]:
+        """Yield the intact small states of the rank at this step, newest first."""
+        for record in sorted(_STARTS, key=self.words.__getitem__, reverse=True):
+            if (data := self._read_record(record, step)) is not None:
+                yield data
+
+    def _read_record(self, record: int, step: int) -> bytes | None:
+        words = self.words[record : record + _RECORD_WORDS].tolist()
+        sequence, kept_step, length, checksum, device_bytes = words
+        is_within = 0 <= device_bytes <= device_bytes + length <= self.area_bytes
+        if sequence <= 0 or kept_step != step or not is_within or device_bytes % TICKET_BYTES:
+            return None
+        start = self._start_of(record)
+        if of_device := os.pread(self.fd, device_bytes, start):
+            numbers = memoryview(of_device).cast("Q")
+            if numbers[0] != sum(numbers[1:], self.ticket_base(record)) % 2**64:
+                return None
+        data = os.pread(self.fd, length, start + device_bytes)
+        return data + of_device[TICKET_BYTES:] if zlib.crc32(data) == checksum else None

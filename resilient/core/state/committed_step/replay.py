@@ -1,0 +1,169 @@
+"""Undoes the effects of the code that runs again after a fault.
+
+The train function is called again from its top, so the code between `job.protect()` and the first
+batch runs a second time. The restored step already includes its effects.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from resilient.core.state.committed import NOTHING, PARAMETERS, CommittedState
+from resilient.core.state.committed_step import settings
+from resilient.core.state.committed_step.changes import ScriptChanges
+from resilient.core.state.committed_step.context import RankContext
+from resilient.core.state.committed_step.live import LiveState, host_copies
+from resilient.core.state.small_state.record import EpochStart
+from resilient.core.state.snapshot import Tensors, local_of
+from resilient.errors import CheckpointMissing
+
+
+class Replay:
+    """Watches the code before the batches of an epoch, and rewinds the state after it."""
+
+    def __init__(self, context: RankContext, live: LiveState, changes: ScriptChanges) -> None:
+        self._context = context
+        self._live = live
+        self._changes = changes
+        self._saved: Tensors = {}  # see `expect_repetition`
+        self._has_unseen = False  # only the marks have checked the code that has run again
+
+    def release(self) -> None:
+        """Undo the writes of code that was interrupted, and free what was saved for this."""
+        if self._live.committed is not None:
+            self.undo_writes(self._live.committed)
+        self._saved, self._has_unseen = {}, False
+
+    def rewind_rng(self) -> None:
+        """Set the random number generators back to the committed step, when the first batch is
+        requested.
+
+        After a fault, the train function may draw random numbers again before its loop. A run
+        without a fault would not do this, so it must not change the training.
+        """
+        live = self._live
+        if live.committed is not None and live.num_commits == 0:
+            live.rank_state.rewind_generators()
+
+    def rewind_small_state(self) -> None:
+        """Restore the generators, schedulers, hyperparameters and other small objects to the
+        committed step. Parameters, buffers and the state of optimizers stay as they are."""
+        live = self._live
+        self.rewind_rng()
+        committed, registry = live.committed, live.registry
+        if committed is not None and registry is not None and live.num_commits == 0:
+            registry.restore_others(committed.snapshot)
+            live.rank_state.rewind_values(committed.snapshot)
+            live.accept_scalers()
+            if self._changes.new_settings:
+                settings.apply(self._changes.new_settings, schedules := registry.read_schedules())
+                registry.write_schedules(schedules)
+
+    def watch_writes(self) -> None:
+        """Find out whether the following code writes to the tensor state, until `begin_batches`."""
+        live = self._live
+        self._context.wait_for_copies()
+        if live.committed is not None and not live.committed.has_marks:
+            live.committed.mark()
+
+    def expect_repetition(self, *, is_unknown: bool) -> None:
+        """Prepare for `rewind_modules`, because code runs again that the restored step includes.
+
+        Usually this code is known not to write to the tensor state. Otherwise the tensors to which
+        it writes are copied to the host.
+
+        Args:
+            is_unknown: the code was not watched the first time, so it may change parameters.
+        """
+        live = self._live
+        assert live.committed is not None
+        extent = max(live.known_writes.before_batches, PARAMETERS if is_unknown else NOTHING)
+        tensors = live.committed.tensors(extent).items()
+        self._saved = {key: local_of(tensor).to("cpu", copy=True) for key, tensor in tensors}
+
+    def rewind_modules(self, *, is_early: bool = False) -> None:
+        """Restore the modules and the state of the optimizers to the committed step.
+
+        Args:
+            is_early: another call or `check_unseen_writes` follows, which reads the whole state.
+
+        Raises:
+            CheckpointMissing: the code has written to tensors, although it did not the first time.
+                The next generation gets them from elsewhere, and expects these writes.
+        """
+        live = self._live
+        live.follow_modules()
+        committed, registry = live.committed, live.registry
+        if committed is None or registry is None:
+            return
+        self.undo_writes(committed)
+        self._has_unseen = is_early and not committed.is_dirty
+        if not self._has_unseen:
+            self._refuse_writes(committed, committed.written())
+        # The optimizers would use the memory of the copy.
+        states = committed.snapshot.states
+        states = host_copies(states, {}) if live.keeps_copy else states
+        registry.restore(replace(committed.snapshot, states=states))
+        committed.mark()
+
+    def check_unseen_writes(self) -> None:
+        """Complete an early `rewind_modules`, because the script has left out its batches.
+
+        The writes that the marks show are newer than that call, and count.
+        """
+        if self._has_unseen and (committed := self._live.committed) is not None:
+            self._has_unseen = False
+            if not committed.is_dirty:
+                self._refuse_writes(committed, committed.written() - committed.take_marks())
+
+    def _refuse_writes(self, committed: CommittedState, written: set[str]) -> None:
+        if written:
+            self._live.known_writes.learn(before_batches=committed.extent_of(written))
+            committed.is_dirty = True
+            raise CheckpointMissing(
+                "the code between job.protect() and the batches has written to parameters or "
+                "optimizer state, which it did not before the fault: load weights before "
+                "job.protect()",
+                rank=self._context.rank,
+                step=committed.step,
+            )
+
+    def begin_batches(self) -> None:
+        """End the watch of `watch_writes`. Changes that were not undone belong to the next step."""
+        self._saved = {}
+        if self._live.committed is not None:
+            self.undo_writes(self._live.committed)
+
+    def undo_writes(self, committed: CommittedState) -> None:
+        """Take the marks, learn from them, and write back what was saved."""
+        if not committed.has_marks:
+            return
+        touched, tensors = committed.take_marks(), committed.tensors()
+        self._live.known_writes.learn(before_batches=committed.extent_of(touched))
+        for key in committed.watch.written({key: tensors[key] for key in self._saved}):
+            if (local := local_of(tensors[key])).shape == self._saved[key].shape:
+                local.copy_(self._saved[key])
+        if committed.watch.written({key: tensors[key] for key in touched - self._saved.keys()}):
+            committed.is_dirty = True  # this is no early write of the next step
+
+    def drop_added_groups(self) -> None:
+        """Remove what the script has added to the optimizers after `protect`, because the code
+        that adds it may run again. The `rewind` methods undo this."""
+        if self._live.registry:
+            for entry in self._live.registry.optimizers:
+                entry.drop_added()
+
+    def read_epoch_start(self, step: int) -> EpochStart:
+        """Return the small state, because an epoch begins."""
+        live = self._live
+        assert live.registry is not None
+        return live.rank_state.read_epoch_start(step, live.registry.read_schedules())
+
+    def repeat_epoch(self, start: EpochStart) -> None:
+        """Return to the small state with which an epoch began. The `rewind` methods undo this."""
+        live = self._live
+        assert live.registry is not None
+        settings.apply(
+            self._changes.new_settings or {}, schedules := live.rank_state.repeat_epoch(start)
+        )
+        live.registry.write_schedules(schedules)

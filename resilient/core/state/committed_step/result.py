@@ -1,0 +1,160 @@
+"""Sets the result of a training aside, so that the last checkpoint has it.
+
+The *result* of a training is the state that its last step has left. A script may overwrite it, for
+example with its best weights. So a job with a checkpoint directory sets the result aside first.
+ext/storage/final_weights.py finds the moments for this.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from copy import copy
+from dataclasses import replace
+from typing import NamedTuple
+
+from msgspec import structs
+
+from resilient.core.protocol.node_memory.images import ImageKind
+from resilient.core.state.committed import CommittedState
+from resilient.core.state.committed_step.context import RankContext
+from resilient.core.state.committed_step.live import LiveState
+from resilient.core.state.committed_step.replay import Replay
+from resilient.core.state.fingerprint import checksums_of
+from resilient.core.state.objects.protectable import Replicated
+from resilient.core.state.parts import as_part
+from resilient.core.state.small_state.record import with_values_of
+from resilient.core.state.snapshot import StateSnapshot, Tensors
+
+
+class _Result(NamedTuple):
+    """The result of a training, if no further step follows.
+
+    Attributes:
+        checksums: of the parameters of the script, at the time when the result was set aside.
+    """
+
+    state: CommittedState
+    checksums: dict[str, int]
+
+
+class KeptResult:
+    """The state that is the result if no further step follows.
+
+    Attributes:
+        is_returning: the train function has returned, so the next state that is recorded is the
+            result.
+    """
+
+    def __init__(self, context: RankContext, live: LiveState, replay: Replay) -> None:
+        self._context = context
+        self._live = live
+        self._replay = replay
+        self._result: _Result | None = None
+        self.is_returning = False
+
+    def release(self) -> None:
+        self._result, self.is_returning = None, False
+
+    def keep(self, *, is_committed: bool, is_sure: bool = True) -> None:
+        """Set the current state aside, because the script may overwrite it after its training.
+
+        If another step follows, this has no effect. Otherwise the last checkpoint has this state.
+        The first rank of each shard on a node copies its parameters into a held image for this.
+
+        Args:
+            is_committed: the newest step is committed. Otherwise it is made or held, or the code
+                after the batches of an epoch amends it.
+            is_sure: everything so far belongs to the training. Otherwise a result that was set
+                aside before stays, if other weights have replaced it since.
+        """
+        live = self._live
+        live.follow_modules()
+        committed, registry = live.committed, live.registry
+        if not self._context.stores_checkpoints or committed is None or registry is None:
+            return
+        if is_committed and self._result is not None and committed is self._result.state:
+            return
+        if not is_sure and self.is_overwritten():
+            return
+        self._context.wait_for_copies()
+        self._result = None  # frees its memory
+        if is_committed:
+            self._replay.begin_batches()
+            if not committed.look():
+                return
+            state = live.committed = self._set_apart(committed)  # a stop may come before the return
+        else:
+            state = live.read(committed.step, live.rank_state.read(), is_apart=True)
+            state = self._set_apart(state)
+        self._result = _Result(state, checksums_of(registry.parameters))
+
+    def _set_apart(self, state: CommittedState) -> CommittedState:
+        """Return a state that survives a write to the parameters, if the node has room for them."""
+        snapshot, places, rank = state.snapshot, self._context.places, self._context.rank
+        if not self._live.keeps_copy and rank == places.index(places[rank]):
+            with suppress(OSError):  # a write then costs the last checkpoint, and the job says so
+                snapshot = replace(snapshot, parameters=self._copy_parameters(snapshot))
+        return CommittedState(snapshot, state.watch)
+
+    def _copy_parameters(self, snapshot: StateSnapshot) -> Tensors:
+        part = as_part(snapshot).select(snapshot.parameters.__contains__)
+        fd, image = self._context.holder.write(ImageKind.RESULT, [part], self._context.progress)
+        try:
+            return image.open(fd)[0].tensors
+        finally:
+            os.close(fd)
+
+    def is_overwritten(self) -> bool:
+        """Return whether the parameters differ from those that `keep` has set aside."""
+        result, registry = self._result, self._live.registry
+        return bool(result and registry and checksums_of(registry.parameters) != result.checksums)
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether `keep` has set a state aside since the last optimizer step."""
+        return self._result is not None
+
+    def forget(self) -> None:
+        self._result = None
+
+    def commit(self, snapshot: StateSnapshot) -> None:
+        """Let the result, if there is one, replace the state that was just committed."""
+        if self._result is not None:
+            state = self._live.committed = self.in_place_of(snapshot)
+            self._live.records.accept(state.step, state.snapshot.metadata.record)
+
+    def in_place_of(self, snapshot: StateSnapshot) -> CommittedState:
+        """Return the result in place of this later state of the same step.
+
+        Only the objects of the runtime come from the later state. They know that the epoch is over.
+        """
+        assert self._result is not None and self._live.registry is not None
+        # The result may be the committed state, which must keep its version until a section ends.
+        state = copy(self._result.state)
+        self._result = self._result._replace(state=state)
+        own = [
+            name
+            for name, value in self._live.registry.objects.items()
+            if isinstance(value, Replicated)
+        ]
+        kept, later = state.snapshot.metadata, snapshot.metadata
+        metadata = structs.replace(
+            kept,
+            objects=kept.objects | {name: later.objects[name] for name in own},
+            record=with_values_of(later.record, kept.record),
+        )
+        state.snapshot = replace(state.snapshot, step=snapshot.step, metadata=metadata)
+        return state
+
+    def end_function(self) -> None:
+        """Note that the train function has returned, after its last step was committed."""
+        self._context.wait_for_copies()
+        committed = self._live.committed
+        if committed is None or self._live.registry is None or committed.is_dirty:
+            return
+        committed.take_marks()  # there are some if no epoch was left
+        if not committed.look() and not self._context.stores_checkpoints:
+            committed.fits_orphans = False
+            self._context.extensions.invalidate()
+            committed.accept()  # no checkpoint is written, and a recovery can use the changed state

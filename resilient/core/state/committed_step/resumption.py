@@ -1,0 +1,258 @@
+"""Loads the resume point into the objects of a new generation.
+
+This module finds what this rank has of the resume point, in memory or on disk. moving/restore.py
+then moves the state to the ranks that need it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+
+from resilient.core.checks.suspicions import suspect
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.page import Page
+from resilient.core.protocol.ranks import describe, from_spans
+from resilient.core.state.committed_step.changes import ScriptChanges
+from resilient.core.state.committed_step.context import RankContext
+from resilient.core.state.committed_step.live import LiveState
+from resilient.core.state.committed_step.memory import MemorySaver
+from resilient.core.state.committed_step.sources import LoadedParts, Sources, copies_in
+from resilient.core.state.extension import StoredCheckpoints
+from resilient.core.state.manifest import Placement, StateDivision
+from resilient.core.state.moving import format_5
+from resilient.core.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
+from resilient.core.state.moving.transfer import Link
+from resilient.core.state.objects.registry import ProtectedObjects
+from resilient.core.state.objects.shard import wrongly_derived
+from resilient.core.state.owners import Owners, find_owners
+from resilient.core.state.parts import Part
+from resilient.core.state.small_state.rank_state import RecordsLost
+from resilient.core.state.small_state.record import num_sections_in
+from resilient.core.state.snapshot import StateSnapshot
+from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing, ConfigError
+
+
+class Resumption:
+    """The first half of `Protected.protect`. Its methods are collectives.
+
+    Attributes:
+        loaded: the step and the number of sections of the checkpoint that was loaded from disk.
+        needed: see `MemoryCheckpoints.keep_best`.
+    """
+
+    def __init__(
+        self,
+        context: RankContext,
+        live: LiveState,
+        changes: ScriptChanges,
+        memory: MemorySaver,
+        sources: Sources,
+    ) -> None:
+        self._context = context
+        self._live = live
+        self._changes = changes
+        self._memory = memory
+        self._sources = sources
+        self.loaded = 0, 0
+        self.needed: ResumePoint | None = None
+
+    def load(
+        self,
+        registry: ProtectedObjects,
+        place: Placement,
+        options: RankOptions,
+        predecessor: Page | None,
+        confirm: Callable[[], None],
+    ) -> tuple[ProtectedObjects, Restoration]:
+        """Give the objects the state of the resume point; see `Protected.protect`.
+
+        Args:
+            place: a placement with only the new mesh and the new generation.
+
+        Returns:
+            A registry that also knows the owners of the objects, and the completed restore.
+        """
+        context, rank_state = self._context, self._live.rank_state
+        point, group = context.resume_point, context.group()
+        self.loaded = 0, 0
+        self._changes.clear()
+        link = Link(None) if group is None else Link.of(group)
+        link = link._replace(confirm=confirm, progress=context.progress)
+        is_initial, on_disk = point.kind is ResumeKind.INITIAL, self._placement_on_disk()
+        if on_disk and on_disk.main.division is StateDivision.FIXED and not registry.shards:
+            raise ConfigError(OTHER_DIVISION)
+        old_id = None if is_initial else (on_disk or point).sharding_id
+        if point.kind is not ResumeKind.MEMORY:
+            self._sources.give_up()
+            self._sweep()  # before the state is read
+        if is_initial:  # other ranks have step 0 after the next collective
+            rank_state.begin(point.step)
+        registry, owners = self._find_owners(registry, on_disk)
+        place = msgspec.structs.replace(place, owners=owners)
+        restoration = Restoration(
+            registry, place, old_id, context.rank, group, link, context.local_group
+        )
+        holdings = self._sources.holdings(point)
+        if on_disk is not None:
+            shards = restoration.shards_to_read(on_disk.num_shards)
+            holdings.copies = copies_in(
+                LoadedParts("disk", self._stored().read(point.step, shards))
+            )
+        if point.may_lack_objects:
+            holdings.copies |= {
+                label: partial(self._fit, registry, read)
+                for label, read in holdings.copies.items()
+                if not label.is_live
+            }
+        holdings.record = None if is_initial else self._find_record(predecessor)
+        restoration.describe(options, holdings, context.agree)
+        self._sweep()
+        context.divide(restoration.shard_map)
+        if (checkpoints := context.memory_checkpoints) is not None:
+            checkpoints.erase_after(point.version)
+        self._memory.enter(place.generation, point.step)
+        self._live.records.begin_sending(point.step, predecessor)
+        if is_initial:
+            restoration.begin(equalizes=context.own_axes is None)
+        else:
+            self._complete(registry, self._restore(restoration, holdings, predecessor), confirm)
+        self.needed = point if restoration.reads_memory else None
+        self._sources.give_up()
+        return registry, restoration
+
+    def _sweep(self) -> None:
+        if (orphans := self._context.extensions.orphans()) is not None:
+            orphans.sweep(lambda label: label.version == self._context.resume_point.version)
+
+    def settle(self, resume_point: ResumePoint, handled: Collection[str]) -> None:
+        """Complete the restore of the small state, when every rank has the step. Collective.
+
+        Raises:
+            RecordsLost, CheckpointCorrupt: the job must return to an earlier step.
+            ConfigError: the disk has none.
+        """
+        live = self._live
+        if resume_point.kind is ResumeKind.INITIAL:
+            live.rank_state.rewind_buffers()  # DDP has made them equal, if it should
+            return
+        snapshot, peers = live.snapshot(resume_point.step), self._context.peers()
+        try:
+            record = live.rank_state.settle(peers, resume_point.unreported, handled)
+        except RecordsLost as lost:
+            self._sources.give_up()
+            if resume_point.kind is ResumeKind.MEMORY:
+                raise
+            raise self._error_of_checkpoint(lost) from None
+        snapshot.metadata = msgspec.structs.replace(snapshot.metadata, record=record)
+
+    def _error_of_checkpoint(self, lost: RecordsLost) -> Exception:
+        """Return the error for a last checkpoint that was written after the loss of some nodes."""
+        step, ranks = lost.request.step, describe(from_spans(lost.request.ranks))
+        problem = f"the checkpoint of step {step} lacks the state of {ranks}"
+        names = ", ".join(f'"{name}"' for name in lost.names)
+        hint = (
+            f"To continue with new values there, write job.mark_handled({names}) before "
+            "job.protect()"
+        )
+        if self._stored().has_older(step):
+            error = CheckpointCorrupt(f"{problem}. {hint}", step=step)
+            error.is_on_disk = True
+            return error
+        return ConfigError(f"{problem}, and there is no older one. {hint}")
+
+    def _find_owners(
+        self, registry: ProtectedObjects, on_disk: Placement | None
+    ) -> tuple[ProtectedObjects, Owners]:
+        """Return a registry that knows which objects only some ranks have, and these ranks.
+        Collective.
+
+        On a mesh, the layouts say which ranks have a module, and its optimizer follows it.
+        """
+        objects, is_sharded = registry.objects, registry.is_sharded
+        names = registry.of_rank if is_sharded or registry.shards else objects
+        owners = find_owners(names, self._context.peers())
+        if of_some := {*owners, *(on_disk.owners if on_disk else ())}:
+            registry = ProtectedObjects(objects, sharded=is_sharded, of_some=of_some)
+        # The restore adds the names of the old state.
+        self._live.rank_state.set_of_some(registry.of_some)
+        return registry, owners
+
+    def _restore(
+        self, restoration: Restoration, holdings: Holdings, predecessor: Page | None
+    ) -> StateSnapshot:
+        """Give the objects the state of the resume point, and return this state. Collective."""
+        context, live = self._context, self._live
+        point, record, others = context.resume_point, holdings.record, []
+        snapshot = restoration.load(point.step, holdings, context.note, is_start=point.is_start)
+        num_sections = num_sections_in(snapshot.metadata)
+        if point.kind is ResumeKind.MEMORY:
+            record = self._find_record(predecessor, num_sections)
+            others = live.records.offer(point.step, predecessor)
+        else:
+            self.loaded = point.step, num_sections
+            if (old := restoration.heirs.get(context.rank, context.rank)) != context.rank:
+                data = self._stored().read_record(point.step, old)
+                others = [data] if data else []
+        if point.may_lack_objects:
+            new_fields = live.rank_state.find_new_fields(snapshot)
+            self._changes.note([f"{name} is new" for name in new_fields])
+            self._changes.note(restoration.changed_owners(snapshot))
+        restoration.restore_rank(live.rank_state, snapshot, record, others, context.own_axes)
+        return snapshot
+
+    def _complete(
+        self, registry: ProtectedObjects, snapshot: StateSnapshot, confirm: Callable[[], None]
+    ) -> None:
+        """Compute what follows from the restored state, and suspect what differs. Collective."""
+        for shard in registry.shards.values():
+            shard.restored()
+            confirm()
+        for path in wrongly_derived(registry.objects, snapshot.others):
+            suspect(
+                path,
+                "the script has changed it, and its framework has gathered it again from the "
+                "shares of all ranks",
+                "Make such a change on all ranks, and in the way that the framework provides",
+            )
+
+    def _placement_on_disk(self) -> Placement | None:
+        """Return the placement of the resume point, if this is a checkpoint on disk."""
+        context = self._context
+        if context.resume_point.kind is not ResumeKind.DISK:
+            return None
+        return self._stored().placement(context.resume_point.step)
+
+    def _stored(self) -> StoredCheckpoints:
+        """Return the checkpoints on disk, or raise `CheckpointMissing` if the job has none."""
+        if (stored := self._context.extensions.stored_checkpoints()) is None:
+            raise CheckpointMissing("resuming from disk needs a checkpoint directory")
+        return stored
+
+    def _fit(self, registry: ProtectedObjects, read: Callable[[], Part]) -> Part:
+        """Return a part of another script with the objects that this script protects."""
+        if not (part := read()).manifest.placement.is_main:
+            return part
+        part, changes = registry.fit_objects(format_5.part(part, registry))
+        self._changes.note(changes)
+        return part
+
+    def _find_record(self, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
+        """Return this rank's `RankRecord` of the resume point, or None; see `RecordLog.find`.
+
+        The record on disk is also needed if a fault has interrupted this rank while it loaded the
+        checkpoint. The other ranks then send it the state, but they do not have its record.
+        """
+        context = self._context
+        step, data = context.resume_point.step, None
+        if context.resume_point.kind is ResumeKind.MEMORY:
+            data = self._live.records.find(step, predecessor, num_sections)
+        if context.resume_point.kind is ResumeKind.DISK:
+            data = self._stored().read_record(step, context.rank)
+        elif data is None and context.stores_checkpoints:
+            with suppress(CheckpointError):
+                data = self._stored().read_record(step, context.rank)
+        return data

@@ -1,0 +1,523 @@
+"""Checkpoints in the memory of the node, for the case that all ranks die at once.
+
+At intervals, the first rank of each shard on a node copies the committed state into memory that
+the agent holds. `wait_for_copies` waits for the end of the copy before anything changes the state.
+A checkpoint on disk also begins as such a copy, which the writer process then writes to disk.
+
+`MemoryCheckpoints` joins three parts: the `MemorySchedule` decides when, the `CopySlots` have the
+memory, and the `Copier` has the threads that copy.
+
+The budget of the node may shrink between two commits, as in an evaluation. So a thread watches it
+while the rank trains, and shares a lock with the methods that use the slots.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import wraps
+from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
+
+from resilient.core.protocol.model import ResumePoint, StateCopy, Version
+from resilient.core.protocol.node_memory.images import (
+    SLOTS_PER_SHARD,
+    Image,
+    NodeMemory,
+    is_received,
+)
+from resilient.core.protocol.setbacks import (
+    MIN_INTERVAL,
+)
+from resilient.core.state.copies.copier import Copier, Copy, ReadBack
+from resilient.core.state.copies.part_files import PartImage, read_image
+from resilient.core.state.copies.roles import (
+    CopyRole,
+    CopyTask,
+    Places,
+    encode_labels,
+    redundancy_of,
+    role_of,
+)
+from resilient.core.state.copies.schedule import (
+    DONE,
+    FAILED,
+    NOT_SENT,
+    SENDING,
+    MemorySchedule,
+    Readiness,
+)
+from resilient.core.state.copies.slots import CopySlots
+from resilient.core.state.encoding import decode, encode
+from resilient.core.state.extension import CopyCheck
+from resilient.core.state.parts import Part
+from resilient.core.state.threads import start_thread
+from resilient.core.state.watch import WriteWatch
+from resilient.errors import CheckpointMissing
+
+_WATCH_S = 0.1  # the agent measures the node as often
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class SlotContent(NamedTuple):
+    """The content of a slot, which is the image of a part; see part_files.py.
+
+    Attributes:
+        part: the state, as it is written to disk. Its tensors are in the slot.
+        request: tells the writer process where to store the part. None: it stays in memory.
+        began_ns: the value of `time.monotonic_ns()` when the copy began.
+    """
+
+    part: Part
+    request: bytes | None
+    began_ns: int
+
+
+def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
+    """Return the content of a slot without copying it. It is valid until the slot is written."""
+    part, attachment = read_image(memoryview(memory.read(slot, num_bytes)))
+    return SlotContent(part, *decode(attachment, tuple[bytes | None, int]))
+
+
+def _locked(
+    method: Callable[Concatenate[MemoryCheckpoints, P], R],
+) -> Callable[Concatenate[MemoryCheckpoints, P], R]:
+    """Let no slot be given up during a method."""
+
+    @wraps(method)
+    def locked(self: MemoryCheckpoints, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        with self._lock:
+            return method(self, *args, **kwargs)
+
+    return locked
+
+
+class MemoryCheckpoints:
+    """The memory checkpoints of one process, in all generations.
+
+    Attributes:
+        memory: the store of the node.
+        every: the number of steps between two checkpoints that the user wants, or AUTOMATIC.
+        training_thread_s: processor time that the training thread has spent on the last checkpoint.
+        schedule: says when the checkpoints are made.
+        copier: has the copies in progress.
+
+    Args:
+        note: is called with each line that the user should read.
+        is_aborted: returns True if the generation is being aborted. A copy in progress then stops.
+        persists: the job writes checkpoints to disk while it trains.
+    """
+
+    def __init__(
+        self,
+        memory: NodeMemory,
+        every: int,
+        note: Callable[[str], None],
+        is_aborted: Callable[[], bool] = lambda: False,
+        *,
+        persists: bool = False,
+    ) -> None:
+        self.memory, self.every, self.is_aborted = memory, every, is_aborted
+        self.training_thread_s = 0.0
+        self.schedule = MemorySchedule()
+        self.copier = Copier(is_aborted)
+        self._slots = CopySlots(memory, self.copier, note, persists=persists)
+        self._note = note
+        self._role = CopyRole()
+        self._racks: Sequence[int] = ()  # of each rank
+        self._has_checkpoint = False
+        self._lock = threading.RLock()
+        self._watch: tuple[threading.Thread, threading.Event] | None = None  # and its end
+
+    # ------------------------------------------------------------ when
+
+    def enter(
+        self,
+        step: int,
+        every: int,
+        rank: int,
+        places: Places,
+        generation: int = -1,
+        copy_every: int = 0,
+        racks: Sequence[int] = (),
+    ) -> None:
+        """Begin a generation that continues from this step.
+
+        Args:
+            every: the interval in steps on which the ranks have agreed. 0: there are no
+                checkpoints.
+            racks: see `role_of`.
+            copy_every: the interval that applies if a single fault would lose a shard.
+        """
+        self.end_watch()
+        role = self._role = role_of(rank, places, racks, has_copies=copy_every != 0)
+        self._racks, self._has_checkpoint = racks or [node for node, _ in places], False
+        self._slots.enter(role, was_idle=generation > self.schedule.generation + 1)
+        self.schedule.enter(
+            step,
+            role,
+            time.monotonic(),
+            rank=rank,
+            world_size=len(places),
+            generation=generation,
+            every=every,
+            copy_every=copy_every,
+        )
+
+    def keep_best(
+        self,
+        gather: Callable[[bytes], list[bytes]],
+        needed: ResumePoint | None,
+        sharding_id: int,
+        *,
+        may_be_older: bool = False,
+    ) -> None:
+        """Keep only one checkpoint of older generations, the same one on all nodes. Collective.
+
+        The ranks prefer a checkpoint that would survive more faults, and then the newest one. If it
+        is of the resume point, and a new one would not be safer, it takes the place of the first
+        checkpoint of this generation.
+
+        Args:
+            gather: an all-gather of bytes over all ranks.
+            needed: the resume point, if it was read from a checkpoint, which must then stay.
+            sharding_id: that of this generation.
+            may_be_older: an older checkpoint also takes this place, so the recovery need not wait.
+        """
+        own = encode_labels(self.labels() if self._role.leads else ())
+        redundancy = redundancy_of(self._racks, gather(own))
+
+        def worth(label: StateCopy) -> tuple[int, ...]:
+            is_needed = needed is not None and needed.is_in(label)
+            age = *label.version, -label.generation
+            return is_needed, bool(label.sharding_id), *redundancy[label], *age
+
+        if redundancy and not self.is_aborted():
+            best = max(redundancy, key=worth)
+            self.schedule.whole = best.generation, best.step
+            is_needed, _, _, num_racks, *_ = worth(best)
+            is_safe = best.sharding_id == sharding_id and num_racks >= 1 + self._role.has_peers
+            if is_safe and (is_needed or may_be_older):
+                self.schedule.continue_after(best.step)
+            self._erase_up_to((self.schedule.generation, -1))
+
+    @property
+    def shards(self) -> list[int]:
+        """The shards that this rank copies for its node."""
+        return list(self._role.tasks)
+
+    @property
+    def is_on(self) -> bool:
+        """Whether the ranks make memory checkpoints now. It is the same on all ranks."""
+        return self.schedule.is_on
+
+    def is_due(self, step: int) -> bool:
+        """Return whether all ranks have to call `agree` at this step."""
+        return self.schedule.is_due(step)
+
+    @property
+    @_locked
+    def has_checkpoint(self) -> bool:
+        """Whether this node has a complete checkpoint, and the ranks go on making them."""
+        self._has_checkpoint = self.is_on and (self._has_checkpoint or bool(self.steps()))
+        return self._has_checkpoint
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether this node has freed its checkpoints. The other nodes may not know this yet."""
+        return self.memory.ledger.is_short and not self.steps()
+
+    def note_step(self, step: int) -> None:
+        """Note that a step begins, and whether the measured copy of this rank is over."""
+        self.schedule.note_step(step, time.monotonic())
+        if (
+            self.schedule.awaits_copy(step)
+            and all(copy.join_unless_slow() for copy in self._own_copies())
+            and self._progress() != SENDING
+        ):
+            self.schedule.note_copy_end(step)
+
+    @_locked
+    def report(self, step: int, sizes: Mapping[int, int]) -> Readiness:
+        """Return what the other ranks must know, and enlarge the slots if they are too small.
+
+        Args:
+            sizes: the bytes of each shard of this rank.
+        """
+        self._slots.set_sizes(sizes)
+        if step >= self.schedule.first_step + MIN_INTERVAL:
+            self.memory.ledger.note_training()
+        self._slots.prepare_again()
+        now_s, progress = time.monotonic(), self._progress()
+        return self.schedule.report(
+            step,
+            now_s,
+            status=self._slots.status,
+            progress=progress,
+            delay_s=self.training_thread_s + sum(copy.waited_s for copy in self._own_copies()),
+            must_wait=self.copier.must_wait,
+        )
+
+    def _own_copies(self) -> list[Copy]:
+        """Return the last copy to each pair of this rank."""
+        return [
+            copy for task in self._role.tasks.values() if (copy := self.copier.last_to(task.own))
+        ]
+
+    def _progress(self) -> int:
+        """Return the progress of this rank's shards of the last checkpoint."""
+        return min(map(self._progress_of, self._role.tasks.values()), default=DONE)
+
+    def _progress_of(self, task: CopyTask) -> int:
+        if self.schedule.pending is None:
+            return DONE
+        copy = self.copier.last_to(task.own)
+        if self._role.is_sharded and copy is not None and not copy.join_unless_slow():
+            return SENDING
+        memory = self.memory
+        newest = next((image for image in memory.checkpoints() if image.slot in task.own), None)
+        if newest is None or newest.turn < self.schedule.pending:
+            return FAILED
+        if not task.sends:
+            return DONE
+        if newest in memory.unsent() and memory.is_writer_alive:
+            return SENDING
+        return DONE if memory.has_arrived(newest) else NOT_SENT
+
+    def is_sending(self) -> bool:
+        """Wait for the copy of this rank, and return whether it is on its way to the next node."""
+        self.copier.join()
+        return self._progress() == SENDING
+
+    @_locked
+    def agree(self, step: int, of_all: Readiness, *, is_extra: bool = False) -> bool:
+        """Agree with the other ranks on whether to write a checkpoint now, and on the next one.
+
+        If the training has to wait, `is_due` stays True for this step.
+
+        Args:
+            of_all: the combination of the results of `report` on all ranks.
+            is_extra: write one if possible, even if it is not time. The next one does not move.
+        """
+        self._slots.prepare()
+        self.copier.must_wait |= bool(of_all.must_wait)
+        role, schedule = self._role, self.schedule
+        begins, ended, interval = schedule.agree(step, of_all, time.monotonic(), is_extra=is_extra)
+        if ended is not None and role.leads and of_all.progress != FAILED:
+            self.memory.free_except(role.used)
+        if ended is not None and role.is_sharded:
+            self._erase_up_to(ended)
+        if interval is not None and role.leads:
+            self.memory.set_interval(interval)
+        return begins
+
+    def _erase_up_to(self, turn: tuple[int, int]) -> None:
+        """Erase this turn and all older ones from the pairs, except for the whole one.
+
+        Only one rank erases each slot. A second rank could be late, and erase the next checkpoint.
+        """
+        with_whole = set()  # the pair of an unsharded state can have the same turn twice
+        for image in self.memory.checkpoints():
+            is_own, pair = image.slot in self._role.own, image.slot // SLOTS_PER_SHARD
+            if image.turn == self.schedule.whole and not (is_own and pair in with_whole):
+                with_whole.update([pair] if is_own else [])
+            elif image.turn <= turn and (is_own or (is_received(image.slot) and self._role.leads)):
+                self.memory.erase(image.slot)
+
+    # ------------------------------------------------------------ memory
+
+    def begin_training(self) -> None:
+        """Give up slots under memory pressure from now on. Call this when all ranks have restored
+        their state, because they may read a slot until then."""
+        self.memory.ledger.forget_recovery()
+        self.memory.ledger.refused()  # the peak of the restore is over, and must cost no copy
+        self.keep_budget(self.schedule.first_step)
+
+    def keep_budget(self, step: int) -> None:
+        """Give up the slots for which the node has no room any more, now and until `end_watch`.
+        Call this after each commit."""
+        if step > self.schedule.first_step + MIN_INTERVAL:
+            self.memory.ledger.note_training()
+        if self._role.tasks and self._watch is None:
+            has_ended = threading.Event()
+            self._watch = start_thread("resilient-budget", self._watch_budget, has_ended), has_ended
+        if self.memory.ledger.is_short:
+            self._give_up_surplus()
+
+    def _watch_budget(self, has_ended: threading.Event) -> None:
+        while not has_ended.wait(_WATCH_S) and not self.is_aborted():
+            if self.memory.ledger.is_short:
+                self._give_up_surplus()
+
+    def end_watch(self) -> None:
+        """Give up no slot until the next call of `keep_budget`."""
+        if self._watch is not None:
+            (thread, has_ended), self._watch = self._watch, None
+            has_ended.set()
+            thread.join()
+
+    @_locked
+    def _give_up_surplus(self) -> None:
+        if not self._slots.is_reserving():
+            self._has_checkpoint = False
+            self._slots.give_up_surplus()
+
+    def unmap(self) -> None:
+        """Unmap all slots, because the kernel cannot free pages that a GPU has pinned."""
+        self.end_watch()
+        self._slots.unmap()
+
+    # ------------------------------------------------------------ writing
+
+    @property
+    @_locked
+    def can_write(self) -> bool:
+        """Whether this rank makes memory checkpoints, and has the memory for them."""
+        return self._slots.can_write
+
+    @_locked
+    def begin(
+        self,
+        label: StateCopy,
+        part: Part,
+        request: bytes | None = None,
+        *,
+        watch: WriteWatch | None = None,
+        is_kept: bool = True,
+        checks: Sequence[CopyCheck] = (),
+    ) -> bool:
+        """Start to copy one of the `shards` into the memory of the node.
+
+        Args:
+            label: says to which version, generation and shard the state belongs.
+            part: the shard.
+            watch: knows the right bits of the tensors that it has. The others must not change
+                before `wait_for_copies`.
+            request: see `SlotContent`. Do not pass a request while `is_writing_to_disk`.
+            is_kept: False: the copy only goes to disk, and does not become a memory checkpoint.
+            checks: must find nothing before the copy counts as complete.
+
+        Returns:
+            False if there is no memory for the state.
+        """
+        self._slots.wait_reserved()
+        task = self._role.tasks[label.shard]
+        slots = task.own if request is None else task.disk
+        self.copier.join(slots)
+        image = PartImage(part, encode([request, time.monotonic_ns()]))
+        step, num_bytes = part.manifest.step, image.num_bytes
+        fitting = self._slots.find(label.shard, num_bytes, is_for_disk=request is not None)
+        # An empty slot is used first, then one with this step, then the oldest one. So a section
+        # that writes its step again leaves an older step.
+        order = {old.slot: (old.step != step, old.number) for old in self.memory.checkpoints()}
+        free = fitting - self.memory.submitted().keys()
+        if self._role.is_sharded and request is None:
+            free -= order.keys()  # these stay until the next checkpoint is whole
+        if not free:
+            return False
+        slot = min(free, key=lambda slot: order.get(slot, (False, 0)))
+        self.memory.erase(slot)
+        checkpoint = Image(time.monotonic_ns(), label, num_bytes, slot)
+        mapped, frozen = self._slots[slot], image.frozen
+        first = self.memory.keep_frozen(slot, frozen)
+        pieces = [(start, piece) for start, piece in image.pieces if start >= first]
+        for start, piece in pieces:
+            if isinstance(piece, bytes):
+                mapped.data[start : start + len(piece)] = piece
+
+        def done(problem: str, is_torn: bool) -> None:
+            self.copier.must_wait |= is_torn
+            if not problem:
+                self.memory.set_frozen(slot, frozen)
+                if request is not None:
+                    self.memory.submit(checkpoint)
+                elif task.sends:
+                    self.memory.request_sending(checkpoint)
+                if is_kept:
+                    self.memory.publish(checkpoint)
+            elif request is not None:
+                self._note(f"checkpoint of step {step} was not written: {problem}")
+
+        read_back = ReadBack(part, watch, mapped.data, num_bytes, has_frozen=not first)
+        self.copier.add(slots, Copy(mapped.pairs(pieces), read_back, done, checks))
+        return True
+
+    def finish(self) -> None:
+        """Let no thread write to the slots any more. The agent frees them when the job is over."""
+        self.end_watch()
+        self._slots.wait_reserved()
+        self.copier.join()
+
+    def is_writing_to_disk(self) -> bool:
+        """Return whether the writer process is still writing a slot of this rank to disk."""
+        for task in (tasks := self._role.tasks.values()):
+            self.copier.join(task.disk)
+        pairs = {task.pair for task in tasks}
+        return any(slot // SLOTS_PER_SHARD in pairs for slot in self.memory.submitted())
+
+    def wait_for_writer(self, timeout_s: float = math.inf) -> None:
+        """Wait until the writer process has written or abandoned all checkpoints.
+
+        Call this only while no rank trains.
+        """
+        self.copier.join()
+        memory, deadline_s = self.memory, time.monotonic() + timeout_s
+        memory.mark_stale()
+        while memory.submitted() and time.monotonic() < deadline_s and memory.is_writer_alive:
+            time.sleep(0.005)
+
+    def wait_for_copies(self) -> None:
+        """Wait until the state may change."""
+        self.copier.wait_for_copies()
+
+    def stop(self) -> None:
+        """Stop the copy in progress, because the state is about to be replaced.
+
+        The writer process then waits only briefly for the files of other ranks.
+        """
+        self.memory.mark_stale()
+        self.copier.stop()
+        self.end_watch()
+
+    def erase_after(self, version: Version) -> None:
+        """Erase the checkpoints after this version, so that their slots are reused first."""
+        for checkpoint in self.memory.checkpoints():
+            if checkpoint.label.version > version:
+                self.memory.erase(checkpoint.slot)
+
+    def erase_sharding(self, sharding_id: int) -> None:
+        """Remove the checkpoints whose shards have turned out to differ between their holders."""
+        self.stop()
+        for checkpoint in self.memory.checkpoints():
+            if checkpoint.label.sharding_id == sharding_id:
+                self.memory.erase(checkpoint.slot)
+
+    # ------------------------------------------------------------ reading
+
+    def newest_unsharded(self) -> Image | None:
+        """Return the newest checkpoint of a state without shards, when this rank's copy has ended.
+
+        Call this only while this rank does not train.
+        """
+        self.copier.join()
+        found = (image for image in self.memory.checkpoints() if image.label.num_shards == 1)
+        return next((image for image in found if not image.label.sharding_id), None)
+
+    def steps(self) -> list[int]:
+        """Return the steps of the complete checkpoints."""
+        return [checkpoint.step for checkpoint in self.memory.checkpoints()]
+
+    def labels(self) -> list[StateCopy]:
+        """Return the labels of the complete checkpoints, newest first."""
+        return [checkpoint.label for checkpoint in self.memory.checkpoints()]
+
+    def open(self, label: StateCopy) -> Part:
+        """Return the checkpoint with this label; see `read_slot`."""
+        for image in self.memory.checkpoints():
+            if image.label == label:
+                return read_slot(self.memory, image.slot, image.num_bytes).part
+        text = f"the memory of this node has lost shard {label.shard} of step {label.step}"
+        raise CheckpointMissing(text, step=label.step)

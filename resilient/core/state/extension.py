@@ -1,0 +1,219 @@
+"""The interfaces through which an extension takes part in the life of the protected state.
+
+A generation calls the hooks of each `StateExtension` in this order:
+
+    Protected.protect   enter, own_objects, report, agree, divided, after_load, restored, recorded
+    each step           waits_for_verdict, invalidate, recorded
+    each checkpoint     may_copy, check_copy
+
+All ranks call them at the same points, so those of `Protected.protect` may run collectives.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from typing import Protocol
+
+from resilient.core.extensions import ByType
+from resilient.core.protocol.model import ResumePoint, StateCopy
+from resilient.core.state.manifest import Placement
+from resilient.core.state.objects.protectable import Replicated
+from resilient.core.state.parts import Part
+from resilient.core.state.snapshot import Tensors
+
+
+class StateSource(Protocol):
+    """A place with copies of the state."""
+
+    def labels(self) -> list[StateCopy]:
+        """Return the labels of the copies that are complete and intact now."""
+
+    def open(self, label: StateCopy) -> Part:
+        """Return the part with one of these labels. No tensor is copied."""
+
+
+class OrphanSource(StateSource, Protocol):
+    """A place with *orphans*: the tensors with which dead processes of this node have trained.
+
+    Attributes:
+        adopted: the label of the orphan that this process has taken over, if there is one.
+    """
+
+    adopted: list[StateCopy]
+
+    def open(self, label: StateCopy, *, adopts: bool = False) -> Part:
+        """Return an orphan. If this process adopts it, it may train in its memory."""
+
+    @property
+    def gpu_bytes(self) -> int:
+        """An upper bound for the GPU memory that would outlive this process."""
+
+    def refuse(self) -> None:
+        """Give up all orphans of this node, because they do not fit the shards of other ranks."""
+
+    def sweep(self, is_needed: Callable[[StateCopy], bool]) -> None:
+        """Free the orphans that are not needed."""
+
+    def keeps_own_part(self) -> bool:
+        """Return whether the committed step would become an orphan if this process ended now."""
+
+
+class StoredCheckpoints(Protocol):
+    """A place with checkpoints that outlive the job. It serves a resume point of the kind DISK."""
+
+    def placement(self, step: int) -> Placement:
+        """Return the placement of the first shard of a checkpoint."""
+
+    def read(self, step: int, shards: Set[int]) -> list[Part]:
+        """Read these shards of a checkpoint."""
+
+    def read_record(self, step: int, rank: int) -> bytes | None:
+        """Return the `RankRecord` of a rank, or None if there is none."""
+
+    def has_older(self, step: int) -> bool:
+        """Return whether there is a checkpoint of an earlier step."""
+
+    def leave_records(self, in_memory: Sequence[int], loaded: tuple[int, int]) -> None:
+        """Store the records of this rank, because another rank may write their checkpoint.
+
+        Args:
+            in_memory: the steps of the memory checkpoints that may become this checkpoint.
+            loaded: the step and the number of sections of a checkpoint that is known to be there.
+        """
+
+
+class CopyCheck(Protocol):
+    """A scan that must find nothing before a copy counts as a checkpoint. It runs in any thread."""
+
+    def read_host(self, copies: Tensors | None = None) -> None:
+        """Read these copies of the tensors on the CPU, whose originals may have changed since."""
+
+    def objection(self) -> object:
+        """Wait for the scan. Return None, or a reason whose `str` the user can read."""
+
+
+class StateExtension:
+    """The part of an extension that lives as long as the `Protected` state of a process.
+
+    The factory `state_extension(protected, settings)` returns a tuple of them. Every hook does
+    nothing by default.
+    """
+
+    # ------------------------------------------------------------ the restore
+
+    def enter(self, resume_point: ResumePoint) -> None:
+        """Prepare for the restore of a new generation."""
+
+    def own_objects(self) -> Mapping[str, Replicated]:
+        """Return objects that are protected together with those of the script.
+
+        Checkpoints store their names, so these must not change.
+        """
+        return {}
+
+    def report(self) -> bytes:
+        """Return a few bytes for the other ranks, whose nodes may have other options or files."""
+        return b""
+
+    def agree(self, reports: Set[bytes]) -> None:
+        """Take the different results of `report` on all ranks. Empty ones are left out."""
+
+    def divided(self, resume_point: ResumePoint) -> None:
+        """Note that the ranks have new shards. A comparison of the ranks may also cause this."""
+
+    def after_load(self, resume_point: ResumePoint) -> None:
+        """Look at the objects, which have the state now. The ranks have not compared it yet."""
+
+    def restored(self, resume_point: ResumePoint) -> None:
+        """Complete the restore, which all ranks have accepted. No copy has been made yet."""
+
+    def orphans(self) -> OrphanSource | None:
+        """Return a further source for a restore from memory."""
+        return None
+
+    def stored_checkpoints(self) -> StoredCheckpoints | None:
+        """Return the source for a restore from disk."""
+        return None
+
+    # ------------------------------------------------------------ the committed step
+
+    def recorded(self) -> None:
+        """Note a new committed state, after a restore, a commit or a section.
+
+        No copy of it is in progress. This hook runs in each step, and must not wait for a device.
+        """
+
+    def waits_for_verdict(self, step: int) -> bool:
+        """Return whether the host must know the verdict of a step before its optimizer runs."""
+        return False
+
+    def invalidate(self) -> None:
+        """Note that the tensors are about to lose the committed step, or have lost it."""
+
+    # ------------------------------------------------------------ the gate of the checkpoints
+
+    def compares_replicas(self) -> bool:
+        """Return whether this extension compares the replicas, and asks for each checkpoint.
+
+        The kernel then makes no checkpoint by itself, and does not take a difference between
+        replicas for a wish of the script. All ranks must give the same answer after `agree`.
+        """
+        return False
+
+    def may_copy(self, step: int) -> bool:
+        """Return whether a step may become a checkpoint. All ranks must give the same answer."""
+        return True
+
+    def check_copy(self, part: Part) -> CopyCheck | None:
+        """Begin to scan a part that is to become a checkpoint. This must not wait for a device."""
+        return None
+
+    def checkpoint_begins(self) -> None:
+        """Note that this rank begins its share of a checkpoint that outlives the job."""
+
+
+class StateExtensions(ByType):
+    """The extensions of one state. The methods call a hook of each, and combine the results."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.each: tuple[StateExtension, ...] = ()
+
+    def add(self, extensions: Iterable[StateExtension]) -> None:
+        self._objects = self.each = (*self.each, *extensions)
+
+    def reports(self) -> tuple[tuple[str, bytes], ...]:
+        """Return the reports by class, because another node may lack an extension."""
+        pairs = ((type(extension).__name__, extension.report()) for extension in self.each)
+        return tuple((name, report) for name, report in pairs if report)
+
+    def agree(self, of_ranks: Iterable[tuple[tuple[str, bytes], ...]]) -> None:
+        """Take the results of `reports` on all ranks."""
+        pairs = {pair for reports in set(of_ranks) for pair in reports}
+        for extension in self.each:
+            extension.agree({report for name, report in pairs if name == type(extension).__name__})
+
+    def orphans(self) -> OrphanSource | None:
+        return next(filter(None, (extension.orphans() for extension in self.each)), None)
+
+    def stored_checkpoints(self) -> StoredCheckpoints | None:
+        return next(filter(None, (extension.stored_checkpoints() for extension in self.each)), None)
+
+    def recorded(self) -> None:
+        for extension in self.each:
+            extension.recorded()
+
+    def invalidate(self) -> None:
+        for extension in self.each:
+            extension.invalidate()
+
+    def may_copy(self, step: int) -> bool:
+        return all(extension.may_copy(step) for extension in self.each)
+
+    def check_copy(self, part: Part) -> list[CopyCheck]:
+        return [check for extension in self.each if (check := extension.check_copy(part))]
+
+
+def objection_of(checks: Iterable[CopyCheck]) -> object:
+    """Wait for these checks, and return the first reason against their copy, or None."""
+    return next(filter(None, (check.objection() for check in checks)), None)

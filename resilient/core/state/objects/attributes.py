@@ -1,0 +1,978 @@
+"""Keeps the attributes of modules, callbacks and plain objects, which declare no state.
+
+An attribute that has changed since `job.protect` is copied at each commit. All other attributes
+stay as the train function has set them. They may depend on the rank, or be too large to copy.
+
+**Each attribute that changes is restored, or is suspected.** walk.py says
+which parts count, and a `Mark` shows each change of them. Three cases lead to a suspicion:
+
+* The value cannot be copied, because it is a function or a new module, for example. Or it belongs
+  to a module, and each commit would take too long for it. The record then lists the attribute.
+* The change was found late. A step must stay cheap, so it compares only `STEP_COST` of each
+  protected object exactly. At the rest it only glances. `look` compares the rest exactly: when the
+  ranks compare their values, at a checkpoint, and at a fault.
+* The value is too large for a mark, or the process has died before it could `look`.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import io
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import compress, count, filterfalse, repeat
+from operator import attrgetter, is_, is_not
+from types import FunctionType, MappingProxyType, MethodType
+from typing import Any
+
+import numpy
+from torch import Tensor, nn
+from torch.jit import RecursiveScriptModule
+from torch.nn.parallel import DistributedDataParallel
+
+from resilient.core.imports import is_of_framework, is_script_module
+from resilient.core.state.encoding import pack
+from resilient.core.state.objects.aliases import NO_ALIASES, Aliases
+from resilient.core.state.objects.marks import GLANCE_COST, Mark, UnseenWrites, glance_at, is_same
+from resilient.core.state.objects.plain import (
+    MAX_SMALL_BYTES,
+    Declared,
+    Fields,
+    InPlace,
+    State,
+    StateDict,
+    has_state_dict,
+)
+from resilient.core.state.objects.values import (
+    Converter,
+    charged_size,
+    dump,
+    is_generator,
+    is_plain_object,
+    load,
+    num_bytes_in,
+)
+from resilient.core.state.objects.walk import (
+    ATOMS,
+    COPIED,
+    FRAMEWORKS,
+    IS_CODE,
+    UNPROTECTED,
+    Classifier,
+    Fate,
+    Ruling,
+    attributes_of,
+    belongs_to,
+    elements_of,
+    has_slots,
+    is_constant,
+    is_of_platform,
+    is_of_process,
+    is_of_runtime,
+    is_options,
+    is_readable,
+    is_value,
+    names_of_framework,
+    walk,
+)
+from resilient.core.torch_private.ddp import wrappers_in
+from resilient.core.torch_private.tensors import (
+    derived_attributes,
+    forward_hooks,
+    is_dtensor,
+    module_dicts,
+    parameters_in,
+    scripted_names,
+    submodules,
+)
+from resilient.errors import ConfigError
+from resilient.notices import warn
+
+STEP_COST, STEP_BYTES = 5 << 20, 5 << 18
+"""The cost of the marks that each step compares in one protected object, and the bytes that it
+reads of their arrays; see `marks.MAX_COST`. The bytes suffice for any array of the small state."""
+
+MAX_FIRST_COST = 1 << 24
+"""The cost of the largest value whose first content is kept, so that a change can be undone."""
+
+_LARGE = "it is large, and has not changed"
+_UNCOPYABLE = "a new process could not create its value"
+_TOO_MUCH = f"the changed attributes of a module may have only {MAX_SMALL_BYTES >> 20} MiB"
+_DESCRIBES = "it may describe another attribute or a hook that is not restored"
+
+_LEFT_OUT = "(left out)"  # the field that lists the attributes which have changed, but are missing
+_DELETED = "<resilient.deleted>"  # stands for the value of an attribute that does not exist
+
+MODELS = ("transformers", "peft")  # their modules keep private attributes for their own use
+
+_WITH_CACHES = (*MODELS, "diffusers", "sentence_transformers", "timm")
+_OF_TORCH = ("_dynamo", "_fsdp", "_ddp", "_is_", "_has_", "_local_tensor", "_spec")
+"""The beginnings of the attributes that torch and the frameworks give to a parameter."""
+
+_OF_SAVING = frozenset({"architectures", "dtype"})  # `save_pretrained` notes these in the config
+_OF_SAVED_MODULES = ("_weight_conversions",)  # it also changes how the names of weights were read
+
+_form_of = attrgetter("shape", "dtype")
+
+_Key = tuple[str, str]  # the path of an owner, and the name of its attribute
+
+
+@dataclass
+class Surroundings:
+    """The things that the attributes of all protected objects share.
+
+    Attributes:
+        classifier: knows the protected objects.
+        converter: the one that will encode the fields.
+        has_new_hooks: returns whether the script has added hooks to its modules since `protect`.
+        has_shards: a framework keeps its own things in the attributes of the parameters.
+    """
+
+    classifier: Classifier = field(default_factory=Classifier)
+    converter: Converter = field(default_factory=Converter)
+    aliases: Aliases = NO_ALIASES
+    has_new_hooks: Callable[[], bool] = lambda: False
+    has_shards: bool = False
+
+
+@dataclass(eq=False)
+class _Mutable:
+    """An object that attributes have had since `job.protect`, and that can change in place.
+
+    Attributes:
+        glance: None: each step compares the mark.
+    """
+
+    value: Any
+    holders: list[_Key]
+    mark: Mark
+    glance: Any = None
+
+
+class AttributeWatch:
+    """Finds the attributes of some objects that are not as the set-up has made them.
+
+    Args:
+        owners: the objects, by names that are the same in each call of the train function.
+    """
+
+    def __init__(self, owners: Mapping[str, Any]) -> None:
+        self.owners = dict(owners)
+        self._name, self._classifier = "", Classifier()
+        # Only the dictionaries of `vars` stay current, so each step calls any other function again.
+        self._read: Callable[[Any], dict[str, Any]] = vars
+        self._ignored: dict[str, frozenset[str]] = {}  # the names that others look after, by owner
+        self._first: dict[_Key, Any] = {}
+        self._changed: set[_Key] = set()
+        self._watched: list[_Mutable] = []
+        self._mutated: list[_Mutable] = []  # those that have changed, and have several holders
+        self._unread: dict[int, tuple[str, Any]] = {}
+
+    def _begin_watch(self) -> None:
+        """Take the current values as the first ones."""
+        self._first = self._find_all()
+        self._watch(self._first)
+        self._list_attributes()
+
+    def surroundings(self) -> list[tuple[str, Any]]:
+        """Return the classes of the owners, and `Mark.unread` of their first values."""
+        kinds = dict.fromkeys(map(type, self.owners.values()))
+        return [*self._unread.values(), *(("", kind) for kind in kinds)]
+
+    def _find_all(self) -> dict[_Key, Any]:
+        return {
+            (path, name): value
+            for path, owner in self.owners.items()
+            for name, value in self._read(owner).items()
+            if name not in self._ignored.get(path, ())
+        }
+
+    def _watch(self, values: Mapping[_Key, Any]) -> None:
+        """Take a mark of each of these values that can change in place."""
+        holders: dict[int, list[_Key]] = {}
+        for key, value in values.items():
+            if not (_is_flat(value) or is_constant(value)):
+                holders.setdefault(id(value), []).append(key)
+        for keys in holders.values():
+            mark = Mark(values[keys[0]], self._classifier, self.path_of(keys[0]))
+            self._unread |= mark.unread
+            if mark.cost:
+                self._watched.append(_Mutable(values[keys[0]], keys, mark))
+        cost = num_bytes = 0
+        costly = [watched for watched in self._watched if watched.mark.cost >= GLANCE_COST]
+        for watched in sorted(costly, key=attrgetter("mark.cost")):
+            if _fits_in_step(cost + watched.mark.cost, num_bytes + watched.mark.num_bytes):
+                cost, num_bytes = cost + watched.mark.cost, num_bytes + watched.mark.num_bytes
+            elif watched.glance is None:
+                watched.glance = self._glance_at(watched)
+        self._join_marks()
+
+    def _join_marks(self) -> None:
+        """Prepare one comparison for the many small containers that a large model may have."""
+        exact = [watched for watched in self._watched if watched.glance is None]
+        self._joint = Mark.of_all(watched.mark for watched in exact)
+        self._apart = [w for w in self._watched if w.glance is not None or w.mark.has_arrays]
+
+    def _glance_at(self, watched: _Mutable) -> Any:
+        return glance_at(watched.value, lambda part: self._classifier.classify(part) == COPIED)
+
+    def path_of(self, key: _Key) -> str:
+        return ".".join(filter(None, (self._name, *key)))
+
+    # ------------------------------------------------------------ finding the changes
+
+    def _list_attributes(self) -> None:
+        """Find the new attributes, and prepare the comparison of those that have not changed."""
+        self._changed.update(self._find_all().keys() - self._first.keys())
+        self._dicts = {path: _as_dict(self._read(owner)) for path, owner in self.owners.items()}
+        self._num_attributes = sum(map(len, self._dicts.values()))
+        self._keys = [key for key in self._first if key[0] in self._dicts]
+        self._owners_of_keys = [self._dicts[path] for path, _ in self._keys]
+        self._names = [name for _, name in self._keys]
+        self._first_values = [self._first[key] for key in self._keys]
+
+    def _must_wait(self) -> bool:
+        """Return whether only a wait for the device keeps a change of a tensor from being lost."""
+        return True
+
+    def _find_changes(self, *, waits: bool = False) -> None:
+        """Add to `_changed`. Unless something has changed, Python loops only over the arrays.
+
+        Args:
+            waits: compare the tensors on a device in any case.
+        """
+        if self._read is not vars or sum(map(len, self._dicts.values())) != self._num_attributes:
+            self._list_attributes()
+        keys = self._keys
+        now = list(map(dict.get, self._owners_of_keys, self._names, repeat(_DELETED)))
+        is_equal = all(map(is_, now, self._first_values))
+        if not is_equal:
+            for place in compress(count(), map(is_not, now, self._first_values)):
+                key, value = keys[place], now[place]
+                if key not in self._changed and not is_same(self._first[key], value):
+                    self._changed.add(key)
+                    if value is _DELETED:  # a new attribute may have kept their number the same
+                        self._list_attributes()
+        waits = waits or self._must_wait()
+        if self._joint.has_changed(waits=waits) or any(map(self._has_changed, self._apart)):
+            self._take_mutated(list(filter(self._has_changed, self._watched)))
+        for watched in self._mutated:
+            self._changed.update(self._holders_of(watched)[:1])
+
+    def _has_changed(self, watched: _Mutable) -> bool:
+        if watched.glance is None:
+            return watched.mark.has_changed()
+        return bool(watched.glance != self._glance_at(watched))
+
+    def _holders_of(self, watched: _Mutable) -> list[_Key]:
+        """Return the attributes that still have an object. One of them is enough to restore it."""
+        return [key for key in watched.holders if self._value_of(key) is watched.value]
+
+    def _take_mutated(self, found: list[_Mutable]) -> None:
+        for watched in found:
+            self._changed.update(self._holders_of(watched)[:1])
+            self._watched.remove(watched)
+            if len(watched.holders) > 1:
+                self._mutated.append(watched)
+        self._join_marks()
+
+    def _value_of(self, key: _Key) -> Any:
+        return self._dicts.get(key[0], {}).get(key[1], _DELETED)
+
+    def look(self) -> list[str]:
+        """Compare exactly what the steps only glance at. Return the paths that only this finds."""
+        self._list_attributes()
+        self._find_changes(waits=True)
+        found = [watched for watched in self._glanced_at() if watched.mark.has_changed()]
+        keys = {self._holders_of(watched)[0] for watched in found} - self._changed
+        self._take_mutated(found)
+        return list(map(self.path_of, keys))
+
+    def _glanced_at(self) -> list[_Mutable]:
+        return [w for w in self._apart if w.glance is not None and self._holders_of(w)]
+
+    def _has_returned(self, key: _Key) -> bool:
+        value = self._value_of(key)
+        return is_constant(value) and is_same(self._first.get(key, _DELETED), value)
+
+
+class Attributes(AttributeWatch, Fields):
+    """The attributes of some objects that have changed since they were protected.
+
+    An adapter protects the callbacks and the trainer of a script with this class. Each attribute is
+    one field. If it cannot be restored, a recovery repeats steps to see whether it matters.
+
+    Args:
+        owners: the objects, by names that are the same in each call of the train function.
+        frameworks: the packages whose state the adapter restores itself. Their objects are left
+            alone, and so are the attributes that their classes assign.
+        settings: objects of these packages, by name. Only their public values count, which a
+            callback may change.
+        skipped: the names of attributes that are no state.
+    """
+
+    def __init__(
+        self,
+        owners: Mapping[str, Any],
+        frameworks: Iterable[str] = (),
+        settings: Mapping[str, Any] | None = None,
+        skipped: Iterable[str] = (),
+    ) -> None:
+        self._settings, self._skipped = dict(settings or {}), frozenset(skipped)
+        super().__init__({**owners, **self._settings})
+        self._frameworks = (*FRAMEWORKS, *frameworks)
+        self._options: dict[str, Any] = {}  # see `_find_options`
+        self._first_content: dict[int, bytes] = {}  # by id, unless it is large or cannot be kept
+        self._left_out: dict[_Key, str] = {}  # with the reason
+        self._missing: list[_Key] = []  # those that the last restored fields have left out
+        self._of_set_up: dict[_Key, Any] = {}  # see `_is_no_state`
+        self._made_early: set[_Key] = set()  # those of them that the next call may lack
+        self.has_committed = False
+        self.replaced: set[str] = set()  # the paths of the owners that have got another class
+        self._sizes: dict[_Key, int] = {}  # of the values of the current read that have a limit
+        self._tensors: dict[str, Tensor] = {}  # all that a step has compared, by path
+
+    # ------------------------------------------------------------ at `job.protect`
+
+    def begin(self, name: str, surroundings: Surroundings) -> None:
+        """Take the current values as the first ones. `name` is that of the protected object."""
+        self._name, self._surroundings = name, surroundings
+        whole = (owner for path, owner in self.owners.items() if path not in self._settings)
+        self._classifier = surroundings.classifier.variant(whole, self._frameworks)
+        self._follow_owners()
+        if options := self._find_options():
+            self._options, self._classifier = options, self._classifier.variant(options.values())
+            self._follow_owners()
+        self._converter = Converter(self._classifier.is_foreign, surroundings.aliases)
+        known = (*FRAMEWORKS, *self._frameworks, *MODELS)
+        for kind in {base for owner in self.owners.values() for base in type(owner).__mro__}:
+            if not is_of_platform(kind) and not belongs_to(kind, known):
+                surroundings.converter.packages.add(kind.__module__.partition(".")[0])
+        self._begin_watch()
+        self._converter.set_anchor("first", ((self.path_of(k), v) for k, v in self._mutable()))
+        for watched in self._watched:
+            path = self.path_of(watched.holders[0])
+            if watched.mark.cost <= MAX_FIRST_COST and not watched.mark.has_native:
+                with suppress(ConfigError):
+                    plain = self._converter.to_plain(watched.value, path)
+                    self._first_content[id(watched.value)] = dump(plain, path, MAX_SMALL_BYTES)
+
+    def _find_options(self) -> dict[str, Any]:
+        """Return the namespaces and the dataclasses in the attributes, by path.
+
+        They become owners, so that only their changed attributes return. A copy of the whole object
+        would undo the options with which a user starts the job again.
+        """
+        found: dict[int, tuple[str, Any]] = {}
+        for key, value in self._find_all().items():
+            if type(value) not in ATOMS and is_options(type(value)):
+                found.setdefault(id(value), (".".join(filter(None, key)), value))
+        return {k: v for k, v in found.values() if self._classifier.classify(v) == COPIED}
+
+    def _follow_owners(self) -> None:
+        self.owners |= self._options
+        self._ignored = {path: self._ignored_in(owner) for path, owner in self.owners.items()}
+        for path, owner in self._settings.items():
+            self._ignored[path] = _no_settings_in(owner, self._ignored[path])
+        # The slots of a DTensor are torch's own.
+        kinds = {type(owner) for owner in self.owners.values() if not isinstance(owner, Tensor)}
+        has_others = RecursiveScriptModule in kinds or any(map(has_slots, kinds))
+        self._read = _all_attributes if has_others else vars
+
+    def _ignored_in(self, owner: Any) -> frozenset[str]:
+        """Return the names of the attributes that others look after."""
+        names = names_of_framework(owner, self._frameworks) | self._skipped
+        return names.union(["training"], _of_zero(owner)) if isinstance(owner, nn.Module) else names
+
+    def _find_all(self) -> dict[_Key, Any]:
+        found = super()._find_all()
+        if self._settings:
+            for key in list(found):
+                if key[0] in self._settings and key[1].startswith("_"):
+                    del found[key]
+        return found
+
+    def _mutable(self) -> Iterator[tuple[_Key, Any]]:
+        """Yield the first values that are not flat."""
+        return (item for item in self._first.items() if not _is_flat(item[1]))
+
+    # ------------------------------------------------------------ see `UnseenWrites`
+
+    def _join_marks(self) -> None:
+        super()._join_marks()
+        self.unseen = UnseenWrites(self._joint)
+        self._tensors.update(self._joint.tensors)
+
+    def _must_wait(self) -> bool:
+        return not self.unseen.suffices()
+
+    @property
+    def unseen_key(self) -> str:
+        """The key under which a record has the unseen writes."""
+        return f"{self._name}.(tensors on the device)"
+
+    def see_writes(self) -> None:
+        """Wait for the device, so that each written tensor belongs to a changed attribute."""
+        self._find_changes(waits=True)
+
+    def repeat_writes(self, saved: Mapping[str, bytes]) -> None:
+        """Repeat the unseen writes of a record, after `write` has got its other fields."""
+        marked = dict(item for watched in self._watched for item in watched.mark.tensors)
+        UnseenWrites.repeat(saved, self._tensors | marked)
+
+    # ------------------------------------------------------------ the fate of a changed attribute
+
+    def _changed_values(self) -> dict[_Key, Any]:
+        """Return the attributes that have changed, and that were not left out so far."""
+        self._find_changes()
+        values = ((k, self._value_of(k)) for k in sorted(self._changed - self._left_out.keys()))
+        return {
+            k: value for k, value in values if k in self._first or not self._is_as_absent(k, value)
+        }
+
+    def _is_as_absent(self, key: _Key, value: Any) -> bool:
+        """Return whether an owner behaves as without this attribute. Lightning replaces `forward`
+        in each step under DDP, and then assigns the method of the class again."""
+        if type(value) is not MethodType:
+            return value is _DELETED
+        owner = self.owners[key[0]]
+        return value.__self__ is owner and value.__func__ is getattr(type(owner), key[1], None)
+
+    def _restored_values(self) -> dict[_Key, Any]:
+        """Return the changed attributes that can be restored, and leave out the others."""
+        values, incomplete = {}, set()
+        self._sizes = {}
+        for key, value in self._changed_values().items():
+            if type(value) in ATOMS:
+                values[key] = value
+            elif self._is_no_state(key, value):
+                incomplete.add(key[0])
+            elif reason := self._obstacle(key, value):
+                self._leave_out(key, reason)
+            else:
+                values[key] = value
+        total = 0
+        # The largest values go first, so that a growing list does not displace a small tensor.
+        for key in sorted(filter(values.__contains__, self._sizes), key=self._sizes.__getitem__):
+            if (total := total + self._sizes[key]) > MAX_SMALL_BYTES:
+                self._leave_out(key, _TOO_MUCH)
+                del values[key]
+        incomplete.update(
+            key[0]
+            for key in self._left_out
+            if self._value_of(key) is not self._first.get(key, _DELETED)
+        )
+        for key in self._flags_in(values, incomplete):
+            self._leave_out(key, _DESCRIBES)
+            del values[key]
+        return values
+
+    def _is_no_state(self, key: _Key, value: Any) -> bool:
+        """Return whether each call of the train function makes this value by itself.
+
+        This also holds for a function or a protected object that is filled in before the first
+        commit, as by `self.model = model` at the beginning of the training.
+        """
+        ruling = self._classifier.classify(value)
+        if (ruling.fate is not Fate.REFERENCE and ruling != IS_CODE) or isinstance(value, Tensor):
+            return ruling.fate is Fate.PROCESS
+        if not self.has_committed and self._first.get(key) is None:
+            self._of_set_up[key] = value
+            # A framework calls the hooks for the beginning of a training again after a fault.
+            if ruling == IS_CODE or isinstance(self.owners[key[0]], nn.Module):
+                self._made_early.add(key)
+        return key in self._of_set_up and is_same(self._of_set_up[key], value)
+
+    def _obstacle(self, key: _Key, value: Any) -> str:
+        """Return the reason why a changed attribute cannot be restored, or ""."""
+        tensors: list[Tensor] = []
+
+        def put(path: str, tensor: Tensor) -> str:
+            tensors.append(tensor)
+            return path
+
+        try:
+            plain = self._surroundings.converter.to_plain(value, self._field_path_of(key))
+            if self._has_limit(key, value):
+                self._sizes[key] = charged_size(plain)
+                if self._sizes[key] > MAX_SMALL_BYTES:
+                    return _TOO_MUCH
+            pack(plain, "", put)
+        except ConfigError:
+            ruling = self._classifier.classify(value)
+            return ruling.reason if ruling.fate is Fate.LEFT_OUT else _UNCOPYABLE
+        return _UNCOPYABLE if any(map(self._is_uncopyable, tensors)) else ""
+
+    def _has_limit(self, key: _Key, value: Any) -> bool:
+        """Return whether an attribute counts against the limit of modules; see `ModuleAttributes`.
+
+        A `LightningModule` is also the training loop of its script. So its public numbers, strings
+        and tensors have no limit, like those of a callback.
+        """
+        is_of_module = isinstance(self.owners[key[0]], nn.Module)
+        return is_of_module and (key[1].startswith("_") or not _has_only_tensors_and_atoms(value))
+
+    def _is_uncopyable(self, tensor: Tensor) -> bool:
+        return not is_readable(tensor) or (tensor.requires_grad and tensor.is_leaf)
+
+    def _field_path_of(self, key: _Key) -> str:
+        """Return the path under which `ProtectedFields` knows an attribute."""
+        return self.path_of(key)
+
+    def _flags_in(self, values: Mapping[_Key, Any], incomplete: set[str]) -> list[_Key]:
+        """Return the attributes that may say that something exists which a new process lacks.
+
+        Examples are `_is_ready` beside a new writer, and `cached_length` beside a large table. With
+        such a flag restored, the script would not create the other thing again. The name is only a
+        guess, so each attribute that it leaves out is suspected.
+
+        Args:
+            incomplete: the owners in which an attribute has got a value that is not restored.
+        """
+        flags = [key for key, value in values.items() if self._is_flag(key[1], value)]
+        booleans = {key for key in flags if type(values[key]) is bool}
+        has_hooks = bool(booleans) and self._surroundings.has_new_hooks()
+        return [key for key in flags if key[0] in incomplete or (has_hooks and key in booleans)]
+
+    def _is_flag(self, name: str, value: Any) -> bool:
+        return name.startswith("_") or type(value) is bool
+
+    def _leave_out(self, key: _Key, reason: str) -> None:
+        self._left_out[key] = reason
+
+    def _is_of_library(self, key: _Key) -> bool:
+        """Return whether an attribute is private to a library's class, and so usually a cache."""
+        bases = [base for base in type(self.owners[key[0]]).__mro__ if not is_of_platform(base)]
+        is_stock = bool(bases) and all(belongs_to(base, _WITH_CACHES) for base in bases)
+        return is_stock and key[1].startswith("_")
+
+    def _knows_its_state(self, key: _Key) -> bool:
+        """Return whether the class of an owner says by itself what its state is."""
+        return any(
+            not vars(base).keys().isdisjoint(("state_dict", "get_extra_state"))
+            for base in type(self.owners[key[0]]).__mro__
+            if not is_of_platform(base) and not belongs_to(base, (*self._frameworks, *MODELS))
+        )
+
+    # ------------------------------------------------------------ for `ProtectedFields`
+
+    def objects(self) -> dict[str, Any]:
+        found = ((key, value) for key, value in self._find_all().items() if not _is_flat(value))
+        classify = self._classifier.classify
+        return self._fields_of({k: v for k, v in found if classify(v).fate is not Fate.PROCESS})
+
+    def read(self) -> dict[str, Any]:
+        fields = self._fields_of(self._restored_values())
+        missing = sorted(filterfalse(self._has_returned, {*self._left_out, *self._made_early}))
+        return fields | {_LEFT_OUT: missing} if missing else fields
+
+    def write(self, values: dict[str, Any]) -> None:
+        new = self._attributes_in({k: v for k, v in values.items() if k != _LEFT_OUT})
+        self._missing = values.get(_LEFT_OUT, [])
+        for key in self._restored_values().keys() - new.keys() - {*self._missing}:
+            first = self._first.get(key, _DELETED)
+            if content := self._first_content.get(id(first)):
+                holders = (holder for holder, value in self._mutable() if value is first)
+                self._converter.from_plain(load(content), self.path_of(next(holders)))  # fills it
+            self._set(key, first)
+        for key, value in new.items():
+            if key[0] in self.owners:  # else another pipeline stage has this module now
+                self._set(key, value)
+                self._changed.add(key)
+        self._list_attributes()
+
+    def _set(self, key: _Key, value: Any) -> None:
+        owner, name = self.owners[key[0]], key[1]
+        if type(value) is str and value == _DELETED:
+            with suppress(AttributeError):
+                (type if isinstance(owner, type) else object).__delattr__(owner, name)
+        elif isinstance(owner, type):
+            type.__setattr__(owner, name, value)
+        elif name in scripted_names(owner):
+            setattr(owner, name, value)
+        elif has_slots(type(owner)):
+            object.__setattr__(owner, name, value)
+        else:
+            vars(owner)[name] = value
+
+    def _fields_of(self, values: Mapping[_Key, Any]) -> dict[str, Any]:
+        return {f"{path}.{name}": value for (path, name), value in values.items()}
+
+    def _attributes_in(self, fields: Mapping[str, Any]) -> dict[_Key, Any]:
+        """Return the inverse of `_fields_of`. A field without a path belongs to the first owner."""
+        first = next(iter(self.owners), "")
+        keys = (key.rpartition(".")[::2] for key in fields)
+        pairs = zip(keys, fields.values(), strict=True)
+        return {(path or first, name): value for (path, name), value in pairs}
+
+    def lost(self) -> list[str]:
+        """Return the changed paths that the restored fields lack, unless their class has loaded
+        them, or they are the caches of a library."""
+        keys = [key for key in self._missing if key[0] in self.owners]
+        if any(map(self._knows_its_state, keys)):
+            self.look()
+        loaded = filter(self._knows_its_state, self._changed.intersection(keys))
+        lost = filterfalse(self._is_of_library, set(keys).difference(loaded))
+        return list(map(self.path_of, lost))
+
+    def uncompared(self, *, has_looked: bool) -> list[str]:
+        """Return the paths of the large attributes whose changes the last commit may lack.
+
+        Args:
+            has_looked: `look` has run after this commit, in the process that has made it.
+        """
+        large = [w for w in self._glanced_at() if w.mark.is_too_large or not has_looked]
+        keys = filterfalse(self._is_of_library, (watched.holders[0] for watched in large))
+        return list(map(self.path_of, filterfalse(self._knows_its_state, keys)))
+
+    def fates(self) -> Iterator[tuple[str, Ruling]]:
+        """Yield the ruling of each attribute, and of each part that is not copied with it."""
+        restored = self._restored_values()
+        watched = {key: watched for watched in self._watched for key in watched.holders}
+        for key, value in self._find_all().items():
+            path = self.path_of(key)
+            if key in self._left_out:
+                yield path, Ruling(Fate.LEFT_OUT, self._left_out[key])
+            elif key in restored:
+                yield path, Ruling(Fate.COPIED, "it has changed")
+            elif key in watched and watched[key].glance is not None:
+                yield path, Ruling(Fate.LEFT_OUT, _LARGE)
+            elif not isinstance(self.owners[key[0]], type):  # a class has mostly methods
+                for place, _, ruling in walk(path, value, self._classifier.classify):
+                    if ruling != COPIED:
+                        yield place, ruling
+                    elif place == path:
+                        yield path, Ruling(Fate.COPIED, "each step looks for a change")
+
+
+class PlainObject(Attributes):
+    """An object without `state_dict()`. Its small attributes are one field, because they are valid
+    only together. The script has asked for this object, so a new value that cannot be kept is
+    refused, and so is a new module.
+
+    Args:
+        names: the attributes to keep. None: all.
+    """
+
+    def __init__(self, owner: Any, names: Iterable[str] | None = None) -> None:
+        super().__init__({"": owner})
+        self._frameworks, self._wanted = (), names and frozenset(names)
+
+    def _find_options(self) -> dict[str, Any]:
+        return {}
+
+    def _ignored_in(self, owner: Any) -> frozenset[str]:
+        return frozenset(attributes_of(owner).keys() - self._wanted if self._wanted else ())
+
+    def _restored_values(self) -> dict[_Key, Any]:
+        values = {}
+        for key, value in self._changed_values().items():
+            if is_of_process(value) or (self._wanted and key[1] not in self._wanted):
+                continue
+            # The set-up may have put a helper here that works by itself, such as a log writer.
+            is_helper = value is self._first.get(key) and type(value) not in ATOMS
+            reason = self._obstacle(key, value) if is_helper else ""
+            parts = walk("", value, self._classifier.classify) if reason else ()
+            if reason and all(ruling != UNPROTECTED for _, _, ruling in parts):
+                self._leave_out(key, reason)
+            else:
+                values[key] = value
+        return values
+
+    def _has_limit(self, key: _Key, value: Any) -> bool:
+        return False
+
+    def _is_uncopyable(self, tensor: Tensor) -> bool:
+        return False
+
+    def objects(self) -> dict[str, Any]:
+        found = self._find_all().items()
+        return {name: value for (_, name), value in found if not is_of_process(value)}
+
+    def _fields_of(self, values: Mapping[_Key, Any]) -> dict[str, Any]:
+        small = {name: value for (_, name), value in values.items()}
+        large = [name for name, value in small.items() if num_bytes_in(value) > MAX_SMALL_BYTES]
+        return {**{name: small.pop(name) for name in large}, "": small}
+
+    def _attributes_in(self, fields: Mapping[str, Any]) -> dict[_Key, Any]:
+        values = {**fields.get("", {}), **fields}
+        return {("", name): value for name, value in values.items() if name}
+
+
+class ModuleAttributes(Attributes):
+    """The attributes of a module and its submodules, `requires_grad`, and the states of metrics.
+
+    The attributes that a script gives to the parameters, to the classes of its modules and to a DDP
+    module around them count, too.
+
+    All attributes with the same name are one field, with the values by submodule. So a field is the
+    same for all stages of a pipeline. Attributes are never large fields, because a module that
+    keeps its last activations must not turn the state of each rank into a shard. So the changed
+    attributes have a limit, which also ends the copies of a list that grows in each step.
+
+    Args:
+        taken: the ids of modules whose attributes another object keeps.
+    """
+
+    def __init__(self, module: nn.Module, taken: Iterable[int] = ()) -> None:
+        super().__init__({})
+        self._module, self._taken = module, set(taken)
+        self._further: dict[str, Any] = {}  # the owners that are no submodules
+        self.metrics = {
+            f"{path}.metric_state".lstrip("."): PlainObject(
+                part,
+                [*part.metric_state, "_update_count"],  # type: ignore[misc]
+            )
+            for path, part in submodules(module).items()
+            if hasattr(type(part), "metric_state")
+        }
+        self._find_parts()
+        self._first_trained = {path: param.requires_grad for path, param in self._params.items()}
+
+    def _find_parts(self) -> None:
+        parts = submodules(self._module).items()
+        self.owners = {k: v for k, v in parts if not isinstance(v, DistributedDataParallel)}
+        self._params = dict(parameters_in(self._module))
+        self._forms = list(map(_form_of, self._params.values()))
+        self._seen_trained: list[bool] = []
+        self._trained: dict[str, bool] = {}  # where it differs from the first value
+
+    def _follow_owners(self) -> None:
+        parts = submodules(self._module)
+        kinds = (base for kind in dict.fromkeys(map(type, parts.values())) for base in kind.__mro__)
+        further: dict[str, Any] = {f"({k.__name__})": k for k in kinds if _is_class_of_script(k)}
+        further |= wrappers_in(parts)
+        if not self._surroundings.has_shards:  # a tied parameter has one path
+            further |= dict(
+                {id(param): (path, param) for path, param in self._params.items()}.values()
+            )
+        self._further = further
+        self.owners |= further
+        self._classifier = self._classifier.variant(further.values())
+        super()._follow_owners()
+
+    def begin(self, name: str, surroundings: Surroundings) -> None:
+        super().begin(name, surroundings)
+        for key, metric in self.metrics.items():
+            metric.begin(f"{name}.{key}", surroundings)
+
+    def _ignored_in(self, owner: Any) -> frozenset[str]:
+        if not isinstance(owner, nn.Module):
+            return _OF_SAVING if belongs_to(type(owner), MODELS) else frozenset()
+        if id(owner) in self._taken or belongs_to(type(owner), ["torch._dynamo"]):
+            return frozenset(vars(owner)) - {"training"}
+        states: Any = owner.metric_state if hasattr(type(owner), "metric_state") else ()
+        states = [*states, *_of_zero(owner), *_OF_SAVED_MODULES]
+        return names_of_framework(owner, self._frameworks).union(states, derived_attributes(owner))
+
+    def _find_all(self) -> dict[_Key, Any]:
+        found = super()._find_all()
+        for key in [key for key in found if key[0] in self._further]:
+            if _is_bookkeeping(self._further[key[0]], key[1]):
+                del found[key]
+        if self._taken:
+            for path, owner in self.owners.items():
+                if id(owner) in self._taken:  # also those that it has got since `begin`
+                    for name in vars(owner).keys() - {"training"}:
+                        found.pop((path, name), None)
+        return found
+
+    def follow_module(self) -> None:
+        """Watch the submodules and the parameters that the module has now."""
+        self.see_writes()
+        before = self.owners
+        self._find_parts()
+        self._follow_owners()
+        new = {path for path, owner in self.owners.items() if before.get(path) is not owner}
+        if self.has_committed:
+            for path in new - self._further.keys():
+                if type(before.get(path)) is not type(self.owners[path]):
+                    self.replaced.add(self.path_of((path, "")))
+        # Only a constant can be compared with that of the submodule which was there before.
+        now = {key: value for key, value in self._find_all().items() if key[0] in new}
+        for key in [key for key in self._first if key[0] in new and key not in now]:
+            del self._first[key]
+        mutable = {key: value for key, value in now.items() if not is_constant(value)}
+        self._first |= mutable
+        self._changed = {key for key in self._changed if key[0] in self.owners.keys() - new}
+        self._watch(mutable)
+        self._list_attributes()
+
+    def _restored_values(self) -> dict[_Key, Any]:
+        values = super()._restored_values()
+        # A mode that has returned to its first value would else stay in each record.
+        for key, value in list(values.items()):
+            if type(value) in ATOMS and is_same(self._first.get(key, _DELETED), value):
+                self._changed.remove(key)
+                del values[key]
+        return values
+
+    def look(self) -> list[str]:
+        forms = list(map(_form_of, self._params.values()))
+        for path, before, now in zip(self._params, self._forms, forms, strict=True):
+            # DeepSpeed empties the parameters that it has divided among the ranks.
+            if before != now and 0 not in (*before[0], *now[0]):
+                warn(
+                    "converted parameter",
+                    f"{self._name}.{path} has got another shape or type than the setup gives it, "
+                    "so a fault would now end the job. Convert it before job.protect()",
+                )
+        self._forms = forms
+        return super().look()
+
+    def _has_limit(self, key: _Key, value: Any) -> bool:
+        return True
+
+    def _is_uncopyable(self, tensor: Tensor) -> bool:
+        return is_dtensor(tensor) or super()._is_uncopyable(tensor)
+
+    def _field_path_of(self, key: _Key) -> str:
+        return f"{self._name}.{key[1]}.{key[0]}"
+
+    def _is_flag(self, name: str, value: Any) -> bool:
+        return name.startswith("_") or "cache" in name
+
+    def _fields_of(self, values: Mapping[_Key, Any]) -> dict[str, Any]:
+        fields: dict[str, dict[str, Any]] = {}
+        for (path, name), value in values.items():
+            fields.setdefault(name, {})[path] = value
+        return fields
+
+    def _attributes_in(self, fields: Mapping[str, Any]) -> dict[_Key, Any]:
+        return {(path, name): v for name, values in fields.items() for path, v in values.items()}
+
+    def read(self) -> dict[str, Any]:
+        seen = list(map(attrgetter("requires_grad"), self._params.values()))
+        if seen != self._seen_trained:
+            now = zip(self._params, seen, strict=True)
+            self._trained = {k: flag for k, flag in now if flag != self._first_trained.get(k)}
+            self._seen_trained = seen
+        fields = super().read() | {key: metric.read() for key, metric in self.metrics.items()}
+        return fields | {"requires_grad": self._trained} if self._trained else fields
+
+    def write(self, values: dict[str, Any]) -> None:
+        values = dict(values)
+        for key, metric in self.metrics.items():
+            metric.write(values.pop(key, {}))
+        for path, flag in (self._first_trained | values.pop("requires_grad", {})).items():
+            if path in self._params and self._params[path].requires_grad != flag:
+                self._params[path].requires_grad_(flag)
+        super().write(values)
+
+
+def _all_attributes(owner: Any) -> dict[str, Any]:
+    """Return `attributes_of`, with the values that a module of TorchScript keeps in C++."""
+    scripted = ((name, getattr(owner, name)) for name in scripted_names(owner))
+    return attributes_of(owner) | {name: value for name, value in scripted if is_value(value)}
+
+
+def _no_settings_in(owner: Any, assigned: frozenset[str]) -> frozenset[str]:
+    """Return the attributes of an object of a framework that are no settings.
+
+    Args:
+        assigned: those that its class assigns. A dataclass does so only to complete its fields.
+    """
+    others = {name for name, value in attributes_of(owner).items() if not is_value(value, 4096)}
+    return assigned.difference(getattr(type(owner), "__dataclass_fields__", ())) | others
+
+
+def _fits_in_step(cost: int, num_bytes: int) -> bool:
+    return cost <= STEP_COST and num_bytes <= STEP_BYTES
+
+
+def _as_dict(variables: Any) -> dict[str, Any]:
+    """Return the dictionary behind a result of `vars`, which is a mere view for a class."""
+    found: dict[str, Any] = variables
+    return gc.get_referents(found)[0] if type(variables) is MappingProxyType else found
+
+
+@functools.cache
+def _names_of_ddp() -> frozenset[str]:
+    """Return the names that the methods of DDP use, and those that each module has."""
+    methods = (method for base in DistributedDataParallel.__mro__ for method in vars(base).values())
+    names = set(vars(nn.Module()))
+    for method in methods:
+        while isinstance(method, FunctionType):
+            names.update(method.__code__.co_names)
+            method = vars(method).get("__wrapped__")
+    return frozenset(names)
+
+
+def _is_bookkeeping(owner: Any, name: str) -> bool:
+    """Return whether Python or torch has given an attribute to a class, a parameter or DDP."""
+    if isinstance(owner, DistributedDataParallel):
+        # After a forward pass without gradients, DDP skips its next broadcast of the buffers.
+        is_state = name == "require_forward_param_sync" and next(owner.buffers(), None) is not None
+        return name in _names_of_ddp() and not is_state
+    return name.startswith("__" if isinstance(owner, type) else _OF_TORCH)
+
+
+def _is_class_of_script(kind: type) -> bool:
+    is_foreign = is_of_platform(kind) or is_of_runtime(kind) or is_of_framework(kind.__module__)
+    return not is_foreign and is_script_module(kind.__module__)
+
+
+def _is_flat(value: Any) -> bool:
+    """Return whether a value is an atom or a tuple of atoms, as most settings of modules are."""
+    return ATOMS.issuperset(map(type, value if type(value) is tuple else (value,)))
+
+
+def _has_only_tensors_and_atoms(value: Any) -> bool:
+    """Return whether a value consists of these, and of lists, tuples, sets and dicts."""
+    if type(value) not in (list, tuple, set, dict):
+        return type(value) in ATOMS or type(value) is Tensor
+    parts = elements_of(value)
+    return ATOMS.issuperset(map(type, parts)) or all(map(_has_only_tensors_and_atoms, parts))
+
+
+def watch_hooks(modules: Iterable[nn.Module]) -> Callable[[], bool]:
+    """Return a function for `Surroundings.has_new_hooks`. The runtime's own hooks do not count."""
+    parts = [part for module in modules for part in module.modules()]
+    dicts = [hooks for part in parts for hooks in forward_hooks(part)]
+
+    def count_hooks() -> int:
+        hooks = (hook for hooks in filter(None, dicts) for hook in hooks.values())
+        return sum(not belongs_to(hook, ["resilient"]) for hook in hooks)
+
+    first = count_hooks()
+    return lambda: count_hooks() > first
+
+
+def fields_of(name: str, value: Any) -> Fields:
+    """Return the fields of an object that is neither a module nor an optimizer.
+
+    Raises:
+        ConfigError: the state of the object cannot be read, or not be written in place.
+    """
+    if isinstance(value, Fields):
+        return value
+    if isinstance(value, State):
+        return Declared(value)
+    if has_state_dict(value):
+        return StateDict(value)
+    if isinstance(value, (list, dict, set, deque, Tensor, numpy.ndarray)) or is_generator(value):
+        return InPlace(name, value)
+    if not is_plain_object(value):
+        raise ConfigError(
+            f"job.protect({name}=...) has the type {type(value).__name__}, which cannot be "
+            f"restored in place: write stats = resilient.State({name}=...) and protect stats, or "
+            "pass an object with state_dict() and load_state_dict()"
+        )
+    for attribute, item in attributes_of(value).items():
+        is_output = isinstance(item, io.IOBase) and (item.closed or not item.readable())
+        if hasattr(type(item), "__next__") and not is_output:
+            raise ConfigError(
+                f"{name}.{attribute} is an iterator, whose position cannot be read: give "
+                f"{type(value).__name__} the methods state_dict() and load_state_dict()"
+            )
+    return PlainObject(value)
+
+
+def _of_zero(module: nn.Module) -> list[str]:
+    """Return the attributes that ZeRO 3 gives to a module. One is the table of parameters that it
+    replaces, and the other has the parameters that it has learned to gather in advance."""
+    is_divided = belongs_to(type(module_dicts(module)[0]), ["deepspeed"])
+    return ["_original_parameters", "_external_params"] if is_divided else []

@@ -1,0 +1,187 @@
+"""Declares a state that a framework has divided among the ranks in its own way."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from resilient.core.patches import patch
+from resilient.core.state.objects.protectable import Protectable
+from resilient.core.state.snapshot import Tensors
+from resilient.core.state.watch import WriteWatch
+
+
+class Shard(Protectable):
+    """Base class of this rank's share of a state that only a framework can divide.
+
+    Protect such an object on every rank. All protected objects of a rank then form its shard. They
+    may have flat partitions, or DTensors on any mesh. The job keeps a shard by reference, and
+    copies it to the memory of the nodes and to disk, but never cuts it. So the number of ranks is
+    fixed. The framework averages the gradients itself.
+
+    Attributes:
+        number: ranks with the same number are replicas, and can give each other their state. None
+            means that this rank has no replica.
+        layout: the settings on which the division depends, in any words. A checkpoint with another
+            layout is refused.
+        derives_late: the framework completes the derived parameters only after the commit.
+            Otherwise the job suspects those that differ from the commit after `restored`.
+    """
+
+    number: int | None = None
+    layout: str = ""
+    derives_late: bool = False
+
+    def parts(self) -> Mapping[str, Any]:
+        """Return further objects to protect by name, such as modules, optimizers and schedulers.
+
+        The trained tensors may change only from the step of one of these optimizers to the commit.
+        """
+        return {}
+
+    def derived(self) -> Iterable[Tensor]:
+        """Return the parameters of protected modules that the job must neither save nor write, such
+        as weights that are gathered from the shares of all ranks."""
+        return ()
+
+    def restored(self) -> None:
+        """Compute the derived parameters, after a restore has written all objects.
+
+        All ranks call this together, so it may use collectives.
+        """
+
+    def state_dict(self) -> Any:
+        return {}
+
+    def load_state_dict(self, state: Any) -> None:
+        pass
+
+
+class OptimizerView(Optimizer):
+    """Shows the update of a framework as one step of an ordinary optimizer.
+
+    A framework may call its inner optimizer several times in an update, with other parameter groups
+    each time, or not at all after an overflow. So the hooks of the inner optimizer do not show
+    where the state changes. Protect `view = OptimizerView(inner, groups)` instead. Make each update
+    with `view.update(function, *arguments)`.
+
+    Args:
+        inner: has the state and the hyperparameters. The view shares both with it.
+        groups: the tensors that each of its parameter groups trains.
+    """
+
+    def __init__(self, inner: Optimizer, groups: Sequence[Sequence[Tensor]]) -> None:
+        self._inner = lambda: inner  # an attribute would count as a further optimizer
+        self._due: list[Callable[[], object]] = []
+        super().__init__([{"params": []}], {})
+        views: list[Any] = [
+            _GroupView(inner, index, list(group)) for index, group in enumerate(groups)
+        ]
+        self.param_groups = views
+
+    @property
+    def inner(self) -> Optimizer:
+        return self._inner()
+
+    @property
+    def state(self) -> Any:
+        return self.inner.state
+
+    @state.setter
+    def state(self, first: Any) -> None:
+        """Drop the empty state that the constructor of `Optimizer` creates."""
+
+    def update(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Call the function of the framework that makes the update, and return its result.
+
+        If the job skips the step, the function still runs, so that it frees its gradients. The
+        inner optimizer does nothing then.
+        """
+        self._due = [lambda: function(*args, **kwargs)]
+        result = self.step()
+        if not self._due:
+            return result
+        with ExitStack() as skipped:
+            patch(self.inner, "step", lambda _: lambda *_, **__: None, until=skipped)
+            return self._due.pop()()
+
+    def step(self, closure: Any = None) -> Any:
+        return self._due.pop()()
+
+
+class _GroupView(MutableMapping[str, Any]):
+    """A parameter group of an optimizer, with a list of parameters that stays the same."""
+
+    def __init__(self, optimizer: Optimizer, index: int, params: list[Tensor]) -> None:
+        self._optimizer, self._index, self._params = optimizer, index, params
+
+    @property
+    def _values(self) -> dict[str, Any]:
+        return self._optimizer.param_groups[self._index]
+
+    def __getitem__(self, key: str) -> Any:
+        return self._params if key == "params" else self._values[key]
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        self._values[key] = value
+
+    def __delitem__(self, key: str) -> None:
+        del self._values[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+
+def shards_in(objects: Mapping[str, Any]) -> dict[str, Shard]:
+    """Return the shards among the protected objects, by name."""
+    return {name: value for name, value in objects.items() if isinstance(value, Shard)}
+
+
+def derived_ids(objects: Mapping[str, Any]) -> set[int]:
+    """Return the identities of all results of `Shard.derived`."""
+    return {id(tensor) for shard in shards_in(objects).values() for tensor in shard.derived()}
+
+
+def derived_checksums(objects: Mapping[str, Any]) -> Tensors:
+    """Return a number for each derived parameter, in a few tensors. This waits for no device."""
+    return {key: _checksums_of(params) for key, params in _complete_derived(objects).items()}
+
+
+def wrongly_derived(objects: Mapping[str, Any], saved: Tensors) -> list[str]:
+    """Return the paths of the parameters that do not fit an earlier `derived_checksums`."""
+    wrong = set[int]()
+    for key, params in _complete_derived(objects).items():
+        before = saved[key].tolist() if key in saved else ()  # it may come from another device
+        found = zip(params, before, _checksums_of(params).tolist(), strict=False)
+        wrong.update(id(param) for param, old, new in found if old and new and old != new)
+    modules = (item for item in objects.items() if wrong and isinstance(item[1], nn.Module))
+    return [
+        k for name, module in modules for k, p in module.named_parameters(name) if id(p) in wrong
+    ]
+
+
+def _complete_derived(objects: Mapping[str, Any]) -> dict[str, list[Tensor]]:
+    found: dict[str, list[Tensor]] = {}
+    for name, shard in shards_in(objects).items():
+        if not shard.derives_late:
+            for param in shard.derived():
+                found.setdefault(f"{name}.derived.{param.device.type}", []).append(param)
+    return found
+
+
+def _checksums_of(params: list[Tensor]) -> Tensor:
+    """Return one number for each parameter. It is 0 while the framework has freed its memory."""
+    numbers = torch.zeros(len(params), dtype=torch.int64, device=params[0].device)
+    watch = WriteWatch({str(index): param for index, param in enumerate(params)})
+    for name, place in watch.plan.places.items():
+        if len(data := watch.on_devices[place.device][place.start : place.end]):
+            numbers[int(name)] = data.cumsum(0).cumsum_(0).sum() + len(data)
+    return numbers

@@ -1,0 +1,550 @@
+"""Converts the values of protected objects to bytes, and back to objects.
+
+**A restored value has the identity that it would have without the fault.** The script may have
+other names for a list or a tensor that it changes in place, so such an object must be filled. But
+if the script has put another object in its place, the first one may be a constant or a view of the
+data, and must stay as it is. So the objects are noted at the points at which a restore happens,
+which are called *anchors*. A saved value says whether it is still the object of an anchor.
+
+A saved state never runs code. It can only create enums, objects of the script's classes, and
+objects from the packages of the classes that were passed to `job.protect`, unless these belong to
+Python, torch or a framework. Their constructors are not called.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import sys
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from copy import copy
+from enum import Enum
+from operator import length_hint
+from pathlib import Path, PurePath
+from types import SimpleNamespace
+from typing import Any
+
+import numpy
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from resilient.core.imports import is_script_module
+from resilient.core.state.encoding import (
+    Node,
+    decode,
+    encode,
+    node_of_tensor,
+    pack,
+    tensor_of_node,
+    unpack,
+)
+from resilient.core.state.objects.aliases import NO_ALIASES, Aliases, key_of_alias
+from resilient.core.state.objects.marks import MAX_COMPARED
+from resilient.core.state.objects.walk import ATOMS, CONTAINERS, GENERATORS, OPAQUE, attributes_of
+from resilient.core.state.snapshot import on_device
+from resilient.core.torch_private.tensors import is_dtensor
+from resilient.errors import ConfigError
+
+MAX_DEPTH = 64
+"""The levels of containers and objects in one value. Each takes up to six frames of Python."""
+
+USUAL_DEPTH = 20
+"""A value with more levels is measured before it is converted."""
+
+MAX_DEEP_PARTS = 100_000
+"""The containers and objects in such a value. A part is copied for each path that leads to it, so
+each level of shared parts can double their number."""
+
+MAX_VISITS = 4
+"""An anchor enters an object only under so many paths, because a graph has countless ones."""
+
+ELEMENT_SIZE, CONTAINER_SIZE, MIN_ARRAY_SIZE = 1 << 6, 1 << 8, 1 << 12
+"""The sizes in `charged_size`. Python encodes each part by itself, and copies each tensor."""
+
+_KIND = "\0kind"  # the key that tags a dict which stands for an object
+_BUILTIN_FACTORIES = (None, int, float, list, dict, set, str)
+
+
+class _Deep(Exception):
+    """A value has more levels than its conversion was allowed to enter."""
+
+
+class Converter:
+    """Converts objects to values that `encoding.pack` accepts, and back.
+
+    The *path* of a value is its place, such as "stats.meters.loss".
+
+    Attributes:
+        learns: the classes that `to_plain` and `set_anchor` meet may be created later, even if they
+            belong to a library or to a function. This is set while the objects are being protected.
+        packages: their classes may be created like those of the script, wherever they are.
+
+    Args:
+        is_foreign: returns whether an object is restored in another way, as a parameter is.
+        copied: the paths below which an alias is kept with its content, unless it is a key.
+    """
+
+    def __init__(
+        self,
+        is_foreign: Callable[[Any], bool] = lambda value: False,
+        aliases: Aliases = NO_ALIASES,
+        copied: Iterable[str] = (),
+    ) -> None:
+        self._aliases, self._copied = aliases, tuple(f"{path}." for path in copied)
+        self.learns = True
+        self.packages: set[str] = set()
+        self.is_foreign = is_foreign
+        self._known: dict[str, type] = {"types:SimpleNamespace": SimpleNamespace}
+        self._anchors: dict[str, dict[str, Any]] = {}  # the objects by path, for each anchor
+
+    def set_anchor(self, anchor: str, values: Iterable[tuple[str, Any]]) -> None:
+        """Note the objects that are at these paths and below them now."""
+        found = self._anchors[anchor] = {}
+
+        def note(path: str, value: Any, depth: int) -> None:
+            if type(value) in ATOMS or depth > MAX_DEPTH or len(found) > limit:
+                return
+            found[path] = value
+            num_visits[id(value)] += 1
+            if num_visits[id(value)] > MAX_VISITS:
+                return
+            if self.learns and (is_plain_object(value) or isinstance(value, (Enum, tuple))):
+                self._name_of(type(value), path)
+            if isinstance(value, (list, tuple, deque)) and len(value) > MAX_COMPARED:
+                return
+            if not self.is_foreign(value) and len(parts := self._parts_of(value)) <= MAX_COMPARED:
+                for key, part in parts.items():
+                    note(f"{path}.{key}", part, depth + 1)
+
+        for path, value in values:  # a data set must not use up the limit of the values after it
+            limit, num_visits = len(found) + 10 * MAX_COMPARED, Counter[int]()
+            note(path, value, 0)
+
+    def anchored(self) -> list[tuple[str, Any]]:
+        """Return the objects of all anchors, each after its path."""
+        return [item for found in self._anchors.values() for item in found.items()]
+
+    def _parts_of(self, value: Any) -> dict[Any, Any]:
+        parts = parts_of(value)
+        return self._aliases.name_keys(parts) if isinstance(value, dict) else parts
+
+    def to_plain(self, value: Any, path: str) -> Any:
+        """Return the value with a tagged dict in place of each object. Tensors are not copied.
+
+        Raises:
+            ConfigError: a new process could not create one of the objects, or they lie too deep.
+        """
+        if type(value) in ATOMS:
+            return value
+        try:
+            return self._plain(value, path, USUAL_DEPTH)
+        except _Deep:
+            pass  # only such a value is worth a measurement
+        check_shape(value, path, lambda value: {} if self.is_foreign(value) else parts_of(value))
+        try:
+            return self._plain(value, path, MAX_DEPTH)
+        except _Deep:  # the cycle leads through an object that is restored in another way
+            raise ConfigError(f"{path} contains itself: protect its parts instead") from None
+
+    def _plain(self, value: Any, path: str, depth: int) -> Any:
+        """Return `to_plain` for a part, which may have `depth` further levels."""
+        if type(value) in ATOMS:
+            return value
+        if depth < 0:
+            raise _Deep
+        anchor = next(
+            (name for name, element in self._anchors.items() if element.get(path) is value), None
+        )
+        # A restore can come before the script has reached a later anchor.
+        is_from_set_up = anchor == next(iter(self._anchors), "")
+        alias = None if is_from_set_up else self._aliases.name_of(value)
+        if alias and not f"{path}.".startswith(self._copied):
+            return {_KIND: "alias", "name": alias}
+        if anchor is None:
+            return self._content(value, path, depth, is_anchored=False)
+        if self.is_foreign(value):
+            return {_KIND: "anchored", "anchor": anchor}
+        content = self._content(value, path, depth, is_anchored=True)
+        return {_KIND: "anchored", "anchor": anchor, "value": content}
+
+    def _content(self, value: Any, path: str, depth: int, *, is_anchored: bool) -> Any:
+        kind = type(value)
+        is_new_scheduler = isinstance(value, LRScheduler) and not is_anchored
+        if isinstance(value, (nn.Module, Optimizer)) or is_new_scheduler:
+            raise ConfigError(
+                f"{path} is a {kind.__name__} inside another object: create it before "
+                "job.protect(), pass it under a name of its own, and leave it in its place"
+            )
+        if is_generator(value):
+            return {_KIND: "generator", "value": read_generator(value)}
+        if isinstance(value, PurePath):
+            return {_KIND: "path", "value": str(value)}
+        if isinstance(value, Enum):
+            return {_KIND: self._name_of(kind, path), "value": value.name}
+        if kind in (list, tuple, deque) and ATOMS.issuperset(map(type, value)):
+            return value
+        parts = self._parts_of(value)
+        if not ATOMS.issuperset(map(type, parts.values())):
+            parts = {k: self._plain(value, f"{path}.{k}", depth - 1) for k, value in parts.items()}
+        if kind is deque:
+            return deque(parts.values(), value.maxlen)
+        if kind in (list, tuple):
+            return kind(parts.values())
+        if kind in (dict, OrderedDict, Counter):
+            return kind(parts)
+        if kind is defaultdict:
+            return self._plain_defaultdict(value, parts, path, is_anchored=is_anchored)
+        if is_plain_object(value) or (isinstance(value, tuple) and hasattr(kind, "_fields")):
+            return {_KIND: self._name_of(kind, path), "value": parts}
+        return value  # `pack` accepts it or names it
+
+    def _plain_defaultdict(self, value: Any, parts: Any, path: str, *, is_anchored: bool) -> Any:
+        """Return the converted items of a defaultdict in a form that also restores its factory."""
+        factory = value.default_factory
+        if factory in _BUILTIN_FACTORIES:
+            return defaultdict(factory, parts)
+        if isinstance(factory, type):
+            return {_KIND: "defaultdict", "factory": self._name_of(factory, path), "value": parts}
+        # An anchored object keeps its factory. `pack` names any other one.
+        return parts if is_anchored else value
+
+    def from_plain(self, value: Any, path: str) -> Any:
+        """Return the objects for a result of `to_plain`. Dicts in the argument are changed.
+
+        Raises:
+            ConfigError: the value names a class that must not be created.
+        """
+        if type(value) in (list, tuple, deque):
+            if ATOMS.issuperset(map(type, value)):
+                return copy(value)
+            items = [self.from_plain(item, f"{path}.{index}") for index, item in enumerate(value)]
+            return deque(items, value.maxlen) if type(value) is deque else type(value)(items)
+        if not isinstance(value, dict):
+            return value
+        if _KIND not in value:
+            parts = {
+                self._aliases.find(key): self.from_plain(item, f"{path}.{key}")
+                for key, item in value.items()
+            }
+            return fill(value, parts)
+        name, saved = value[_KIND], self.from_plain(value.get("value"), path)
+        if name == "anchored":
+            there = self._anchors.get(value["anchor"], {}).get(path)
+            return fill(there, saved) if "value" in value else there
+        if name == "alias":
+            return self._aliases.find(value["name"])
+        if name == "generator":
+            return _make_generator(*saved)
+        if name == "path":
+            return Path(saved)
+        kind: Any = self._find(value["factory"] if name == "defaultdict" else name)
+        if kind is None:
+            raise ConfigError(f"the saved state has an object of {name}, which the script lacks")
+        if name == "defaultdict":
+            return defaultdict(kind, saved)
+        if issubclass(kind, Enum):
+            return kind[saved]
+        if issubclass(kind, tuple):
+            return tuple.__new__(kind, saved.values())
+        made = (SimpleNamespace if issubclass(kind, SimpleNamespace) else object).__new__(kind)
+        for attribute, item in saved.items():
+            object.__setattr__(made, attribute, item)
+        return made
+
+    def _name_of(self, kind: type, path: str) -> str:
+        name = f"{kind.__module__}:{kind.__qualname__}"
+        if self.learns:
+            self._known[name] = kind
+        if self._find(name) is None:
+            raise ConfigError(
+                f"{path} is a {kind.__name__}, which a new process could not create: create such "
+                "an object before job.protect(), or keep only its numbers and tensors"
+            )
+        return name
+
+    def _find(self, name: str) -> type | None:
+        """Return the class with this name, if a saved state may create objects of it."""
+        module, _, qualified = name.partition(":")
+        if name in self._known or module not in sys.modules:
+            return self._known.get(name)
+        found: Any = sys.modules[module]
+        for part in qualified.split("."):
+            found = getattr(found, "__dict__", {}).get(part)
+        if not isinstance(found, type) or found.__module__ != module:
+            return None
+        is_of_script = is_script_module(module) or module.partition(".")[0] in self.packages
+        return found if is_of_script or issubclass(found, Enum) else None
+
+
+def fill(there: Any, value: Any) -> Any:
+    """Give `there` the content of `value`, and return it. Return `value` if it does not fit."""
+    if isinstance(there, dict) and isinstance(value, dict):
+        there.clear()
+        for key, item in value.items():  # `update` of a Counter would count the items
+            there[key] = item
+    elif isinstance(there, Tensor) and isinstance(value, Tensor) and there.shape == value.shape:
+        there.data.copy_(value)
+    elif type(there) is not type(value):
+        return value
+    elif isinstance(there, numpy.ndarray) and there.shape == value.shape:
+        if there.flags.writeable:
+            there[...] = value
+    elif isinstance(there, (list, deque, set)):
+        there.clear()
+        (there.update if isinstance(there, set) else there.extend)(value)
+    elif is_generator(there):
+        write_generator(there, read_generator(value)[1])
+    elif is_plain_object(there):
+        for name in attributes_of(there).keys() - attributes_of(value).keys():
+            object.__delattr__(there, name)
+        for name, item in attributes_of(value).items():
+            object.__setattr__(there, name, item)
+    else:
+        return value
+    return there
+
+
+def check_shape(value: Any, path: str, parts_of: Callable[[Any], Mapping[Any, Any]]) -> None:
+    """Raise ConfigError if a value contains itself, or has too many levels or parts.
+
+    This enters each part once, and needs no recursion.
+    """
+    measured: dict[int, tuple[int, int, Any]] = {}  # levels, parts, and the object, by its id
+    entered: set[int] = set()
+    stack: list[tuple[Any, Any, list[Any], Iterator[tuple[Any, Any]]]] = []
+
+    def enter(key: Any, part: Any) -> None:
+        inner = {name: value for name, value in parts_of(part).items() if type(value) not in ATOMS}
+        entered.add(id(part))
+        stack.append((key, part, [*inner.values()], iter(inner.items())))
+
+    enter(path, value)
+    while stack:
+        _, whole, inner, rest = stack[-1]
+        key, part = next(
+            ((key, value) for key, value in rest if id(value) not in measured), (None, None)
+        )
+        if part is None:
+            below = [measured[id(value)] for value in inner]
+            num_levels = 1 + max((value[0] for value in below), default=0)
+            measured[id(whole)] = (
+                num_levels,
+                min(1 + sum(value[1] for value in below), 2**63),
+                whole,
+            )
+            stack.pop()
+        elif id(part) in entered:
+            place = ".".join([*(str(value[0]) for value in stack[:USUAL_DEPTH]), str(key)])
+            raise ConfigError(f"{place} contains itself: protect its parts instead")
+        else:
+            enter(key, part)
+    num_levels, num_parts, _ = measured[id(value)]
+    if num_levels > MAX_DEPTH:
+        raise ConfigError(
+            f"{path} has {num_levels:,} levels, and the limit for a protected value is "
+            f"{MAX_DEPTH}: keep a flat list in its place"
+        )
+    if num_parts > MAX_DEEP_PARTS:
+        raise ConfigError(
+            f"{path} has {num_levels} levels with {num_parts:,} parts, because a shared part "
+            f"counts at each of its places. The limit for a value of more than {USUAL_DEPTH} "
+            f"levels is {MAX_DEEP_PARTS:,}: keep each part in one place"
+        )
+
+
+def content_of(plain: Any, tensor_at: Callable[[str], Any]) -> Any:
+    """Return a result of `Converter.to_plain` without its tags, and so without any classes.
+
+    An object becomes a dict of its attributes, and a reference to another protected object None.
+
+    Args:
+        tensor_at: returns the parameter or the buffer with this key, for an alias.
+    """
+    while isinstance(plain, dict) and _KIND in plain:
+        if plain[_KIND] == "alias":
+            return tensor_at(key_of_alias(plain["name"]))
+        plain = plain.get("value")
+    if isinstance(plain, dict):
+        return {key: content_of(value, tensor_at) for key, value in plain.items()}
+    if isinstance(plain, (list, tuple, deque)):
+        items = [content_of(value, tensor_at) for value in plain]
+        return tuple(items) if isinstance(plain, tuple) else items
+    return plain
+
+
+def dump(value: Any, path: str, max_bytes: float = math.inf) -> bytes:
+    """Return a plain value as bytes, with the content of its tensors. This waits for the device.
+
+    Returns:
+        b"" if its tensors and arrays have more than `max_bytes`, or if one of them is a DTensor.
+    """
+    is_small = max_bytes == math.inf or num_bytes_in(value) <= max_bytes
+    packed = pack_small(value, path) if is_small else None
+    return encode([packed[0], list(map(node_of_tensor, packed[1]))]) if packed else b""
+
+
+def pack_small(value: Any, path: str) -> tuple[Node, list[Tensor]] | None:
+    """Return the node and the tensors that `dump` encodes, or None if one is a DTensor."""
+    tensors: list[Tensor] = []
+
+    def put(key: str, tensor: Tensor) -> str:
+        tensors.append(tensor)
+        return str(len(tensors) - 1)
+
+    node = pack(value, path, put)
+    return None if any(map(is_dtensor, tensors)) else (node, tensors)
+
+
+def load(data: bytes) -> Any:
+    """Return the plain value for a result of `dump`."""
+    node, tensors = decode(data)
+    return unpack(node, lambda key, kind: on_device(tensor_of_node(tensors[int(key)]), kind))
+
+
+def num_bytes_in(value: Any, depth: int = 2 * USUAL_DEPTH) -> int:
+    """Return the size of the tensors and arrays in a container."""
+    if isinstance(value, (Tensor, numpy.ndarray)):
+        return int(value.nbytes)
+    if isinstance(value, dict):
+        value = dict.values(value)
+    elif not isinstance(value, (list, tuple, deque)):
+        return 0
+    if not depth or ATOMS.issuperset(map(type, value)):
+        return 0
+    return sum(num_bytes_in(item, depth - 1) for item in value)
+
+
+def charged_size(plain: Any) -> int:
+    """Return the bytes with which a result of `Converter.to_plain` counts against a limit.
+
+    Many small parts take far longer to encode than one tensor with their bytes, so they count more.
+    """
+    if isinstance(plain, (Tensor, numpy.ndarray)):
+        return max(int(plain.nbytes), MIN_ARRAY_SIZE)
+    if isinstance(plain, (str, bytes, bytearray)):
+        return len(plain)
+    if type(plain) is dict and _KIND in plain:
+        return charged_size(plain.get("value"))
+    if type(plain) not in (*CONTAINERS, OrderedDict, Counter, defaultdict):
+        return 0
+    parts = [*plain, *plain.values()] if isinstance(plain, dict) else plain
+    has_only_numbers = {int, float, bool}.issuperset(map(type, parts))
+    inner = 0 if has_only_numbers else sum(map(charged_size, parts))
+    return CONTAINER_SIZE + ELEMENT_SIZE * len(plain) + inner
+
+
+def is_plain_object(value: Any) -> bool:
+    """Return whether the attributes of an object are all of its state."""
+    kind = type(value)
+    is_of_python = kind.__new__ is object.__new__ or issubclass(kind, SimpleNamespace)
+    has_attributes = kind.__dictoffset__ != 0 or hasattr(kind, "__slots__")
+    return is_of_python and has_attributes and not issubclass(kind, OPAQUE)
+
+
+def parts_of(value: Any) -> dict[Any, Any]:
+    """Return the items of a container or the attributes of a plain object, in a new dict."""
+    if isinstance(value, (list, tuple, deque)):
+        return dict(enumerate(value))
+    if type(value) in (dict, OrderedDict, Counter, defaultdict):
+        return dict(value)
+    return attributes_of(value) if is_plain_object(value) else {}
+
+
+# ---------------------------------------------------------------- random number generators
+
+
+def is_generator(value: Any) -> bool:
+    """Return whether this is a random number generator of Python, numpy or torch."""
+    return type(value) in GENERATORS
+
+
+def read_generator(generator: Any) -> tuple[str, Any]:
+    """Return the kind and the state of a generator."""
+    if isinstance(generator, random.Random):
+        return "python", generator.getstate()
+    if isinstance(generator, numpy.random.Generator):
+        return "numpy", generator.bit_generator.state
+    if isinstance(generator, numpy.random.RandomState):
+        return "legacy", generator.get_state(legacy=False)
+    return generator.device.type, generator.get_state()
+
+
+def write_generator(generator: Any, state: Any) -> None:
+    """Give a generator a state of `read_generator`."""
+    if isinstance(generator, random.Random):
+        generator.setstate(state)
+    elif isinstance(generator, numpy.random.Generator):
+        generator.bit_generator.state = state
+    else:
+        generator.set_state(state)
+
+
+def _make_generator(kind: str, state: Any) -> Any:
+    generator: Any
+    if kind in ("numpy", "legacy"):
+        algorithms = {kind.__name__: kind for kind in numpy.random.BitGenerator.__subclasses__()}
+        bits = algorithms[state["bit_generator"]]()
+        generator = (numpy.random.Generator if kind == "numpy" else numpy.random.RandomState)(bits)
+    else:
+        generator = random.Random() if kind == "python" else torch.Generator(kind)
+    write_generator(generator, state)
+    return generator
+
+
+# ---------------------------------------------------------------- the limit of a value
+
+MAX_ENCODED_BYTES = 256 << 20
+"""The strings, bytes and items of containers in one value. Unlike tensors, they are encoded at each
+step, and the encoder does not survive a failed allocation."""
+
+_ITEM_BYTES = 8
+_SEQUENCES = frozenset({list, tuple, deque, set, frozenset})
+_MAPPINGS = frozenset({dict, OrderedDict, Counter, defaultdict})
+_NUMBERS = ATOMS - {str, bytes}
+
+
+def sizes_of(plain: Any) -> tuple[int, int, int]:
+    """Return the sizes of a result of `Converter.to_plain`. This copies nothing.
+
+    Returns:
+        The bytes of its tensors and arrays, the length of its strings and bytes, and the number of
+        items in its containers.
+    """
+    array_bytes = num_characters = num_items = 0
+    waiting = [plain]
+    for value in waiting:
+        kind = type(value)
+        if kind in ATOMS:
+            num_characters += 0 if kind in _NUMBERS else len(value)
+        elif kind in _SEQUENCES or kind in _MAPPINGS:
+            if kind is defaultdict and not isinstance(value.default_factory, type | None):
+                continue  # it was not converted, so it may have a cycle; `pack` refuses it
+            parts = value.values() if kind in _MAPPINGS else value
+            num_items += len(parts)
+            if kind in _MAPPINGS:
+                num_characters += sum(map(length_hint, value))
+            if _NUMBERS.issuperset(map(type, parts)):
+                continue
+            if ATOMS.issuperset(map(type, parts)):
+                num_characters += sum(map(length_hint, parts))
+            else:
+                waiting += parts
+        elif isinstance(value, (Tensor, numpy.ndarray)):
+            array_bytes += value.nbytes
+    return array_bytes, num_characters, num_items
+
+
+def why_too_large(plain: Any, path: str) -> str:
+    """Return the refusal of a result of `Converter.to_plain`, or "" if it is within the limit."""
+    _, num_characters, num_items = sizes_of(plain)
+    num_bytes = num_characters + _ITEM_BYTES * num_items
+    if num_bytes <= MAX_ENCODED_BYTES:
+        return ""
+    return (
+        f"{path} has {num_bytes / 2**20:,.0f} MiB of strings, bytes and Python numbers, and the "
+        f"limit for one protected value is {MAX_ENCODED_BYTES >> 20} MiB: keep this data in a "
+        "tensor, or in a file"
+    )

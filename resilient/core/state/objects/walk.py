@@ -1,0 +1,458 @@
+"""The one walk over the objects of a script, and the one rule for what happens to each part.
+
+A *path* is the place of a part, such as "ema.shadow.0". `Classifier.classify` gives each part one
+`Fate`, and `walk` follows the parts that are copied, at any depth. Modules, plain objects and
+callbacks all use these two functions, and options use `is_value`.
+
+Only the class and the identity of an object decide. Its name does not, and neither does the place
+where its class is installed. The walk only reads memory. It calls no method that the class of an
+object could define, so it cannot load a lazy mapping, for example.
+
+An object for which these rules are wrong needs `state_dict()`, and no further rule.
+"""
+
+from __future__ import annotations
+
+import copy
+import datetime
+import dis
+import functools
+import inspect
+import io
+import logging
+import math
+import numbers
+import random
+import sys
+import threading
+from argparse import Namespace
+from collections import deque
+from collections.abc import Callable, Container, Iterable, Iterator
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from dataclasses import is_dataclass
+from enum import Enum
+from itertools import pairwise
+from pathlib import PurePath
+from types import (
+    BuiltinFunctionType,
+    CodeType,
+    FunctionType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+import numpy
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from resilient.core.state.objects.aliases import storage_of
+from resilient.core.torch_private.tensors import (
+    local_tensor,
+    module_buffers,
+    module_dicts,
+    plain_storage,
+)
+
+ATOMS = frozenset({type(None), bool, int, float, str, bytes})
+"""The usual constants. A container with only these types needs no loop in Python."""
+
+CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+GENERATORS = (random.Random, numpy.random.Generator, numpy.random.RandomState, torch.Generator)
+CODE = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType, functools.partial)
+
+FRAMEWORKS = (
+    *("torch.distributed", "lightning", "pytorch_lightning", "lightning_fabric", "torchmetrics"),
+    *("accelerate", "deepspeed", "megatron"),
+)
+"""The packages that keep their own bookkeeping in the modules of a script."""
+
+PLATFORM = sys.stdlib_module_names | {"numpy", "torch"}
+
+ELEMENT_BYTES = 8
+"""The size with which each element of a container counts in `is_value`."""
+
+_CONSTANTS = (
+    *(type(None), str, bytes, range, numbers.Number, numpy.generic, Enum, PurePath),
+    *(datetime.date, datetime.time, datetime.timedelta, numpy.dtype, torch.dtype, torch.device),
+)
+_OF_A_PROCESS = (logging.Logger, logging.Handler, threading.Thread, Executor, Future)
+_FABRICS = ("lightning.fabric.fabric", "lightning_fabric.fabric")
+_OF_EACH_THREAD = frozenset(vars(threading.Thread(name="unused")))
+_SIGNALLING = ("queue", "_queue", "threading", "_thread")  # the modules of queues, events and locks
+
+OPAQUE = (*CODE, nn.Module, Optimizer, DataLoader, *_OF_A_PROCESS)
+"""Types of objects that are never copied attribute by attribute."""
+
+
+# ---------------------------------------------------------------- what a value is
+
+
+def is_constant(value: Any) -> bool:
+    """Return whether an object cannot change, such as a number of Python or numpy, or an enum."""
+    return type(value) in ATOMS or issubclass(type(value), _CONSTANTS)
+
+
+def is_value(value: Any, max_bytes: float = math.inf) -> bool:
+    """Return whether a copy of an object can take its place.
+
+    A value is a constant, an array, a tensor that needs no gradient, a random number generator, or
+    a container of values at any depth. Subclasses count, too.
+
+    Args:
+        max_bytes: a larger object is data, and no value. The search ends at this size.
+    """
+    todo, seen, num_bytes = [value], set(), 0
+    while todo and num_bytes <= max_bytes:
+        kind = type(part := todo.pop())
+        if is_constant(part) or id(part) in seen or issubclass(kind, GENERATORS):
+            continue
+        seen.add(id(part))
+        if issubclass(kind, Tensor) and not part.requires_grad:
+            num_bytes += part.numel() * part.element_size()
+        elif issubclass(kind, numpy.ndarray) and not part.dtype.hasobject:
+            num_bytes += part.nbytes
+        elif base := next((base for base in CONTAINERS if issubclass(kind, base)), None):
+            num_bytes += ELEMENT_BYTES * base.__len__(part)
+            if num_bytes <= max_bytes:
+                todo += base.__iter__(part)
+                todo += dict.values(part) if base is dict else ()
+        else:
+            return False
+    return num_bytes <= max_bytes
+
+
+# ---------------------------------------------------------------- the fate of a part
+
+
+class Fate(Enum):
+    """The effect of a fault on a part of a protected object."""
+
+    REFERENCE = "by reference"
+    """The part is restored in another way, so only the reference to it is kept."""
+    COPIED = "copied"
+    ALIAS = "alias"
+    """The part shares the memory of a parameter or a buffer; see aliases.py."""
+    PROCESS = "of the process"
+    """The part is no state. Each call of the train function makes its own."""
+    LEFT_OUT = "left out"
+
+
+class Ruling(NamedTuple):
+    """The fate of a part, and the reason in words that can follow "because".
+
+    Attributes:
+        is_entered: the walk goes on into the part, and a `Mark` shows its changes.
+    """
+
+    fate: Fate
+    reason: str = ""
+    is_entered: bool = False
+
+
+COPIED = Ruling(Fate.COPIED, is_entered=True)
+UNPROTECTED = Ruling(
+    Fate.LEFT_OUT, "it is a module or an optimizer that is not protected", is_entered=True
+)
+UNREADABLE = Ruling(Fate.LEFT_OUT, "its content cannot be read")
+IS_CODE = Ruling(Fate.LEFT_OUT, "it is code")
+IS_LOADER = Ruling(Fate.LEFT_OUT, "it is a loader that is not protected")
+PROTECTED = Ruling(Fate.REFERENCE, "it is protected under another name")
+_ALIAS = Ruling(Fate.ALIAS, "it shares the memory of a protected tensor")
+_OF_PROCESS = Ruling(Fate.PROCESS, "it serves only this process")
+_OF_FRAMEWORK = Ruling(Fate.PROCESS, "it belongs to a framework")
+_HANDLE = Ruling(Fate.PROCESS, "it is a handle of Python or of torch, such as a file or a lock")
+
+
+class Classifier:
+    """Gives each part its fate. It knows which objects are restored in another way."""
+
+    def __init__(self) -> None:
+        self._ids: set[int] = set()
+        self._storages: set[int] = set()
+        self._further_ids: frozenset[int] = frozenset()
+        self._frameworks: tuple[str, ...] = ()
+        self._is_open: Callable[[Any], bool] = lambda code: False
+
+    def set_protected(self, objects: list[Any]) -> None:
+        """Name the objects that are restored in another way. This also changes the variants."""
+        self._ids.clear()
+        self._ids.update(map(id, objects))
+        self._storages.clear()
+        self._storages.update(filter(None, map(storage_of, objects)))
+
+    def variant(self, protected: Iterable[Any] = (), frameworks: Iterable[str] = ()) -> Classifier:
+        """Return a classifier that knows further protected objects, or further frameworks."""
+        new = copy.copy(self)
+        new._further_ids = self._further_ids.union(map(id, protected))
+        new._frameworks = (*self._frameworks, *frameworks)
+        return new
+
+    def with_code(self, is_open: Callable[[Any], bool]) -> Classifier:
+        """Return a classifier that enters the functions and the classes that `is_open` accepts."""
+        new = copy.copy(self)
+        new._is_open = is_open
+        return new
+
+    def classify(self, value: Any) -> Ruling:
+        """Return the fate of an object. The parts inside it have their own fates."""
+        kind = type(value)
+        if is_constant(value):
+            return _OF_PROCESS if kind is torch.device and self._frameworks else COPIED
+        if id(value) in self._further_ids or is_or_wraps(value, self._ids) or is_of_runtime(kind):
+            return PROTECTED
+        if issubclass(kind, Tensor):
+            if storage_of(value) in self._storages:
+                return _ALIAS
+            return COPIED if is_readable(value) else UNREADABLE
+        if issubclass(kind, (*CONTAINERS, *GENERATORS, numpy.ndarray)):
+            return COPIED
+        if is_of_process(value):
+            return _OF_PROCESS
+        if issubclass(kind, CODE):
+            return IS_CODE._replace(is_entered=self._is_open(value))
+        return self._classify_object(kind)
+
+    def _classify_object(self, kind: type) -> Ruling:
+        if issubclass(kind, (nn.Module, Optimizer)):
+            return UNPROTECTED
+        if issubclass(kind, DataLoader):
+            return IS_LOADER
+        if belongs_to(kind, self._frameworks):
+            return _OF_FRAMEWORK
+        if issubclass(kind, io.IOBase):
+            return _HANDLE
+        if kind.__dictoffset__ or hasattr(kind, "__slots__") or kind is bytearray:
+            return COPIED
+        has_content = hasattr(kind, "__next__") or hasattr(kind, "__setitem__")
+        return _HANDLE if is_of_platform(kind) and not has_content else UNREADABLE
+
+    def is_foreign(self, value: Any) -> bool:
+        """Return whether a copy of an object only refers to this part of it."""
+        ruling = self.classify(value)
+        return ruling.fate in (Fate.REFERENCE, Fate.ALIAS) or is_of_process(value)
+
+
+def is_of_process(value: Any) -> bool:
+    """Return whether an object serves only the process that has created it, and so is no state."""
+    return issubclass(type(value), _OF_A_PROCESS) or type(value).__module__ in _FABRICS
+
+
+def is_of_runtime(kind: type) -> bool:
+    """Return whether a class is one of ours that looks after its own state, such as a loader."""
+    return belongs_to(kind, ("resilient",)) and kind.__name__ != "State"
+
+
+def is_of_platform(kind: type) -> bool:
+    """Return whether a class belongs to Python, numpy or torch."""
+    return str(kind.__module__).partition(".")[0] in PLATFORM
+
+
+def belongs_to(kind: Any, packages: Iterable[str]) -> bool:
+    """Return whether one of these packages defines a class or a function."""
+    return _is_in(str(getattr(kind, "__module__", "")), tuple(packages))
+
+
+@functools.cache
+def _is_in(module: str, packages: tuple[str, ...]) -> bool:
+    return any(f"{module}.".startswith(f"{package}.") for package in packages)
+
+
+def is_readable(tensor: Tensor) -> bool:
+    """Return whether a tensor is dense, and has its memory. FSDP2 frees that of gathered ones."""
+    local = local_tensor(tensor)
+    if (storage := plain_storage(local)) is None or local.is_meta or local.is_quantized:
+        return False
+    return bool(storage.nbytes()) or not local.numel()
+
+
+def is_or_wraps(value: Any, ids: Container[int]) -> bool:
+    """Return whether a value has one of these ids, or only wraps such modules or an optimizer."""
+    if id(value) in ids:
+        return True
+    inner: list[Any] = []
+    if issubclass(type(value), nn.Module):
+        # A subclass may give `parameters` or `buffers` another meaning.
+        tables = *module_dicts(value), module_buffers(value)
+        inner = [part for table in tables for part in table.values() if part is not None]
+    elif issubclass(type(value), Optimizer) and hasattr(value, "optimizer"):
+        inner = [value.optimizer]
+    return bool(inner) and all(is_or_wraps(part, ids) for part in inner)
+
+
+# ---------------------------------------------------------------- the walk
+
+
+def walk(
+    path: str, value: Any, classify: Callable[[Any], Ruling]
+) -> Iterator[tuple[str, Any, Ruling]]:
+    """Yield an object and each part inside it once, with its shortest path and its ruling.
+
+    Parts with a type of `ATOMS` are not yielded, because their container stands for them. The walk
+    enters a part only when the next one is asked for, so a caller can stop before a huge container.
+    """
+    todo, seen = deque([(path, value)]), {id(value)}
+    while todo:
+        path, value = todo.popleft()
+        yield path, value, (ruling := classify(value))
+        if ruling.is_entered:
+            for key, part in parts_in(value):
+                if type(part) not in ATOMS and id(part) not in seen:
+                    seen.add(id(part))
+                    todo.append((f"{path}.{key}", part))
+
+
+def parts_in(value: Any, *, is_complete: bool = False) -> Iterable[tuple[str | int, Any]]:
+    """Return the elements and the variables of an object, each after its key.
+
+    Args:
+        is_complete: also return the elements if all of them are `ATOMS`.
+    """
+    kind = type(value)
+    if is_constant(value) or issubclass(kind, (Tensor, *GENERATORS)):
+        return ()
+    found: list[tuple[str | int, Any]] = [*variables_of(value).items()]
+    if ATOMS.issuperset(map(type, elements := elements_of(value))) and not is_complete:
+        return found
+    if issubclass(kind, dict):  # the text of another key may name an address
+        items = enumerate(list(dict.items(value)))
+        return found + [(key if type(key) in (str, int) else i, part) for i, (key, part) in items]
+    return [*found, *enumerate(elements)]
+
+
+def elements_of(value: Any) -> Any:
+    """Return the elements of a container or of an array of objects, as a sequence."""
+    kind = type(value)
+    if kind in (list, tuple):
+        return value
+    if issubclass(kind, dict):
+        return list(dict.values(value))
+    if issubclass(kind, numpy.ndarray):
+        return list(numpy.asarray(value).flat) if value.dtype == object else ()
+    base = next((base for base in CONTAINERS if issubclass(kind, base)), None)
+    return () if base is None else list(base.__iter__(value))
+
+
+def attributes_of(value: Any) -> dict[str, Any]:
+    """Return the attributes of an object in a new dict, including those in `__slots__`."""
+    kind, found = type(value), {}
+    if kind.__dictoffset__:
+        with suppress(AttributeError):
+            found.update(object.__getattribute__(value, "__dict__"))
+    for base in kind.__mro__:
+        if "__slots__" in vars(base):
+            for name, slot in vars(base).items():
+                if isinstance(slot, MemberDescriptorType):
+                    with suppress(AttributeError):  # the slot is empty
+                        found[name] = slot.__get__(value)
+    return found
+
+
+def variables_of(value: Any) -> dict[str, Any]:
+    """Return the attributes of an object, and the values that code carries with it.
+
+    These are the closure and the defaults of a function, the object of a method, and the arguments
+    of a partial. Of a class or a module, the names that Python adds are left out.
+    """
+    kind, found = type(value), attributes_of(value)
+    if kind is FunctionType:
+        for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
+            with suppress(ValueError):  # the variable has no value yet
+                found[name] = cell.cell_contents
+        return found | {"__defaults__": value.__defaults__, "__kwdefaults__": value.__kwdefaults__}
+    if kind is MethodType:
+        return {"__self__": value.__self__, "__func__": value.__func__}
+    if issubclass(kind, functools.partial):
+        return found | {"func": value.func, "args": value.args, "keywords": value.keywords}
+    if issubclass(kind, type) and issubclass(value, Optimizer):
+        found.pop("step", None)  # torch may wrap it as late as in the first `zero_grad()`
+    if issubclass(kind, (type, ModuleType)):
+        return {name: part for name, part in found.items() if not str(name).startswith("__")}
+    return found
+
+
+def has_slots(kind: type) -> bool:
+    """Return whether `vars` does not show all attributes of the objects of a class."""
+    return not kind.__dictoffset__ or any(vars(base).get("__slots__") for base in kind.__mro__)
+
+
+def is_options(kind: type) -> bool:
+    """Return whether a class is a namespace or a dataclass, as scripts use them for options."""
+    is_record = issubclass(kind, (Namespace, SimpleNamespace)) or is_dataclass(kind)
+    return is_record and not has_slots(kind)
+
+
+def script_values_in(holder: Any) -> dict[str, Any]:
+    """Return the callbacks of a `Fabric`, or the attributes that a subclass of `Thread` has added,
+    by name."""
+    kind = type(holder)
+    if kind.__module__ in _FABRICS:
+        return {f"callbacks.{index}": part for index, part in enumerate(holder._callbacks)}
+    if not issubclass(kind, threading.Thread) or is_of_platform(kind):
+        return {}
+    return {
+        name: part
+        for name, part in attributes_of(holder).items()
+        if name not in _OF_EACH_THREAD and type(part).__module__ not in _SIGNALLING
+    }
+
+
+# ---------------------------------------------------------------- subclasses of a framework
+
+_OF_EACH_MODULE = frozenset({*vars(nn.Module()), "_compiled_call_impl"}) - {"training"}
+_STORE_ATTR = dis.opmap["STORE_ATTR"]
+_assigned: WeakKeyDictionary[type, tuple[frozenset[str], frozenset[str]]] = WeakKeyDictionary()
+"""The results of `_assigned_by`. FSDP2 makes classes that must not outlive their call."""
+
+
+def names_of_framework(owner: Any, frameworks: tuple[str, ...]) -> frozenset[str]:
+    """Return the attributes of an object that belong to its base classes, and not to the script.
+
+    An attribute belongs to a framework if the code of the framework's class assigns it. The adapter
+    restores those that matter. But a public value that only the constructor assigns is a setting,
+    which a script may change.
+    """
+    found = _OF_EACH_MODULE if isinstance(owner, nn.Module) else frozenset()
+    for base in type(owner).__mro__:
+        if belongs_to(base, frameworks):
+            first, later = _assigned_by(base)
+            values = attributes_of(owner)
+            found |= later | {
+                name
+                for name in first & values.keys()
+                if name.startswith("_") or not is_value(values[name], max_bytes=4096)
+            }
+    # Lightning keeps the hyperparameters of the script under this name.
+    return found - {"training", "_hparams"}
+
+
+def _assigned_by(kind: type) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the attributes that the constructor of a class assigns, and those of its methods."""
+    if kind not in _assigned:
+        first, later = set[str](), set[str]()
+        for name, member in vars(kind).items():
+            function = member.fset if isinstance(member, property) else member
+            if isinstance(function, FunctionType):
+                code = getattr(inspect.unwrap(function), "__code__", function.__code__)
+                (first if name == "__init__" else later).update(_assigned_in(code))
+        _assigned[kind] = frozenset(first), frozenset(later)
+    return _assigned[kind]
+
+
+def _assigned_in(code: CodeType) -> Iterator[str]:
+    """Yield the name in each statement of the form `self.name = ...`."""
+    instructions = dis.get_instructions(code) if _STORE_ATTR in code.co_code[::2] else ()
+    for load, store in pairwise(i for i in instructions if i.opcode != dis.EXTENDED_ARG):
+        # Since Python 3.13, one instruction can load two variables.
+        target = load.argval[-1] if type(load.argval) is tuple and load.argval else load.argval
+        if store.opcode == _STORE_ATTR and target == "self":
+            yield store.argval
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _assigned_in(constant)

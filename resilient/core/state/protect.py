@@ -1,0 +1,471 @@
+"""Keeps the training state of a process, so that the training can continue after a fault.
+
+There is one `Protected` object in each process. After a fault, the train function is called again,
+and creates new modules and optimizers. `Protected` restores the state of the last committed step
+into them.
+
+The classes in committed_step/ do the work. This module has the sequences in which several of them
+take part: entering a generation, committing a step, and leaving the generation. It also has the
+methods that the worker and most other callers need. A class that works closely with one of the
+parts, such as `memory` or `replay`, takes this part when it is created.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+
+from resilient.core.extensions import LIBRARY, create
+from resilient.core.protocol.mesh.axes import Axes
+from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy, Version
+from resilient.core.protocol.node_memory.loose import LooseImages
+from resilient.core.protocol.page import Page
+from resilient.core.protocol.peer_page import RecordSender
+from resilient.core.protocol.startup import WorkerSettings
+from resilient.core.state.committed import KnownWrites
+from resilient.core.state.committed_step.changes import ScriptChanges
+from resilient.core.state.committed_step.context import RankContext
+from resilient.core.state.committed_step.live import LiveState
+from resilient.core.state.committed_step.memory import MemorySaver
+from resilient.core.state.committed_step.replay import Replay
+from resilient.core.state.committed_step.replicas import Replicas
+from resilient.core.state.committed_step.result import KeptResult
+from resilient.core.state.committed_step.resumption import Resumption
+from resilient.core.state.committed_step.sections import SectionCommit
+from resilient.core.state.committed_step.sources import Sources
+from resilient.core.state.copies.held_image import ImageHolder
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
+from resilient.core.state.copies.part_files import estimate_bytes
+from resilient.core.state.manifest import Mesh, Placement
+from resilient.core.state.objects.registry import ProtectedObjects
+from resilient.core.state.parts import Part
+from resilient.core.state.small_state.rank_state import (
+    RankState,
+)
+from resilient.core.state.verdict import Verdict
+from resilient.core.torch_private.closures import before_update
+from resilient.core.torch_private.waits import never_compile
+from resilient.errors import ConfigError
+
+
+class Protected:
+    """The state of one process. Its methods are called from the training thread.
+
+    Each of its parts has one job, which its class describes.
+
+    Attributes:
+        after_checkpoint: functions that are called when a checkpoint on disk has begun.
+
+    Args:
+        page: the progress page, which keeps the small state of the rank if this process dies.
+            None: nothing keeps it.
+        note: is called with each line that the user should read.
+        derived_random: the random numbers are a function of the seed, the step and the microbatch,
+            so the generators need not be kept.
+        memory_checkpoints: the memory checkpoints of this process, or None if there are none.
+        settings: say which extensions are on. None: the defaults of a job without an agent.
+        temporary_directory: see `ImageHolder`.
+    """
+
+    def __init__(
+        self,
+        page: Page | None = None,
+        *,
+        note: Callable[[str], None] | None = None,
+        derived_random: bool = False,
+        memory_checkpoints: MemoryCheckpoints | None = None,
+        settings: WorkerSettings | None = None,
+        temporary_directory: str = "",
+    ) -> None:
+        note = note or (lambda line: None)
+        memory = None if memory_checkpoints is None else memory_checkpoints.memory
+        self.image_holder = holder = ImageHolder(memory, temporary_directory, note)
+        self.context = context = RankContext(page, note, memory_checkpoints, holder)
+        self.extensions = context.extensions
+        store = None if memory is None else LooseImages(memory)
+        self.rank_state = RankState(page, note, has_derived_random=derived_random, store=store)
+        self.records, self.fields = self.rank_state.records, self.rank_state.fields
+        self.records.may_publish = context.may_publish
+        self.rank_state.verdict = lambda: context.verdict
+        self.live = live = LiveState(context, self.rank_state)
+        self.changes = ScriptChanges(live)
+        self.replay = Replay(context, live, self.changes)
+        self.result = KeptResult(context, live, self.replay)
+        self.memory = MemorySaver(context, live)
+        self.sections = SectionCommit(context, live, self.replay, self.result, self.memory)
+        self.sources = Sources(context, live, self.sections)
+        self.replicas = Replicas(context, live, self.memory)
+        self._resumption = Resumption(context, live, self.changes, self.memory, self.sources)
+        self.after_checkpoint: list[Callable[[], None]] = []
+        self._hooks: list[Any] = []
+        self._with_gradient: set[str] | None = None  # the parameters after the first set-up
+        for of_package in create(LIBRARY, "state_extension", self, settings or WorkerSettings()):
+            self.extensions.add(of_package)
+
+    @property
+    def own_objects(self) -> dict[str, Any]:
+        """The objects that each state has besides those of the script, by name."""
+        objects: dict[str, Any] = {KnownWrites.NAME: self.live.known_writes}
+        for extension in self.extensions.each:
+            objects |= extension.own_objects()
+        return objects
+
+    def protect(
+        self,
+        objects: Mapping[str, Any],
+        *,
+        resume_point: ResumePoint,
+        rank: int,
+        world_size: int,
+        local_rank: int | None = None,
+        generation: int = -1,
+        group: Any = None,
+        mesh: Mesh | None = None,
+        copy_every: int | None = None,
+        predecessor: Page | None = None,
+        confirm: Callable[[], None] = lambda: None,
+        needs_first_weights: bool = False,
+        handled: Collection[str] = (),
+        own_axes: Axes | None = None,
+        keeps_older: Callable[[], bool] = bool,
+    ) -> int:
+        """Restore the objects to the resume point of a new generation. All ranks of the group call
+        this.
+
+        Args:
+            objects: the protected objects by name.
+            resume_point: the resume point.
+            local_rank: the place of this rank on its node. None: it is equal to the rank.
+            generation: the new generation. The state that is kept from now on belongs to it.
+            group: the process group of all ranks, or None if there is only one rank.
+            mesh: the sizes of the new mesh, or None if the job has no mesh.
+            copy_every: see `Parallel`.
+            predecessor: the progress page of the process that had this rank before.
+            confirm: see `Link`.
+            needs_first_weights: see `RankOptions`.
+            handled: see `RankState.settle`.
+            own_axes: see `RankContext`.
+            keeps_older: is called on all ranks when they have the state. If it returns True, no
+                copy of this state replaces an older memory checkpoint.
+
+        Returns:
+            The number of committed steps.
+
+        Raises:
+            ConfigError: an object cannot be protected, or differs from the one that was saved.
+            CheckpointMissing, CheckpointCorrupt: the state of the resume point is missing or
+                damaged.
+        """
+        extensions = self.extensions.each
+        for extension in extensions:
+            extension.enter(resume_point)
+        registry = ProtectedObjects({**objects, **self.own_objects}, sharded=mesh is not None)
+        self.memory.stop()
+        self.release()
+        self.context.enter(resume_point, rank, world_size, group)
+        self.context.own_axes = own_axes
+        self.sections.include(resume_point.version)
+        params = registry.parameters.values()
+        if not registry.shards:  # a framework may keep buffers there
+            self._reset_gradients(registry.parameters, resume_point)
+        num_trained = sum(param.numel() for param in params if param.requires_grad)
+        is_whole = not (mesh or registry.shards)
+        self.context.is_mostly_frozen = is_whole and 4 * num_trained < sum(
+            map(Tensor.numel, params)
+        )
+        modules = {name: value for name, value in objects.items() if isinstance(value, nn.Module)}
+        place = Placement(mesh or (1, world_size, 1), generation=generation)
+        self.records.local_rank = rank if local_rank is None else local_rank
+        self.rank_state.attach(
+            modules | registry.of_rank,
+            registry.replicated(),
+            rank,
+            place.mesh,
+            generation,
+            registry.objects,
+            registry.optimizers,
+        )
+        options = self.context.own_options(copy_every, needs_first_weights)
+        options = options._replace(late_writes=self.live.known_writes.late)
+        resumption = self._resumption
+        registry, restoration = resumption.load(registry, place, options, predecessor, confirm)
+
+        self.live.known_writes.learn(late=any(rank.late_writes for rank in self.context.options))
+        self.live.adopt(registry, restoration.placements, resume_point.step)
+        if not self.live.keeps_copy:
+            self._hook_into(registry)
+        for extension in extensions:
+            extension.divided(resume_point)
+        if resume_point.is_start:
+            self.changes.read_restored()
+        self.replicas.plan_comparison(registry, restoration)
+        for extension in extensions:
+            extension.after_load(resume_point)
+        resumption.settle(resume_point, handled)
+        self.replicas.check_restored(restoration)
+        for extension in extensions:
+            extension.restored(resume_point)
+        self.extensions.recorded()
+        if not keeps_older():
+            self.memory.begin(resumption.needed, may_be_older=restoration.reads_orphan)
+        self.replicas.compare_owners()
+        return resume_point.step
+
+    def _hook_into(self, registry: ProtectedObjects) -> None:
+        """Let the optimizers tell when they change the state."""
+        for optimizer in registry.hooked:
+            self._hooks.append(optimizer.register_step_pre_hook(before_update(self._before_step)))
+            self._hooks.append(hook := optimizer.register_step_post_hook(self.live.count_step))
+            hooks: Any = hook.hooks_dict_ref()
+            hooks.move_to_end(hook.id, last=False)  # a hook of the script may make late writes
+
+    def _reset_gradients(self, params: Mapping[str, Tensor], resume_point: ResumePoint) -> None:
+        """Drop what an interrupted step has left in the gradients, but keep those of the set-up.
+
+        The script may have made them views of one buffer, or have captured them in a CUDA graph.
+        """
+        found = {name: param.grad for name, param in params.items() if param.grad is not None}
+        if self._with_gradient is None:
+            self._with_gradient = set(found)
+        for name, grad in found.items():
+            is_old, vars(grad)["_was_protected"] = "_was_protected" in vars(grad), True
+            if name not in self._with_gradient:
+                params[name].grad = None
+            elif is_old or resume_point.kind is not ResumeKind.INITIAL:
+                grad.detach().zero_()
+
+    def _before_step(self, *_: Any) -> None:
+        self.live.begin_change()
+        if not self.result.is_returning:
+            self.result.forget()  # the training goes on
+
+    def hold_step(self) -> None:
+        """Let the step in progress go on with code that may change anything, until `commit`.
+
+        The state counts as changed, even if no optimizer has stepped.
+        """
+        self._before_step()
+
+    def commit(self, step: int) -> None:
+        """Record the current state as that of `step` committed steps.
+
+        Raises:
+            ConfigError: a value cannot be kept, or cannot follow a mesh. The message names it.
+        """
+        if self.live.registry is None:
+            raise ConfigError("nothing is protected: call job.protect() before the first step")
+        if self.live.keeps_copy or self.result.is_returning:
+            self.context.settle()  # this commit could not be taken back
+        self.replicas.drop_unused()
+        self._before_step()  # a gradient scaler may have skipped the optimizer step
+        self.replay.begin_batches()  # an epoch may have no batches
+        snapshot = self.live.commit(step, is_last=self.result.is_returning)
+        self.result.commit(snapshot)
+        self.replicas.check_mesh(snapshot)
+        self.extensions.recorded()
+
+    def settle(self) -> bool:
+        """Wait for the newest verdict, and confirm the step that depends on it, or take it back.
+
+        Returns:
+            Whether the verdict is good. A bad one stays until the next generation begins.
+        """
+        self.live.settle()
+        if (verdict := self.context.verdict) is not None and not verdict.wait():
+            self.records.take_back()
+            return False
+        self.context.verdict = None
+        return True
+
+    @property
+    def num_bytes(self) -> int:
+        """Roughly the size of the committed state. This walks through all tensors."""
+        return 0 if self.live.committed is None else estimate_bytes(self.live.committed.snapshot)
+
+    def state_copies(self) -> tuple[StateCopy, ...]:
+        """Return the copies that this process can give, and leave the generation.
+
+        It also releases the user's objects, which may keep the process groups of the generation
+        open.
+        """
+        self.memory.end_training()
+        self.settle()
+        if self.live.committed is not None and not self.may_publish(self.live.committed.step):
+            self.sources.give_up()
+        if (committed := self.live.committed) is not None:
+            self.replay.undo_writes(committed)
+        copies, in_memory = self.sources.describe()
+        if committed is not None and committed.is_dirty:
+            self.extensions.invalidate()
+            self.live.known_writes.learn(late=self.live.withheld_step == committed.step + 1)
+        if (copies or in_memory) and (stored := self.extensions.stored_checkpoints()) is not None:
+            stored.leave_records(in_memory, self._resumption.loaded)
+        self.release()
+        return copies
+
+    def release(self) -> None:
+        """Release the user's objects at the end of a generation. The state of the last commit is
+        kept."""
+        self.memory.end_training()
+        for hook in self._hooks:
+            hook.remove()
+        self._hooks = []
+        for part in self.replay, self.replicas, self.live, self.context, self.result, self.changes:
+            part.release()
+
+    def free(self) -> None:
+        """Let go of all copies when the job has finished. The script may need their memory."""
+        self.sources.give_up()
+        if self.context.memory_checkpoints is not None:
+            self.context.memory_checkpoints.unmap()
+            self.context.memory_checkpoints.memory.close_when_unused()
+
+    # ------------------------------------------------------------ between two generations
+
+    def include_section(self, version: Version) -> None:
+        """End the prepared section if the job continues with its version. Otherwise forget it."""
+        self.sections.include(version)
+
+    def finish_copies(self) -> None:
+        """Complete the copies in progress, because the train function has returned."""
+        self.memory.finish()
+
+    def finds_damage(self) -> bool:
+        """Return whether the own part has lost the bits of its commit since the last look."""
+        return self.sources.finds_damage()
+
+    def give_up(self) -> None:
+        """Forget the own part and the borrowed parts, so that their memory can be freed."""
+        self.sources.give_up()
+
+    def parts(self, *, trusts_orphans: bool = False) -> list[Part]:
+        """Return the parts that would end with this process; see `Sources.parts`."""
+        return self.sources.parts(trusts_orphans=trusts_orphans)
+
+    def parts_of(self, resume_point: ResumePoint) -> list[Part]:
+        """Return one part for each shard of the resume point that this process can read."""
+        return self.sources.parts_of(resume_point)
+
+    def borrow_parts(self, parts: Iterable[Part]) -> None:
+        """Keep these parts of another process until the next restore."""
+        self.sources.borrowed += parts
+
+    def borrow_records(self, records: Iterable[tuple[int, bytes]]) -> None:
+        """Keep these records of any ranks, each after its step, until a restore is complete."""
+        self.records.borrow(records)
+
+    def stored_records(self, step: int, local_rank: int | None = None) -> list[bytes]:
+        """Return the records of a step in the memory of the node, of one local rank or of all."""
+        return self.records.stored(step, local_rank)
+
+    def send_records_to(self, sender: RecordSender) -> None:
+        """Send the records of this rank to the next node, until `end_sending`."""
+        self.records.send_to(sender)
+
+    def end_sending(self) -> None:
+        self.records.end_sending()
+
+    # ------------------------------------------------------------ the place among the ranks
+
+    def set_location(self, node: int, rack: int) -> None:
+        """Note the position of this node in the ring of the next generation, and its rack."""
+        self.context.node, self.context.rack = node, rack
+
+    def peers(self) -> Any:
+        """Return the process group of all ranks, or None if this rank is alone."""
+        return self.context.peers()
+
+    def reduce(self, words: Sequence[int]) -> Sequence[int]:
+        """Return the maximum of each of these numbers over all ranks. Collective."""
+        return self.context.reduce(words)
+
+    def progress(self) -> None:
+        """Tell the agent that this rank still makes progress."""
+        self.context.progress()
+
+    @property
+    def placement(self) -> Placement:
+        """The placement of the main shard, which also has all facts about the whole state."""
+        return self.live.placement
+
+    @property
+    def needs_first_weights(self) -> bool | None:
+        """Whether a set-up has needed the weights that DDP broadcasts. None: it is not known."""
+        return self.context.needs_first_weights
+
+    def keep_copies(self, local_group: int) -> None:
+        """Copy the tensors at each commit, because groups of ranks train on their own in between.
+
+        Args:
+            local_group: a number that the ranks with the same optimizer state share.
+        """
+        self.context.local_group = local_group
+
+    # ------------------------------------------------------------ the step in progress
+
+    @property
+    def registry(self) -> ProtectedObjects | None:
+        """The objects of the current generation. It is None between two generations."""
+        return self.live.registry
+
+    @property
+    def num_commits(self) -> int:
+        """The number of commits in the current generation."""
+        return self.live.num_commits
+
+    @property
+    def verdict(self) -> Verdict | None:
+        """The newest verdict on which the values of this rank depend. None: all is confirmed."""
+        return self.context.verdict
+
+    @verdict.setter
+    def verdict(self, verdict: Verdict | None) -> None:
+        self.context.verdict = verdict
+
+    @property
+    def writes_early(self) -> bool:
+        """Whether the script is known to change its tensors before its optimizer steps."""
+        return bool(self.live.known_writes.early)
+
+    def expect_late_writes(self) -> None:
+        """Note that some code writes to the tensors between the optimizers and the commit."""
+        self.live.known_writes.learn(late=True)
+
+    # ------------------------------------------------------------ what may leave the process
+
+    def may_publish(self, step: int) -> bool:
+        """Return whether anything of this step may leave the process, as a record or as a copy."""
+        return self.context.may_publish(step)
+
+    @property
+    def first_public_step(self) -> int:
+        """The first step that `may_publish`."""
+        return self.context.first_public_step
+
+    def publish_all_steps(self) -> None:
+        self.context.first_public_step = 0
+
+    @property
+    def memory_checkpoints(self) -> MemoryCheckpoints | None:
+        return self.context.memory_checkpoints
+
+    @property
+    def stores_checkpoints(self) -> bool:
+        """Whether the job has a place for checkpoints that outlive it."""
+        return self.context.stores_checkpoints
+
+    @property
+    def has_own_comparison(self) -> bool:
+        """Whether an extension compares the replicas, and asks for each checkpoint."""
+        return self.context.has_own_comparison
+
+    def wait_for_writer(self, timeout_s: float = math.inf) -> None:
+        """Wait for the checkpoints that the writer process of this node is writing."""
+        self.context.wait_for_writer(timeout_s)
+
+
+for _hook in (Protected._before_step, LiveState.count_step):  # `optimizer.step` may be compiled
+    never_compile(_hook, with_callees=True)

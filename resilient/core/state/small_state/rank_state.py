@@ -1,0 +1,461 @@
+"""The small state of one rank: its random number generators, and the fields of its objects.
+
+No other rank may have this state, so it must outlive the process. `RankState` reads it from the
+`ProtectedFields` at each commit, and gives a `RankRecord` to the `RecordLog`. The `RankComparison`
+knows which values differ between the ranks.
+
+Each snapshot of the whole state also contains the record of the rank that has made it. This record
+is the *reference*. A rank continues with its own record. If that is *gone* with its node and the
+next one, the job returns to an earlier step; see `RecordsLost`. A rank that the job has not had
+before takes the values of the reference that are equal on all ranks, and its other values begin
+again.
+
+Large fields are in the snapshot, and not in the record. If they differ between the ranks, they
+therefore need shards. The buffers of modules are always in the snapshot. Those that differ between
+the ranks are in the record, too.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from resilient.core.checks.suspicions import suspect
+from resilient.core.protocol.model import LostRecords
+from resilient.core.protocol.node_memory.loose import LooseImages
+from resilient.core.protocol.page import Page
+from resilient.core.protocol.ranks import Ranks, Spans, from_ranks, from_spans, spans
+from resilient.core.state.encoding import Node
+from resilient.core.state.objects.optimizers import ProtectedOptimizer
+from resilient.core.state.objects.values import dump, load
+from resilient.core.state.owners import object_of
+from resilient.core.state.small_state.buffers import PREFIX, old_values_in
+from resilient.core.state.small_state.comparison import EMPTY, RankComparison, ValueSummary
+from resilient.core.state.small_state.fields import ProtectedFields, fields_in, without_buffers
+from resilient.core.state.small_state.open_record import OpenRecord
+from resilient.core.state.small_state.record import (
+    Draft,
+    EpochStart,
+    OpenValue,
+    RankRecord,
+    StateDigest,
+    Values,
+    draft_of,
+    record_of,
+)
+from resilient.core.state.small_state.record_log import RecordLog
+from resilient.core.state.small_state.rng import Generators, RandomState, seed_all
+from resilient.core.state.snapshot import StateSnapshot, Tensors
+from resilient.core.state.verdict import Verdict
+from resilient.errors import ResilientError
+
+COMPARE_EVERY = 1024
+"""The ranks compare their values after 1, 2, 4, ... steps, and later at this interval."""
+
+
+GENERATORS = "generators"
+"""The name of the global random number generators for `job.mark_handled`."""
+
+
+class RecordsLost(ResilientError):
+    """The resume point lacks the records of some ranks.
+
+    Attributes:
+        names: of the objects that these ranks have lost.
+    """
+
+    def __init__(self, request: LostRecords, names: Iterable[str]) -> None:
+        super().__init__(str(request))
+        self.request, self.names = request, sorted(names)
+
+
+class RankSnapshot(NamedTuple):
+    """The share of `RankState` in a snapshot; see `Metadata`.
+
+    Attributes:
+        tensors: those of the large fields, by reference.
+    """
+
+    record: OpenRecord
+    fields: dict[str, Node]
+    tensors: Tensors
+
+
+class _Restored(NamedTuple):
+    """The records from which `RankState.restore` has chosen the values of a step.
+
+    Attributes:
+        own: None: it is gone.
+    """
+
+    step: int
+    own: RankRecord | None
+    reference: RankRecord
+
+
+class RankState:
+    """Makes the record of each commit, and chooses the values with which a rank continues.
+
+    Attributes:
+        epoch_start, of_loaders, early_hooks: go into the next records. They are replaced, and
+            never changed.
+        before_record: functions that bring `of_loaders` up to date.
+        flag, was_flagged: a function that `settle` calls, and whether it was true on any rank.
+        verdict: returns the newest verdict on which the values of this rank depend.
+
+    Args:
+        page: keeps the records if this process dies. None: nothing keeps them.
+        note: is called with each line that the user should read.
+        has_derived_random: the random numbers are a function of the seed, the step and the
+            microbatch, so the generators need not be kept.
+        store: keeps the records for the memory checkpoints. None: there are no such checkpoints.
+    """
+
+    def __init__(
+        self,
+        page: Page | None,
+        note: Callable[[str], None],
+        *,
+        has_derived_random: bool = False,
+        store: LooseImages | None = None,
+    ) -> None:
+        self.epoch_start: EpochStart | None = None
+        self.of_loaders: Values = {}
+        self.before_record: list[Callable[[], None]] = []
+        self.early_hooks: tuple[str, ...] = ()
+        self.flag: Callable[[], bool] = bool
+        self.was_flagged = False
+        self.verdict: Callable[[], Verdict | None] = lambda: None
+        self.fields = ProtectedFields(keeps_buffers=not has_derived_random)
+        self.records = RecordLog(page, note, store)
+        self._comparison = RankComparison(self.fields)
+        self._random = None if has_derived_random else RandomState()
+        self._rank, self._generation = 0, -1
+        self._layout: tuple[int, ...] = ()
+        self._finished: Ranks = 0  # see `note_finished`
+        self._new: Values = {}  # see `find_new_fields`
+        self._restored: _Restored  # set by `restore`
+
+    def attach(
+        self,
+        objects: Mapping[str, Any],
+        others: Iterable[Any],
+        rank: int,
+        layout: tuple[int, ...],
+        generation: int = -1,
+        protected: Mapping[str, Any] | None = None,
+        optimizers: Collection[ProtectedOptimizer] = (),
+    ) -> None:
+        """Take a place in a generation, with these objects; see `ProtectedFields.attach`."""
+        self._rank, self._layout, self._generation = rank, layout, generation
+        self.records.rank = rank
+        self.fields.attach(objects, others, protected, optimizers)
+        self._new, self.early_hooks = {}, ()
+
+    def set_of_some(self, names: Collection[str]) -> None:
+        """Note the objects that only some ranks have or had."""
+        self._comparison.of_some = names
+
+    def compare(self, group: Any) -> list[str]:
+        """Find out which values differ between the ranks. Return the large ones. Collective."""
+        return self._comparison.compare(group)
+
+    # ------------------------------------------------------------ in each step
+
+    def commit(self, step: int, *, is_final: bool = True) -> RankSnapshot:
+        """Write the record of a step, and return it with the large fields.
+
+        Args:
+            is_final: False: `RecordLog.amend` follows. A device then writes only that record.
+        """
+        for watcher in self.fields.watchers:
+            watcher.before_commit(step)
+        values, large = self.fields.read_open()
+        for watcher in self.fields.watchers:
+            watcher.commit(step)
+        record = OpenRecord(self._draft(values), self.verdict())
+        self.records.commit(step, record, writes=is_final or not record.needs_device)
+        return self._for_snapshot(record, large)
+
+    def read(self) -> RankSnapshot:
+        """Return the same as `commit`, as if a section had ended now. Nothing is written."""
+        values, large = self.fields.read_open()
+        draft = self._draft(values, self.records.num_sections + 1)
+        return self._for_snapshot(OpenRecord(draft), large)
+
+    @property
+    def place(self) -> tuple[int, tuple[int, ...]]:
+        """The rank and the mesh for which the records are made."""
+        return self._rank, self._layout
+
+    def restored_digests(self) -> list[tuple[StateDigest, ...]]:
+        """Return the digests in the two records of `restore`, unless they are of another mesh."""
+        records = self._restored.own, self._restored.reference
+        return [
+            found.digests if found and found.layout == self._layout else () for found in records
+        ]
+
+    def read_restored(self) -> RankSnapshot:
+        """Return the same as `commit`, for the values that `begin` or `restore` has chosen.
+
+        The small fields are not read again. Some objects show a loaded state only after their next
+        use, for example a stream of `datasets`.
+        """
+        return self._for_snapshot(self.records.newest, self.fields.read_open()[1])
+
+    def _for_snapshot(self, record: OpenRecord, large: Mapping[str, Any]) -> RankSnapshot:
+        return RankSnapshot(record, *self.fields.pack_large(large))
+
+    def _draft(self, values: Mapping[str, bytes | OpenValue], num_sections: int = 0) -> Draft:
+        for update in self.before_record:
+            update()
+        last = self.records.newest.draft
+        record = RankRecord(
+            generators=self._read_generators(),
+            layout=self._layout,
+            differing=self._comparison.differing,
+            num_sections=num_sections,
+            epoch_start=self.epoch_start,
+            rank=self._rank,
+            generation=self._generation,
+            of_loaders=self.of_loaders,
+            digests=last.record.digests,
+            early_hooks=self.early_hooks,
+        )
+        return replace(draft_of(record, values), digests=last.digests)
+
+    def _read_generators(self) -> Generators:
+        return Generators() if self._random is None else self._random.read()
+
+    # ------------------------------------------------------------ at the beginning of a generation
+
+    def begin(self, step: int = 0) -> None:
+        """Take the current values as those of the first step."""
+        self._comparison.differing, self.epoch_start = frozenset(), None
+        self.of_loaders, self.records.newest = {}, OpenRecord(Draft())
+        self.records.begin(step, OpenRecord(self._draft(self.fields.first)))
+
+    def find_new_fields(self, snapshot: StateSnapshot) -> list[str]:
+        """Let the fields that a checkpoint lacks keep their first values in the next `restore`.
+
+        Returns:
+            Those of them that belong to objects which the checkpoint has.
+        """
+        saved = record_of(snapshot.metadata.record).values
+        self._new = {k: v for k, v in without_buffers(self.fields.first).items() if k not in saved}
+        owners = {key.partition(".")[0] for key in saved}
+        return [
+            key
+            for key in self._new
+            if key.partition(".")[0] in owners - {*self._comparison.of_some}
+        ]
+
+    def _with_new_fields(self, record: RankRecord) -> RankRecord:
+        start = record.epoch_start
+        start = start and replace(start, values=self._new | start.values)
+        return replace(record, values=self._new | record.values, epoch_start=start)
+
+    def restore(
+        self,
+        snapshot: StateSnapshot,
+        data: bytes | None,
+        generators_of: tuple[int, bytes | None] | None = None,
+        owned: Collection[str] = (),
+        *,
+        is_shard: bool = False,
+    ) -> None:
+        """Give the generators and the objects their values at the step of the snapshot.
+
+        Args:
+            data: this rank's own record of this step. None: it is gone.
+            generators_of: another rank and its record, whose generators this rank must share.
+            owned: the objects whose large fields have come from the shard of their owner.
+            is_shard: the main component has shards, so the large fields of the snapshot are meant
+                for this rank, whichever rank has made them.
+        """
+        step, reference = snapshot.step, self._with_new_fields(record_of(snapshot.metadata.record))
+        own = self._record_to_restore(step, data, reference)
+        if data:  # the node from which it has come may be lost before `settle`
+            self.records.borrowed.append((step, data))
+        self._restored = _Restored(step, own, reference)
+        self._comparison.differing = reference.differing
+        if own is not None:
+            self._comparison.differing |= own.differing
+        record = self._choose()
+        rank, generators = self._rank, record.generators
+        if generators_of is not None:
+            rank, data = generators_of
+            generators = record_of(data).generators if data else Generators()
+        self._restore_generators(generators, rank, step)
+        is_of_other = not is_shard and own is not None and own.rank != reference.rank
+        if own is not None and step:
+            large = (key for key in self._comparison.differing if own.values.get(key) == b"")
+            of_other = (key for key in large if is_of_other and object_of(key) not in owned)
+            for key in sorted({*self._lacking_in(own.values), *of_other}):
+                suspect(key, "no node has the value of each rank", "Keep it equal on all ranks")
+        # At step 0, the ranks do not know yet whether their large fields differ.
+        is_first = not step and not reference.num_sections
+        self._take(record, None if is_first and is_of_other else snapshot)
+
+    def _record_to_restore(
+        self, step: int, data: bytes | None, reference: RankRecord
+    ) -> RankRecord | None:
+        """Return the record with which this rank has ended a step, or None if it is gone."""
+        if data:
+            own = self._with_new_fields(record_of(data))
+            # The record of a section may not have reached the next node.
+            is_older = own.layout == self._layout and own.num_sections < reference.num_sections
+            return None if step and is_older else own
+        if step == 0:  # as in a run without faults
+            return RankRecord(
+                self._read_generators(), self.fields.first, self._layout, rank=self._rank
+            )
+        return None
+
+    def note_finished(self, records: Iterable[bytes]) -> None:
+        """Note all records of the restored step that this rank has seen. Each of them shows that
+        its rank has finished the step."""
+        layout = self._restored.reference.layout
+        self._finished = from_ranks({r.rank for r in map(record_of, records) if r.layout == layout})
+
+    def _lacking_in(self, values: Values) -> Values:
+        """Return a mark for each field of the objects that only some ranks have, and of which these
+        values have nothing. Such an object begins again."""
+        lacking = set(self._comparison.of_some).difference(map(object_of, values))
+        return {key: b"" for key in self.fields.first if object_of(key) in lacking}
+
+    def settle(self, group: Any, unreported: Spans = (), handled: Collection[str] = ()) -> bytes:
+        """Compare the restored values of all ranks. Collective.
+
+        Only now is the restored record kept as this rank's own. Before, it may have values of the
+        reference that turn out to differ between the ranks.
+
+        Args:
+            unreported: see `ResumePoint`.
+            handled: the names of the objects whose loss the script accepts.
+
+        Returns:
+            This record.
+
+        Raises:
+            RecordsLost: the training would not continue as it would have without the fault.
+        """
+        (step, own, reference), known = self._restored, self._comparison.differing
+        if own is None:
+            summary = ValueSummary(None, known, gone=((self._rank, self._rank),))
+        else:
+            values = without_buffers(own.values)
+            summary = ValueSummary({key: zlib.crc32(data) for key, data in values.items()}, known)
+        was_open = bool(unreported) and step in self.records.open_steps
+        summary = replace(summary, finished=spans(self._finished & from_spans(unreported)))
+        summary = replace(summary, is_flagged=self.flag(), was_open=was_open)
+        of_all = self._comparison.exchange(None if summary == EMPTY else summary, group)
+        self.was_flagged = of_all.is_flagged
+        is_resized = reference.layout != self._layout
+        shown = 0 if of_all.was_open else from_spans(of_all.finished)
+        if unfinished := from_spans(unreported) & ~shown:
+            raise RecordsLost(LostRecords(step, spans(unfinished)), ())
+        if of_all.gone and not is_resized and (names := self._of_each_rank().difference(handled)):
+            raise RecordsLost(LostRecords(step, of_all.gone), names)
+        if own is None and not is_resized and GENERATORS not in handled:
+            # Without generators the job goes on, but a value may have just begun to differ.
+            for name in sorted({*map(object_of, without_buffers(reference.values))}):
+                suspect(name, "no node has the value of each rank", "Keep it equal on all ranks")
+        if self._comparison.differing != known and own is None:
+            record = self._choose()
+            first = {
+                key: self.fields.first.get(key, b"") for key in self._comparison.differing - known
+            }
+            self._take(replace(record, values=record.values | without_buffers(first)))
+        self.records.begin(step, self.records.newest)
+        self.records.borrowed.clear()
+        return self.records.newest.data()
+
+    def differing_after_resize(self) -> list[str]:
+        """Return the values of all ranks that differ, if `restore` has changed the mesh."""
+        if self._restored.reference.layout == self._layout:
+            return []
+        differing = (key for key in self._comparison.differing if not key.startswith(PREFIX))
+        return [key for key in differing if object_of(key) not in self._comparison.of_some]
+
+    def _of_each_rank(self) -> set[str]:
+        """Return the names of the objects that no other rank could give to this one."""
+        names = {object_of(key.removeprefix(PREFIX)) for key in self._comparison.differing}
+        return names if self._random is None else {*names, GENERATORS}
+
+    def _choose(self) -> RankRecord:
+        """Return the record with which this rank continues."""
+        _, own, reference = self._restored
+        if own is not None:
+            values = old_values_in(reference.values) | own.values
+            return replace(own, num_sections=reference.num_sections, values=values)
+        left_out = dict.fromkeys(self._comparison.differing, b"")
+        start = reference.epoch_start
+        if start is not None:
+            start = replace(start, generators=Generators(), values=start.values | left_out)
+        values = reference.values | left_out
+        return replace(
+            reference, generators=Generators(), values=values, epoch_start=start, of_loaders={}
+        )
+
+    def _take(self, record: RankRecord, snapshot: StateSnapshot | None = None) -> None:
+        if lacking := self._lacking_in(record.values):
+            start = record.epoch_start
+            start = start and replace(start, values=start.values | lacking)
+            record = replace(record, values=record.values | lacking, epoch_start=start)
+        self.fields.write(record.values, snapshot)
+        self.epoch_start = record.epoch_start
+        self.of_loaders, self.early_hooks = record.of_loaders, record.early_hooks
+        record = replace(
+            record,
+            generators=self._read_generators(),
+            layout=self._layout,
+            differing=self._comparison.differing,
+            rank=self._rank,
+            generation=self._generation,
+            digests=record.digests if record.layout == self._layout else (),
+        )
+        self.records.propose(OpenRecord(Draft(record)))
+
+    def _restore_generators(self, generators: Generators, rank: int, step: int) -> None:
+        if self._random is not None and any(generators):
+            self._random.write(generators)
+        elif self._random is not None and step:
+            seed_all(rank, step)
+
+    # ------------------------------------------------------------ code that runs again
+
+    def rewind_generators(self) -> None:
+        """Set the generators to the committed step."""
+        if self._random is not None:
+            self._random.write(self.records.committed.generators)
+
+    def rewind_buffers(self) -> None:
+        """Give the modules the buffers of this rank's committed record."""
+        for name, buffers in self.fields.buffers().items():
+            own = fields_in(self.records.committed.values, name)
+            buffers.write({field: load(data) for field, data in own.items() if data})
+
+    def rewind_values(self, snapshot: StateSnapshot) -> None:
+        """Set the objects to the committed step, which is that of the snapshot."""
+        self.fields.write(self.records.committed.values, snapshot)
+
+    def read_epoch_start(self, step: int, schedules: Any) -> EpochStart:
+        """Return the current state as the beginning of an epoch."""
+        values = without_buffers(self.fields.read()[0])
+        return EpochStart(step, self._read_generators(), values, dump(schedules, "schedules"))
+
+    def repeat_epoch(self, start: EpochStart) -> Any:
+        """Set the generators and the objects to the beginning of an epoch. Return its schedules."""
+        if self._random is not None:
+            self._random.write(start.generators)
+        self.fields.write(start.values)
+        return load(start.schedules)
+
+
+def is_comparison_due(step: int) -> bool:
+    """Return whether the ranks compare their values after this number of steps."""
+    return step & (step - 1) == 0 or step % COMPARE_EVERY == 0
