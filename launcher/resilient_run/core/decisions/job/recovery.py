@@ -453,7 +453,7 @@ def _replace_late_readers(
 def _for_newer_step(state: JobState, now_s: float, found: Found, by_s: float) -> Wait | None:
     if any(policy.needs_no_newer_step(state, found.resume_point) for policy in policies(state)):
         return None
-    if found.resume_point is None and state.has_anomaly and _has_had_no_copy(state):
+    if found.resume_point is None and state.is_distrusted and _has_had_no_copy(state):
         return None  # the job has given up all copies but checkpoints, and no node has one
     return _for_lost_nodes(state, now_s, found, by_s)
 
