@@ -24,7 +24,8 @@ PARALLEL := -n 4 --dist worksteal
 GPU_PYTEST = $(GPU_VENV)/bin/python -m pytest $(RECORD) --device cuda \
   $(if $(HAS_GPU),,-n 3 --dist worksteal) --gpu-report=build/$(GPU_REPORT).txt $(GPU_TESTS)
 GPU_REPORT := gpu-report
-GPU_TESTS  := tests/gpu tests/generated tests/jobs/recovery tests/jobs/equivalence
+EXT_JOBS   := $(wildcard tests/ext/*/jobs)
+GPU_TESTS  := tests/gpu tests/generated tests/jobs/recovery tests/jobs/equivalence $(EXT_JOBS)
 # `make test-nightly` clears this condition of the markers.
 BY_DAY := not nightly and
 # This runs all of the following targets, even if one of them fails.
@@ -83,7 +84,7 @@ test-generated: $(VENV)/.dev ## compare COUNT generated scripts with plain torch
 	$(BIN)/python -m tests.generated --count $(COUNT) --by holder
 
 test-frameworks: $(addprefix $(VENV)-frameworks/,.frameworks .optimizers .loaders) llama-venv ## test Hugging Face Trainer, Accelerate, Lightning, and other optimizers and loaders
-	$(PYTEST) -n 3 --dist worksteal -m '$(BY_DAY) frameworks' tests/jobs
+	$(PYTEST) -n 3 --dist worksteal -m '$(BY_DAY) frameworks' tests/jobs $(EXT_JOBS)
 
 # Without this program, the tests of examples/async_rl.py are skipped.
 llama-venv:
@@ -179,8 +180,10 @@ UPGRADE = $(<D)/bin/python tests/support/newest.py
 NIGHTLY_INDEX ?= https://download.pytorch.org/whl/nightly
 # This is the release of CUDA that `pip install torch` brings.
 NIGHTLY_CUDA ?= cu132
-TORCH_CONTRACTS := $(addprefix tests/components/,checks data devices gradients loop process setup state torch_private \
-  commands/test_export.py rendezvous/etcd/test_torchrun.py) tests/jobs/equivalence
+TORCH_CONTRACTS := $(addprefix tests/components/,data devices gradients loop process setup state torch_private \
+  commands/test_export.py rendezvous/etcd/test_torchrun.py) tests/jobs/equivalence \
+  $(patsubst %,tests/ext/%/components,arena exact inject nan rehearsal script_checks trainings verify) \
+  $(wildcard tests/ext/storage/components/test_checkpoint_*.py)
 
 test-next-torch: .venv-next-torch/.dev ## run the contract tests with the nightly build of torch
 	$(UPGRADE) --nightly $(NIGHTLY_INDEX)/cpu torch
@@ -194,7 +197,7 @@ test-next-nccl: .venv-next-nccl/.gpu ## test the aborts of NCCL with the nightly
 
 test-next-frameworks: $(addprefix .venv-next-frameworks/,.frameworks .optimizers .loaders) ## test the newest releases of the frameworks
 	$(UPGRADE) transformers accelerate lightning pytorch-lightning trl datasets peft torchdata
-	$(PYTEST) -n 3 --dist worksteal -m 'not nightly and frameworks' tests/jobs
+	$(PYTEST) -n 3 --dist worksteal -m 'not nightly and frameworks' tests/jobs $(EXT_JOBS)
 
 # The variable hides a banner about the future of mkdocs.
 docs: .venv-docs/.docs ## build the documentation site in build/site

@@ -8,12 +8,14 @@ import tempfile
 import zlib
 from collections.abc import Iterator
 from contextlib import closing
+from multiprocessing import process
 from pathlib import Path
 
 import pytest
 
 from resilient import notices
-from tests.components.storage.s3_server import S3Bucket, S3Server
+from resilient_run.core.zygote import scratch
+from tests.ext.storage.components.s3_server import S3Bucket, S3Server
 from tests.gpu import IS_EMULATED, emulator
 from tests.gpu.report import Report
 from tests.support.warm_server import prepare_to_fork
@@ -86,6 +88,25 @@ def emulated_gpus(device: str) -> Iterator[str | None]:
     for pid, usage in emulator.usages(directory):
         gpus = [gpu for gpu, has_context in enumerate(usage.has_context) if has_context]
         assert len(gpus) <= 1, f"process {pid} has contexts on the GPUs {gpus}"
+
+
+@pytest.fixture(scope="session")
+def nothing_left_of_data_workers() -> Iterator[None]:
+    """Remove the temporary files of killed data workers, which are found as in a job.
+
+    This fixture is defined here for all folders, because it must run only once.
+    """
+    directory = scratch.new_path()
+    scratch.make(directory)
+    scratch.use_in_this_process(scratch.of_worker(directory, 0))
+    os.register_at_fork(after_in_child=scratch.note_this_process)
+    yield
+    # Without the mark of this process, the end of the process is not waited for.
+    os.unlink(f"{scratch._of_this_worker}/{scratch.PID_MARK}{os.getpid()}")
+    scratch._of_this_worker = ""
+    process.current_process()._config.pop("tempdir", None)  # type: ignore[attr-defined]
+    scratch.remove(directory)
+    assert not os.path.exists(directory)
 
 
 @pytest.fixture(scope="session")

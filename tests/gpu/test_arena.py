@@ -8,8 +8,8 @@ from __future__ import annotations
 import pytest
 
 from resilient_run.ext.arena import gpu_keeper
+from tests.ext.machines.jobs.test_health import Probe
 from tests.gpu.conftest import needs_gpus, only_emulated
-from tests.jobs.recovery.cluster.test_health import Probe
 from tests.jobs.recovery.harness import assert_same_state
 from tests.jobs.recovery.sharding import test_shards as shards
 from tests.jobs.recovery.sharding.test_shards import LARGE, NO_COPIES, SCRIPT, whole
@@ -24,7 +24,7 @@ SET_UP = """
         from resilient.ext.arena.node_arenas import NodeArenas
         from resilient.ext.arena import arena as module
         from resilient_run.ext.arena.gpu_keeper import GpuKeeper
-        from tests.components.state.copies.test_arena import LABEL, in_killed_process, sealed
+        from tests.ext.arena.components.test_arena import LABEL, in_killed_process, sealed
         node, gpu, MIB = NodeArenas.create(), torch.device("cuda", 0), 1 << 20
         node.keeper_path = GpuKeeper().path
         def begin(arena):

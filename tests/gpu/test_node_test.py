@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from resilient_run.ext.machines.node_test import NodeFindings, judge
-from tests.components.helpers.nodes import open_store, run_test
+from tests.ext.machines.components.nodes import open_store, run_test
 from tests.gpu import emulator
 from tests.gpu.conftest import Figure, needs_gpus, only_emulated
 from tests.support.warm import WarmServer

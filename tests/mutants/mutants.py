@@ -37,7 +37,7 @@ class Mutant(NamedTuple):
 
 
 BODY = "tests/components/loop/test_body.py::"
-DISK = "tests/components/state/copies/test_checkpoint_writer.py::"
+DISK = "tests/ext/storage/components/test_checkpoint_writer.py::"
 OPTIMIZERS = "tests/components/state/objects/test_optimizers.py::"
 PROTECT = "tests/components/state/test_protect.py::"
 PROVISIONAL = "tests/components/loop/test_steps_provisional.py::"
@@ -137,7 +137,7 @@ MUTANTS = {
         "resilient/ext/arena/host.py",
         old="_advise(pages, mmap.MADV_DONTFORK)",
         new="pass",
-        killer="tests/components/state/copies/test_arena.py::"
+        killer="tests/ext/arena/components/test_arena.py::"
         "test_a_forked_child_has_the_values_of_its_moment_or_none[no_hooks]",
     ),
     "the files of a checkpoint get no fsync": Mutant(
@@ -162,7 +162,7 @@ MUTANTS = {
         "resilient/ext/storage/checkpoint_retention.py",
         old="count := max(own, keep)",
         new="count := keep",
-        killer="tests/components/state/copies/test_checkpoint_retention.py::"
+        killer="tests/ext/storage/components/test_checkpoint_retention.py::"
         "test_a_checkpoint_stays_under_the_rule_by_which_it_was_written[disk]",
     ),
     "a load of the best weights is not noticed": Mutant(

@@ -17,4 +17,4 @@ def torch_never_looks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def nothing_left_of_data_workers(nothing_left_of_data_workers: None) -> None:
-    """Turn on the fixture of the parent folder."""
+    """Turn on the fixture of tests/conftest.py."""

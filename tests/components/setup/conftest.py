@@ -5,4 +5,4 @@ import pytest
 
 @pytest.fixture(scope="session", autouse=True)
 def nothing_left_of_data_workers(nothing_left_of_data_workers: None) -> None:
-    """Turn on the fixture of the parent folder."""
+    """Turn on the fixture of tests/conftest.py."""

@@ -26,9 +26,9 @@ from resilient.ext.storage import checkpoint_reader
 from resilient.ext.storage.state import DiskSaver
 from resilient_run.commands.export import read_object
 from tests.components.ranks import run_ranks
-from tests.components.state.copies import test_checkpoint_writer as disk
 from tests.components.state.test_reshard import Bits, bits, fsdp, fsdp_tp, join, net, train
 from tests.components.state.writing import disk_of, step_dir, with_disk, writer_of
+from tests.ext.storage.components import test_checkpoint_writer as disk
 
 BEGINNING = ResumePoint(ResumeKind.INITIAL, 0)
 RECIPE = (

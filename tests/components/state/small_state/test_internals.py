@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 from resilient.adapter import Internals
 from tests.components.state.test_rank_state import Meter
-from tests.components.state.unsaved.test_unrestored import Call
+from tests.ext.script_checks.components.test_unrestored import Call
 
 framework = types.ModuleType("framework")
 SOURCE = """

@@ -109,7 +109,7 @@ def test_a_script_that_the_job_refuses_fails_the_check(check):
 
 @pytest.mark.slow
 def test_the_suspected_values_are_listed(check):
-    script = SCRIPT.parent.parent / "anomalies" / "evidence_script.py"
+    script = SCRIPT.parents[3] / "ext" / "script_checks" / "jobs" / "evidence_script.py"
     code, _, text = check(TWO, "--steps=6", script, only=("rank 1",))
     assert code == 0 and "* helper.count: it is an iterator. Keep it in" in text, text
 

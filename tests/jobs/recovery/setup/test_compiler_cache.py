@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.jobs.recovery.harness import assert_same_state
-from tests.jobs.recovery.nodes import Nodes
-from tests.jobs.recovery.setup.test_rehearsal import (
+from tests.ext.rehearsal.jobs.test_rehearsal import (
     SCRIPT,
     calls_of,
     events_of,
     replace_second_node,
 )
+from tests.jobs.recovery.harness import assert_same_state
+from tests.jobs.recovery.nodes import Nodes
 from tests.support.waiting import wait_until
 
 COMPILATION_S = 600
