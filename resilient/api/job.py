@@ -1,7 +1,7 @@
 """The `Job` object, which gives a train function its rank, its data, and its recovery from faults.
 
-This file has only the public calls and their documentation. resilient/core/loop and the extensions have
-the work behind them. A method imports its extension only when it is called.
+This file has only the public calls and their documentation. resilient/core/loop and the extensions
+have the work behind them. A method imports its extension only when it is called.
 
 If the generation is aborted, the next call of a method raises `Interrupted`, which ends the train
 function. In the training loop, the method first commits the step in progress, if the optimizer has

@@ -1,6 +1,6 @@
 """The kernel of a training process, which knows no extension. Begin to read at loop/steps.py.
 
-    process/        the life of the process: the orders of the agent, and one call in each generation
+    process/        the life of the process: the orders of the agent, and one call per generation
     loop/           the commit of a step, epochs and sections
     checks/         what the kernel must know about the source of a script, and its doubts
     setup/          what makes a repeated setup fast, and equal to the first one

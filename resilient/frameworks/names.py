@@ -1,4 +1,4 @@
-"""The private names of the frameworks that we use; resilient/core/private_names.py explains the tables.
+"""The private names of the frameworks that we use. core/private_names.py explains the tables.
 
 An adapter checks its table before the first step. A test fails if it uses a name that no table has.
 """

@@ -3,9 +3,9 @@
 `python -m tests.simulation.mutants [NAME...]` prints which check finds each mistake, and after
 how many seeds.
 
-A mistake is a function that stands in for one in launcher/resilient_run/core/decisions, and is given the
-right one as its first argument. Its name is the mutation's, its docstring says what was programmed
-wrong.
+A mistake is a function that stands in for one in launcher/resilient_run/core/decisions, and is
+given the right one as its first argument. Its name is the mutation's, its docstring says what was
+programmed wrong.
 """
 
 from __future__ import annotations

@@ -142,7 +142,8 @@ def test_the_start_checks_each_private_name(package: str) -> None:
     values = [its for name, its in vars(module).items() if name.isupper()]
     if module is framework_names:
         values.append(framework_names.of_lightning("lightning"))
-    paths = sources("resilient", package)
+    folder = Path(module.__file__).parent.relative_to(ROOT)
+    paths = sources(*folder.parts)
     for path in (ROOT / "resilient" / "ext").glob(f"*/{package}.py"):
         of_extension = importlib.import_module(f"resilient.ext.{path.parent.name}.{package}")
         values += [value for value in vars(of_extension).values() if isinstance(value, Feature)]
@@ -152,7 +153,7 @@ def test_the_start_checks_each_private_name(package: str) -> None:
     used = {name for path in paths for name in foreign_names(path)}
     private = {name for name in used if re.fullmatch(r"_[A-Za-z]\w*", name)}
     assert len(private) > 20
-    assert private <= listed, f"add {private - listed} to resilient/{package}/names.py"
+    assert private <= listed, f"add {private - listed} to {folder}/names.py"
 
 
 def foreign_names(path: Path) -> Iterator[str]:
@@ -192,6 +193,7 @@ NO_PATCHES = {
     *("stopping.py: steps.votes.flag", "huggingface.py: self._loader.to_device"),
     *("protect.py: self.context.verdict", "disk_trigger.py: self._steps.votes.request"),
     "averaging.py: reducer.check",
+    "agent.py: starter.fork(order, None).listener",
     "internals.py: _listeners[id(owner)]",
     "record_writer.py: weakref.finalize(self, _unregister, words).atexit",
     "protect.py: self.rank_state.verdict",
@@ -207,7 +209,7 @@ NO_PATCHES = {
 
 def test_all_patches_go_through_one_function() -> None:
     """Otherwise they would remove the patches of other libraries."""
-    paths = {*sources("resilient"), *sources("launcher")} - {ROOT / "resilient" / "patches.py"}
+    paths = {*sources("resilient"), *sources("launcher")} - {ROOT / "resilient/core/patches.py"}
     found = {f"{path.name}: {its}" for path in paths for its in possible_patches(nodes_of(path))}
     assert found <= NO_PATCHES, f"use resilient.core.patches.patch for {found - NO_PATCHES}"
 

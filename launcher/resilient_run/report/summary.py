@@ -663,10 +663,7 @@ class Summarizer:
                 self.outcome, self.reason = event.outcome, record.reason
                 self.has_given_up = True
             case ev.WorkerRestored():
-                self._note_skips(
-                    features.nan.InheritedSkips.of(event).inherited or (),
-                    "an earlier start has decided this",
-                )
+                self._note_inherited_skips(event)
             case features.services.ServicesUsed():
                 self._note_services(event)
             case ev.WorkerReady():
@@ -688,6 +685,10 @@ class Summarizer:
                 slot = "" if event.slot is None else f", local rank {event.slot}"
                 found = event.text.removeprefix(f"{event.name}: ")
                 self.health[f"{what} node {event.node}{slot} ({event.name}): {found}"] = None
+
+    def _note_inherited_skips(self, event: ev.WorkerRestored) -> None:
+        steps = features.nan.InheritedSkips.of(event).inherited or ()
+        self._note_skips(steps, "an earlier start has decided this")
 
     def _note_pace(self, event: features.machines.PaceChanged, now_s: float) -> None:
         """Begin, change or end a slowdown. Only the time since the first step of this generation

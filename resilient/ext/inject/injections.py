@@ -2,8 +2,8 @@
 
 One text describes one fault, such as ``kill:rank=2,step=40``. The launcher parses it first, to
 refuse a wrong text before anything starts. Then the worker parses the same text and causes the
-fault itself (`resilient.ext.inject.injector`), because only the worker knows when it is at step 40 or
-inside `optimizer.step()`.
+fault itself (`resilient.ext.inject.injector`), because only the worker knows when it is at step 40
+or inside `optimizer.step()`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Keeps the suspicions of a job for its next start, or forgets them if the training has finished."""
+"""Keeps the suspicions of a job for its next start, or forgets them if the training is over."""
 
 from __future__ import annotations
 

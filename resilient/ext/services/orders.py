@@ -7,8 +7,8 @@ an answer is a part of the state. After a fault, the train function gives the sa
 A process keeps its answers from one call of the train function to the next, so a survivor repeats
 none of its work. Only the orders of a dead rank, and those that ran on a lost instance, run twice.
 
-Each running order has a thread that asks the desk of the node for a turn; see ext/services/desk.py. A
-second thread calls the functions of the script. Nobody can end this one if the instance hangs, so
+Each running order has a thread that asks the desk of the node for a turn; see ext/services/desk.py.
+A second thread calls the functions of the script. Nobody can end this one if the instance hangs, so
 it is left behind then. All these threads are daemons, and do not delay the end of the script.
 """
 

@@ -191,10 +191,9 @@ class RollBackChecks:
             NanPrecautions.of(point.precautions).spike,
             joined_steps(*(r.steps for r in self.requests)),
         )
-        text = f"{name} skips {NanPrecautions.of(point.precautions).all_skipped}, but the user has named {asked}"
-        checks.ensure(
-            has_steps(asked, NanPrecautions.of(point.precautions).all_skipped), "skips", text
-        )
+        skipped = NanPrecautions.of(point.precautions).all_skipped
+        text = f"{name} skips {skipped}, but the user has named {asked}"
+        checks.ensure(has_steps(asked, skipped), "skips", text)
         self.last_step = spike.target if spike else inf
         if spike:
             is_asked = any(request.target == spike.target for request in self.requests)

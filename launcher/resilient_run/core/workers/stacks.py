@@ -38,13 +38,13 @@ _THREAD = re.compile(r"^(?=Thread 0x|Current thread 0x)", re.MULTILINE)
 _WAITS = (
     os.path.join(TORCH_DIRECTORY, "distributed") + os.sep,
     os.path.join(TORCH_DIRECTORY, "nn", "parallel") + os.sep,
-    os.path.join(OWN_DIRECTORY, "devices/groups.py"),
-    os.path.join(OWN_DIRECTORY, "devices/nccl.py"),
-    os.path.join(OWN_DIRECTORY, "loop/votes.py"),
-    os.path.join(OWN_DIRECTORY, "process/agent_client.py"),
-    os.path.join(OWN_DIRECTORY, "state/moving/transfer.py"),
-    os.path.join(OWN_DIRECTORY, "torch_private/gloo.py"),
-    os.path.join(OWN_DIRECTORY, "torch_private/waits.py"),
+    os.path.join(OWN_DIRECTORY, "core/devices/groups.py"),
+    os.path.join(OWN_DIRECTORY, "core/devices/nccl.py"),
+    os.path.join(OWN_DIRECTORY, "core/loop/votes.py"),
+    os.path.join(OWN_DIRECTORY, "core/process/agent_client.py"),
+    os.path.join(OWN_DIRECTORY, "core/state/moving/transfer.py"),
+    os.path.join(OWN_DIRECTORY, "core/torch_private/gloo.py"),
+    os.path.join(OWN_DIRECTORY, "core/torch_private/waits.py"),
 )
 """Code in which a rank waits for other ranks."""
 

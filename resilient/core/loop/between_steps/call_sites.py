@@ -14,13 +14,12 @@ from itertools import starmap, takewhile
 from types import CodeType, FrameType
 from typing import NamedTuple
 
-from resilient.core.imports import instruction_at
+from resilient.core.imports import OWN_DIRECTORY, instruction_at
 
 CallSite = tuple[tuple[CodeType, int], ...]
 """The code and the offset of the instruction in each frame of a call, innermost first."""
 
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
-from resilient.core.imports import OWN_DIRECTORY
 
 
 def site_of(frame: FrameType | None) -> CallSite:

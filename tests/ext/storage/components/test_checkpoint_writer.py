@@ -387,7 +387,8 @@ def test_a_fifo_in_the_place_of_random_numbers_does_not_block_a_recovery(tmp_pat
 
 UNPICKLES = {"load", "loads", "Unpickler", "_Unpickler"}
 UNPICKLES_OWN_DATA = {
-    "resilient/core/data/processes.py": 1,  # batches, which this process's own data workers have pickled
+    # It loads the batches that the data workers of this process have pickled.
+    "resilient/core/data/processes.py": 1,
     # It refuses every class and function, which test_torchtitan.py shows.
     "resilient/frameworks/torchtitan_data.py": 1,
     # It loads what the caller has written to its private directory.
