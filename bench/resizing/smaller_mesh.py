@@ -16,7 +16,7 @@ from pathlib import Path
 
 from bench.harness import command_of, parser_for, run, scratch
 from resilient import Parallel
-from resilient.core.protocol.mesh.layout import advice_on_depth, expected_throughput
+from resilient.core.protocol.mesh.choice import advice_on_depth, expected_throughput
 
 NUM_LAYERS, WIDTH, STEPS_PER_MESH = 6, 4, 6
 ROWS = (

@@ -15,7 +15,8 @@ import time
 from collections.abc import Iterable, Iterator, Mapping
 
 from resilient.core.protocol import events as ev
-from resilient.core.protocol.mesh.layout import MeshLayout, Refusal, choose
+from resilient.core.protocol.mesh.choice import choose
+from resilient.core.protocol.mesh.layout import MeshLayout, Refusal
 from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.core.protocol.model import Config, Phase, Plan, StateCopy, Worker
 from resilient.core.protocol.ranks import from_ranks, full, spans

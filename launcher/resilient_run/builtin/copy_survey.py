@@ -12,16 +12,21 @@ import socket
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from resilient.core import on_demand
 from resilient.core.protocol.model import StateCopy
 from resilient_run.core.agent.context import AgentContext
 from resilient_run.core.agent.service import AgentService
 from resilient_run.core.network.status import OwnSocket
 from resilient_run.options import Options
-from resilient_run.report.copies import CopyKeeper, JobCopies, NodeCopies, job_copies
+
+if TYPE_CHECKING:
+    from resilient_run.report import copies as copies_report
+else:
+    copies_report = on_demand.module("resilient_run.report.copies")
 
 QUESTION = "copies"
 SOCKET_NAME = "copies.sock"
@@ -41,7 +46,8 @@ class CopySurvey(AgentService):
             agent.run_directory, SOCKET_NAME, lambda client: self._spawn(self._answer(client))
         )
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._newest, self._stale_s = JobCopies(), -math.inf
+        self._newest: copies_report.JobCopies | None = None
+        self._stale_s = -math.inf
 
     async def open(self) -> None:
         self._socket.start(asyncio.get_running_loop())
@@ -52,7 +58,7 @@ class CopySurvey(AgentService):
     def questions(self) -> Mapping[str, Callable[..., Awaitable[object]]]:
         return {QUESTION: self.own}
 
-    async def own(self) -> NodeCopies | None:
+    async def own(self) -> copies_report.NodeCopies | None:
         """Answer QUESTION.
 
         Among many ranks, one is nearly always in its optimizer step. So wait briefly for its seal.
@@ -63,7 +69,7 @@ class CopySurvey(AgentService):
             await asyncio.sleep(SEAL_POLL_S)
         return copies
 
-    def _copies(self) -> NodeCopies | None:
+    def _copies(self) -> copies_report.NodeCopies | None:
         """Return the copies of the state that this node has now. None: it has no protected rank."""
         agent = self._agent
         plan, memory = agent.pool.plan, agent.memory
@@ -76,33 +82,33 @@ class CopySurvey(AgentService):
             for shard in reading.shards
         ]
         labels += [image.label for image in memory.shared.checkpoints()]
-        found = NodeCopies(
+        found = copies_report.NodeCopies(
             plan.generation,
             labels,
             interval=memory.shared.interval,
             shortage=memory.budget.shortage,
         )
         for service in agent.services:
-            if isinstance(service, CopyKeeper):
+            if isinstance(service, copies_report.CopyKeeper):
                 found = service.add_to_copies(found)
         generation, first = plan.generation, plan.resume_point.step
         labels = [one for one in found.labels if one.generation == generation or one.step <= first]
         return msgspec.structs.replace(found, labels=labels)
 
-    async def _ask(self, node: str) -> NodeCopies | None:
-        return await self._agent.network.ask(node, QUESTION, NodeCopies, TIMEOUT_S)
+    async def _ask(self, node: str) -> copies_report.NodeCopies | None:
+        return await self._agent.network.ask(node, QUESTION, copies_report.NodeCopies, TIMEOUT_S)
 
     def recent(self) -> dict[str, Any]:
         """Return the last result at once, and begin to renew it."""
         if not self._tasks and time.monotonic() > self._stale_s:
             self._spawn(self._survey())
-        return msgspec.structs.asdict(self._newest)
+        return msgspec.structs.asdict(self._newest or copies_report.JobCopies())
 
-    async def _survey(self) -> JobCopies:
+    async def _survey(self) -> copies_report.JobCopies:
         plan, own = await self._agent.network.whole_plan(), self._node
         if plan is None:
-            return JobCopies()
-        answers: dict[str, NodeCopies | None] = {}
+            return copies_report.JobCopies()
+        answers: dict[str, copies_report.NodeCopies | None] = {}
         limit = asyncio.Semaphore(MAX_AT_ONCE)
 
         async def ask(node: str) -> None:
@@ -113,7 +119,7 @@ class CopySurvey(AgentService):
         await asyncio.wait(tasks, timeout=TIMEOUT_S)
         for task in tasks:
             task.cancel()
-        self._newest = job_copies(plan, answers)
+        self._newest = copies_report.job_copies(plan, answers)
         self._stale_s = time.monotonic() + PAUSE_PER_NODE_S * plan.num_nodes
         return self._newest
 

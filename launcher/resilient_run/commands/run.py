@@ -302,6 +302,8 @@ def _make_options(args: argparse.Namespace) -> Options:
     # The library may lack an extension that the launcher has, because it requires a deleted one.
     named = (module for modules in of_extensions for module in modules)
     own_modules = tuple(module for module in named if extensions.is_installed(module.split(".")[2]))
+    if rendezvous.has_peers:
+        own_modules += ("resilient.core.protocol.peer_page",)
     return replace(
         options, launch=structs.replace(launch, own_modules=(PROGRAM_RUNNER, *own_modules))
     )

@@ -7,12 +7,12 @@ import stat
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import BinaryIO
+from typing import TYPE_CHECKING, BinaryIO
 
 import msgspec
 from msgspec import Struct
 
-from resilient import migration
+from resilient.core import on_demand
 from resilient.errors import ConfigError, UnsupportedFormat
 from resilient_run.core.journal import flat_json
 from resilient_run.core.journal.lines import (
@@ -23,6 +23,11 @@ from resilient_run.core.journal.lines import (
     Record,
     lines_of,
 )
+
+if TYPE_CHECKING:
+    from resilient import migration
+else:
+    migration = on_demand.module("resilient.migration")
 
 UNREADABLE = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 """Exceptions that damaged JSON raises, when it is decoded or when a value in it is used."""
@@ -156,7 +161,8 @@ def parse_header(line: bytes, path: str) -> Header:
     """Return the first line of a journal. Raise ConfigError if it is not one of this version."""
     try:
         version = msgspec.json.decode(line, type=_HeaderVersion).version
-        migration.check_version(version, VERSION, VERSION, f"the journal {path!r}")
+        if version != VERSION:
+            migration.check_version(version, VERSION, VERSION, f"the journal {path!r}")
         return msgspec.json.decode(flat_json.nested(line, Header), type=Header)
     except UnsupportedFormat:
         raise

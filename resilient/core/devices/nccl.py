@@ -27,13 +27,13 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from resilient.core.devices import libnccl
+from resilient.core import on_demand
 from resilient.core.patches import patch
 from resilient.core.private_names import require
 from resilient.core.state.threads import beside_captures, start_thread
@@ -48,6 +48,11 @@ from resilient.core.torch_private.process_groups import (
     process_groups,
 )
 from resilient.errors import ConfigError, Interrupted
+
+if TYPE_CHECKING:
+    from resilient.core.devices import libnccl
+else:
+    libnccl = on_demand.module("resilient.core.devices.libnccl")
 
 SETTINGS = {
     # Torch's watchdog must neither abort communicators nor end the process. The agent decides that.
@@ -230,6 +235,7 @@ def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> N
         return create
 
     require(NEEDED_BY_NCCL if _BACKENDS else {})
+    on_demand.load(libnccl)  # an abort needs it
     aborts.device = device
     for kind in _BACKENDS:
         patch(kind, "eager_connect_single_device", in_thread)

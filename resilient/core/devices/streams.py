@@ -14,14 +14,19 @@ import functools
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
-from resilient.core import cuda_driver
+from resilient.core import on_demand
 from resilient.core.patches import patch
 from resilient.core.torch_private import waits
 from resilient.notices import warn
+
+if TYPE_CHECKING:
+    from resilient.core import cuda_driver
+else:
+    cuda_driver = on_demand.module("resilient.core.cuda_driver")
 
 
 def follow_all_streams(event: torch.cuda.Event, device: torch.device) -> None:
@@ -54,6 +59,7 @@ class SideStreams:
 
     def watch(self, device: torch.device) -> None:
         """Begin to order the streams of this GPU. The training thread calls this once."""
+        on_demand.load(cuda_driver)
         self._device, self._thread = device, threading.get_native_id()
         patch(torch.cuda, "set_stream", self._selecting)
         patch(torch.accelerator, "set_stream", self._selecting)

@@ -11,7 +11,8 @@ from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import NoAgent, ProcessContext
 from resilient.core.process.training import TrainingSpec, new_state
 from resilient.core.protocol.mesh.axes import Axes
-from resilient.core.protocol.mesh.layout import MeshLayout, choose
+from resilient.core.protocol.mesh.choice import choose
+from resilient.core.protocol.mesh.layout import MeshLayout
 from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.errors import ConfigError, DeviceFault

@@ -10,10 +10,12 @@ import functools
 import os
 from collections.abc import Callable
 from contextlib import ExitStack
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
 
+from resilient.core import on_demand
 from resilient.core.devices import groups, nccl
 from resilient.core.devices.device import free_memory, harm_of
 from resilient.core.devices.generation import GenerationContext
@@ -33,9 +35,13 @@ from resilient.core.protocol import wire
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import Harm, ResumeKind
 from resilient.core.protocol.page import Page
-from resilient.core.protocol.peer_page import RecordSender
 from resilient.core.torch_private import lazy_gloo
 from resilient.errors import ConfigError, DeviceFault, Interrupted
+
+if TYPE_CHECKING:
+    from resilient.core.protocol import peer_page
+else:
+    peer_page = on_demand.module("resilient.core.protocol.peer_page")
 
 
 class RankGeneration:
@@ -67,7 +73,7 @@ class RankGeneration:
         context.protected.set_location(start.node, start.rack)
         if start.has_next_node:
             connect = functools.partial(client.connect_to_next_node, start.generation)
-            context.protected.send_records_to(RecordSender(connect))
+            context.protected.send_records_to(peer_page.RecordSender(connect))
         for extension in self._extensions:
             extension.enter(start)
 

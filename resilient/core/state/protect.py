@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
@@ -23,7 +23,6 @@ from resilient.core.protocol.mesh.axes import Axes
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy, Version
 from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient.core.protocol.page import Page
-from resilient.core.protocol.peer_page import RecordSender
 from resilient.core.protocol.startup import WorkerSettings
 from resilient.core.state.committed import KnownWrites
 from resilient.core.state.committed_step.changes import ScriptChanges
@@ -49,6 +48,9 @@ from resilient.core.state.verdict import Verdict
 from resilient.core.torch_private.closures import before_update
 from resilient.core.torch_private.waits import never_compile
 from resilient.errors import ConfigError
+
+if TYPE_CHECKING:
+    from resilient.core.protocol.peer_page import RecordSender
 
 
 class Protected:

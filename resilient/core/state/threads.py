@@ -5,11 +5,16 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
-from resilient.core import cuda_driver
+from resilient.core import on_demand
+
+if TYPE_CHECKING:
+    from resilient.core import cuda_driver
+else:
+    cuda_driver = on_demand.module("resilient.core.cuda_driver")
 
 
 def beside_captures() -> AbstractContextManager[None]:

@@ -19,17 +19,22 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import repeat
 from operator import attrgetter, mod
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy
 import torch
 from torch import Tensor
 
+from resilient.core import on_demand
 from resilient.core.state.boxes import Span, joined
 from resilient.core.state.fingerprint import WIDTH, hash_of, hashes_at, is_in_host_memory, sums_of
 from resilient.core.state.snapshot import ToHost, local_of
-from resilient.core.state.sums import SumTasks, kernel_of, sums_bytes
 from resilient.core.torch_private.tensors import local_tensors, unobserved
+
+if TYPE_CHECKING:
+    from resilient.core.state import sums as device_sums
+else:
+    device_sums = on_demand.module("resilient.core.state.sums")
 
 _MIN_SHARED_BYTES, _MAX_THREADS = 64 << 20, 4
 _HASH_BYTES, _MAX_PLANS = 16, 32
@@ -86,7 +91,7 @@ class _ReadingPlan:
             device = _HOST if is_hashed else local.device
             start = end = self._sizes.get(device, 0)
             if local.numel() and local.untyped_storage().nbytes():  # a script may free the memory
-                end += _HASH_BYTES if is_hashed else sums_bytes(local.nbytes)
+                end += _HASH_BYTES if is_hashed else device_sums.sums_bytes(local.nbytes)
             place = _WatchedTensor(local.dtype, local.shape, order, is_hashed, device, start, end)
             self.places[name], self._sizes[device] = place, end + -end % 8
             if end > start and _is_read_at_address(local, place):
@@ -94,11 +99,14 @@ class _ReadingPlan:
             elif end > start:
                 self._singles.append((index, place))
         self._hashed = numpy.array(dense.pop(_HOST, []), numpy.int64).reshape(-1, 3).T
-        self._summed: list[tuple[torch.device, Sequence[int], SumTasks]] = []
+        self._summed: list[tuple[torch.device, Sequence[int], device_sums.SumTasks]] = []
         for device, rows in dense.items():
-            (indices, sizes, starts), kernel = zip(*rows, strict=True), kernel_of(device)
+            (indices, sizes, starts), kernel = (
+                zip(*rows, strict=True),
+                device_sums.kernel_of(device),
+            )
             assert kernel is not None
-            self._summed.append((device, indices, SumTasks(kernel, sizes, starts)))
+            self._summed.append((device, indices, device_sums.SumTasks(kernel, sizes, starts)))
 
     def spans_without(
         self, objects: tuple[str, ...]
@@ -270,7 +278,7 @@ def _is_read_at_address(tensor: Tensor, place: _WatchedTensor) -> bool:
         return False
     if place.is_hashed:
         return tensor.is_cpu
-    return addresses_of([tensor])[0] % 8 == 0 and kernel_of(tensor.device) is not None
+    return addresses_of([tensor])[0] % 8 == 0 and device_sums.kernel_of(tensor.device) is not None
 
 
 def _checksum_of(tensor: Tensor, order: tuple[int, ...], is_hashed: bool) -> tuple[Tensor, ...]:

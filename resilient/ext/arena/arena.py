@@ -26,13 +26,14 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import compress, repeat
 from operator import attrgetter
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 import msgspec
 import torch
 from torch import Tensor, UntypedStorage
 
+from resilient.core import on_demand
 from resilient.core.protocol.model import StateCopy
 from resilient.core.state.encoding import decode, dtype_of, encode
 from resilient.core.state.fingerprint import views_at
@@ -44,11 +45,16 @@ from resilient.core.state.verdict import Verdict
 from resilient.core.state.watch import WriteWatch, addresses_of, forms_of
 from resilient.core.torch_private.tensors import local_tensors, plain_storage
 from resilient.errors import CheckpointError, CheckpointMissing
-from resilient.ext.arena import gpu, host, storages
+from resilient.ext.arena import host, storages
 from resilient.ext.arena.host import HOST
 from resilient.ext.arena.node_arenas import MAX_ARENAS, ArenaRecord, NodeArenas, start_of
 from resilient.ext.arena.storages import Block, Span, block_of, rounded_up
 from resilient.ext.arena.torch_private import ARENA, use_expandable_segments
+
+if TYPE_CHECKING:
+    from resilient.ext.arena import gpu
+else:
+    gpu = on_demand.module("resilient.ext.arena.gpu")
 
 MIN_BLOCK_BYTES = 16 << 10
 """A smaller tensor is copied at each commit, because it has few whole pages."""
@@ -222,6 +228,7 @@ class Arena:
     def serve(self, device: torch.device, local_rank: int) -> bool:
         """Prepare for the device of this process. Return whether the arena can serve it."""
         if device.type == "cuda" and self._node.keeper_path:
+            on_demand.load(gpu)
             self._device, self._gpu = device, local_rank
             self._node.sweep()  # the model may need the room
             with ARENA.attempt():

@@ -23,7 +23,8 @@ from resilient.core.devices.mesh import is_averaged_by_fsdp
 from resilient.core.gradients.averaging import _without_common_parameters
 from resilient.core.gradients.weights import LossWeights
 from resilient.core.protocol import events as ev
-from resilient.core.protocol.mesh.layout import MeshLayout, choose
+from resilient.core.protocol.mesh.choice import choose
+from resilient.core.protocol.mesh.layout import MeshLayout
 from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.ranks import from_ranks, spans

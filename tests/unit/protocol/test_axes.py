@@ -9,7 +9,8 @@ import pytest
 import torch
 
 from resilient.core.protocol.mesh.axes import Axes, list_meshes
-from resilient.core.protocol.mesh.layout import Refusal, choose
+from resilient.core.protocol.mesh.choice import choose
+from resilient.core.protocol.mesh.layout import Refusal
 from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.errors import ConfigError
 

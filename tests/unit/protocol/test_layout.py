@@ -10,7 +10,8 @@ from dataclasses import replace
 import pytest
 from hypothesis import strategies as st
 
-from resilient.core.protocol.mesh.layout import MeshLayout, Refusal, advice_on_depth, choose
+from resilient.core.protocol.mesh.choice import advice_on_depth, choose
+from resilient.core.protocol.mesh.layout import MeshLayout, Refusal
 from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.core.protocol.model import Slot
 from resilient.errors import ConfigError

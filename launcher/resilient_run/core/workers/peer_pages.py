@@ -12,11 +12,17 @@ import socket
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
+from typing import TYPE_CHECKING
 
+from resilient.core import on_demand
 from resilient.core.protocol.model import StateCopy
 from resilient.core.protocol.node_memory.loose import RECEIVED, LooseImages
 from resilient.core.protocol.page import Page
-from resilient.core.protocol.peer_page import RecordReceiver
+
+if TYPE_CHECKING:
+    from resilient.core.protocol import peer_page
+else:
+    peer_page = on_demand.module("resilient.core.protocol.peer_page")
 
 MAX_FORMER = 32
 """The number of pages that are kept for ranks which do not send any more."""
@@ -28,7 +34,7 @@ class PeerPages:
     def __init__(self, store: LooseImages) -> None:
         self._store = store
         self._pages: dict[int, Page] = {}  # by rank, in the order of their newest connections
-        self._receivers: dict[int, RecordReceiver] = {}
+        self._receivers: dict[int, peer_page.RecordReceiver] = {}
 
     def receive(self, rank: int, fd: int) -> None:
         """Take the records of a rank from a duplicate of this connection from now on."""
@@ -37,7 +43,9 @@ class PeerPages:
         page = self._pages.pop(rank) if rank in self._pages else Page.create("peer")
         self._pages[rank] = page
         connection = socket.socket(fileno=os.dup(fd))
-        self._receivers[rank] = RecordReceiver(connection, page, partial(self._keep, rank))
+        self._receivers[rank] = peer_page.RecordReceiver(
+            connection, page, partial(self._keep, rank)
+        )
         asyncio.get_running_loop().add_reader(connection, self._read, rank)
         for former in [sender for sender in self._pages if sender not in self._receivers][
             :-MAX_FORMER

@@ -22,10 +22,10 @@ from resilient_run.core.agent.service import AgentService, Preparation
 from resilient_run.core.threads import in_thread
 from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.options import Options
-from resilient_run.report.copies import NodeCopies
 
 if TYPE_CHECKING:
     from resilient_run.ext.arena.gpu_keeper import GpuKeeper
+    from resilient_run.report.copies import NodeCopies
 
 
 @dataclass

@@ -1,7 +1,7 @@
 """The class `Parallel`, in which the user says which meshes a model supports.
 
 An object that no number of slots could satisfy is refused when it is created, with a message that
-says what would be possible. protocol/mesh/layout.py chooses the mesh of a generation among the
+says what would be possible. protocol/mesh/choice.py chooses the mesh of a generation among the
 allowed ones.
 """
 

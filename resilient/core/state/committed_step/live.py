@@ -16,13 +16,14 @@ from contextlib import nullcontext, suppress
 from functools import cache
 from itertools import compress
 from operator import is_, itemgetter
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from msgspec import structs
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
+from resilient.core import on_demand
 from resilient.core.protocol.model import ResumeKind, SourceName, StateCopy
 from resilient.core.state.committed import PARAMETERS, CommittedState, KnownWrites
 from resilient.core.state.committed_step.context import RankContext
@@ -31,7 +32,6 @@ from resilient.core.state.copies.frozen import FrozenParameters
 from resilient.core.state.encoding import bytes_or_hole, encode
 from resilient.core.state.fingerprint import checksum, hash_of
 from resilient.core.state.manifest import Entry, Manifest, Metadata, Placement
-from resilient.core.state.moving import shard_checks
 from resilient.core.state.objects.optimizers import DeviceNumbers, undivided_values
 from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.objects.shard import derived_checksums
@@ -51,6 +51,11 @@ from resilient.core.torch_private.tensors import (
     version_of,
 )
 from resilient.errors import CheckpointMissing, ConfigError
+
+if TYPE_CHECKING:
+    from resilient.core.state.moving import shard_checks
+else:
+    shard_checks = on_demand.module("resilient.core.state.moving.shard_checks")
 
 FIRST_STEPS = 2
 """For this number of steps, the runtime looks closely at what a script does. Optimizers and lazy
@@ -492,9 +497,8 @@ class LiveState:
         of_buffers, of_fields = self._copies
         gate = self._gate if self._open and self._open.before else None
         buffers = of_buffers.take(registry.read_buffers(), gate, is_apart=is_apart)
-        shard_checks.check_others(
-            {key: tensor for key, tensor in fields.items() if is_dtensor(tensor)}
-        )
+        if sharded := {key: tensor for key, tensor in fields.items() if is_dtensor(tensor)}:
+            shard_checks.check_others(sharded)
         others |= of_fields.take(fields, gate, is_apart=is_apart)
         others |= derived_checksums(registry.shards)
         parameters = registry.parameters

@@ -14,10 +14,11 @@ memory checkpoint, and compares the digests in each step that it repeats.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from resilient.core import on_demand
 from resilient.core.checks.suspicions import suspect
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.state.committed_step.context import RankContext
@@ -26,10 +27,10 @@ from resilient.core.state.committed_step.memory import MemorySaver
 from resilient.core.state.encoding import decode, encode
 from resilient.core.state.fingerprint import checksums_of, digest_of, id_of, with_checksums
 from resilient.core.state.gather import gather_merged, is_sum_zero
-from resilient.core.state.moving import holders, rank_shards, shard_checks
+from resilient.core.state.manifest import StateDivision
+from resilient.core.state.moving import holders, rank_shards
 from resilient.core.state.moving.holders import ShardMap
 from resilient.core.state.moving.restore import Restoration
-from resilient.core.state.moving.sharding import Layouts
 from resilient.core.state.objects.plain import MAX_SMALL_BYTES
 from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.owners import object_of
@@ -38,6 +39,12 @@ from resilient.core.state.small_state.buffers import PREFIX
 from resilient.core.state.small_state.record import StateDigest
 from resilient.core.state.snapshot import StateSnapshot
 from resilient.errors import CheckpointMissing, ConfigError
+
+if TYPE_CHECKING:
+    from resilient.core.state.moving import shard_checks
+    from resilient.core.state.moving.sharding import Layouts
+else:
+    shard_checks = on_demand.module("resilient.core.state.moving.shard_checks")
 
 
 class _DigestReport(NamedTuple):
@@ -90,6 +97,8 @@ class Replicas:
     def plan_comparison(self, registry: ProtectedObjects, restoration: Restoration) -> None:
         """Compare the ranks in the next step if the restored one had no replicas that could
         differ."""
+        if self._live.placement.main.division is StateDivision.BY_RANK:
+            rank_shards.prepare_spread()
         has_peers = self._context.world_size > 1
         self._layouts = restoration.layouts if self._context.own_axes else None
         self.must_compare = restoration.had_no_replicas and has_peers and self._is_whole
@@ -315,6 +324,7 @@ class Replicas:
     def _become_shards(self, line: str, unused: rank_shards.UnusedStates | None) -> None:
         """Make the state of each rank a shard, and say so with this line. Collective."""
         context = self._context
+        rank_shards.prepare_spread()
         self._unused = unused or self._unused
         if context.rank == 0:
             context.note(line)

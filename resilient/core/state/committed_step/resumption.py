@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
+from typing import TYPE_CHECKING
 
 import msgspec
 
+from resilient.core import on_demand
 from resilient.core.checks.suspicions import suspect
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.page import Page
@@ -23,7 +25,6 @@ from resilient.core.state.committed_step.memory import MemorySaver
 from resilient.core.state.committed_step.sources import LoadedParts, Sources, copies_in
 from resilient.core.state.extension import StoredCheckpoints
 from resilient.core.state.manifest import Placement, StateDivision
-from resilient.core.state.moving import format_5
 from resilient.core.state.moving.restore import OTHER_DIVISION, Holdings, RankOptions, Restoration
 from resilient.core.state.moving.transfer import Link
 from resilient.core.state.objects.registry import ProtectedObjects
@@ -34,6 +35,11 @@ from resilient.core.state.small_state.rank_state import RecordsLost
 from resilient.core.state.small_state.record import num_sections_in
 from resilient.core.state.snapshot import StateSnapshot
 from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing, ConfigError
+
+if TYPE_CHECKING:
+    from resilient.core.state.moving import format_5
+else:
+    format_5 = on_demand.module("resilient.core.state.moving.format_5")
 
 
 class Resumption:

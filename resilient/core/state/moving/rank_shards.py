@@ -16,18 +16,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import chain, compress
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 from msgspec import structs
 from torch import Tensor
 
+from resilient.core import on_demand
 from resilient.core.state.encoding import decode, dtype_name, encode
 from resilient.core.state.fingerprint import checksum, checksums_of, digest_of, with_checksums
 from resilient.core.state.gather import distinct_words, gather
 from resilient.core.state.manifest import Entry, OptimizerMetadata
-from resilient.core.state.moving.reshard import reshard
-from resilient.core.state.moving.sharding import Layouts
 from resilient.core.state.moving.transfer import Link
 from resilient.core.state.objects.optimizers import (
     hyperparameters_in,
@@ -40,6 +39,12 @@ from resilient.core.state.parts import Part, as_part
 from resilient.core.state.small_state.buffers import PREFIX
 from resilient.core.state.snapshot import StateSnapshot
 from resilient.errors import ConfigError
+
+if TYPE_CHECKING:
+    from resilient.core.state.moving import reshard, sharding
+else:
+    reshard = on_demand.module("resilient.core.state.moving.reshard")
+    sharding = on_demand.module("resilient.core.state.moving.sharding")
 
 _COPY_AFTER_DDP = (
     "To avoid this, copy the model after DistributedDataParallel has made its weights equal, or "
@@ -161,6 +166,11 @@ def shard_line(key: str, of_some: Collection[str]) -> str:
     )
 
 
+def prepare_spread() -> None:
+    """Import what `spread` needs, once the state of each rank has become a shard."""
+    on_demand.load(reshard, sharding)
+
+
 def spread(
     registry: ProtectedObjects,
     parts: Mapping[int, Part],
@@ -210,12 +220,12 @@ def spread(
         metadata = structs.replace(own.metadata.optimizers[entry.name], state=state)
         entry.write_state(metadata, get, own.states)
     held = {rank: snapshot.states for rank, snapshot in snapshots.items()}
-    reshard(old, held, as_part(new), group, nodes=nodes, link=link)
+    reshard.reshard(old, held, as_part(new), group, nodes=nodes, link=link)
 
 
 def _gather_rare(
     snapshots: Mapping[int, StateSnapshot], survey: _Survey, num_old: int, group: Any
-) -> tuple[Layouts, list[dict[str, OptimizerMetadata]]]:
+) -> tuple[sharding.Layouts, list[dict[str, OptimizerMetadata]]]:
     """Return the layouts of the state that only some old ranks had, and the optimizers of each old
     rank. Collective."""
     own = [
@@ -225,7 +235,7 @@ def _gather_rare(
         )
         for snapshot in snapshots.values()
     ]
-    old, saved = Layouts({}, {}, {}), []
+    old, saved = sharding.Layouts({}, {}, {}), []
     for data in gather(encode(own), group):
         for entries, optimizers in decode(data, list[_RareStates]):
             saved.append(optimizers)

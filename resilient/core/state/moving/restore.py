@@ -23,10 +23,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
 from itertools import starmap
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
+from resilient.core import on_demand
 from resilient.core.protocol.mesh.axes import Axes
 from resilient.core.protocol.model import DISTANCES, Copies, Group, StateCopy
 from resilient.core.protocol.resume_point import choose_copies, groups_of, lost_shards, lost_text
@@ -35,8 +36,7 @@ from resilient.core.state.extension import OrphanSource
 from resilient.core.state.fingerprint import digest_of
 from resilient.core.state.gather import gather, gather_distinct, gather_words
 from resilient.core.state.manifest import Manifest, Mesh, Placement, StateDivision
-from resilient.core.state.moving import format_5, holders, rank_shards, shard_checks
-from resilient.core.state.moving.assembly import assemble
+from resilient.core.state.moving import holders, rank_shards
 from resilient.core.state.moving.holders import ShardMap, pieces_of
 from resilient.core.state.moving.routes import (
     Givers,
@@ -45,7 +45,6 @@ from resilient.core.state.moving.routes import (
     inherit,
     rounds_of,
 )
-from resilient.core.state.moving.sharding import Layouts, exchange
 from resilient.core.state.moving.transfer import Link, Memory, copy_parts, new_memory
 from resilient.core.state.objects.optimizers import OTHER_ORDER
 from resilient.core.state.objects.registry import ProtectedObjects
@@ -56,6 +55,14 @@ from resilient.core.state.small_state.record import num_sections_in, record_of, 
 from resilient.core.state.snapshot import StateSnapshot, on_device
 from resilient.core.state.tensor_memory import allocate, is_own_memory
 from resilient.errors import CheckpointMissing, ConfigError
+
+if TYPE_CHECKING:
+    from resilient.core.state.moving import assembly, format_5, shard_checks, sharding
+else:
+    assembly = on_demand.module("resilient.core.state.moving.assembly")
+    format_5 = on_demand.module("resilient.core.state.moving.format_5")
+    shard_checks = on_demand.module("resilient.core.state.moving.shard_checks")
+    sharding = on_demand.module("resilient.core.state.moving.sharding")
 
 OTHER_DIVISION = (
     "the state was divided in another way, and the shards of this framework cannot be cut again: "
@@ -187,7 +194,7 @@ class Restoration:
         self._registry, self._old_id, self._rank, self._link = registry, old_id, rank, link
         self._group, self._has_peers = group, group is not None and place.world_size > 1
         self._place, self._size = place, place.world_size
-        self.layouts: Layouts | None = None
+        self.layouts: sharding.Layouts | None = None
         self.shard_map = holders.whole(place.mesh, self._size, {})
         if registry.is_sharded:
             self._divide_by_layouts()
@@ -207,9 +214,12 @@ class Restoration:
 
     def _divide_by_layouts(self) -> None:
         """Take the shards that follow from the placements of the tensors. Collective."""
+        on_demand.load(assembly)  # any fault may change the mesh
         registry = self._registry
         shard_checks.check_protectable(registry)
-        self.layouts = exchange({self._rank: self._modules().manifest}, self._group, self._orders)
+        self.layouts = sharding.exchange(
+            {self._rank: self._modules().manifest}, self._group, self._orders
+        )
         unfit = set(shard_checks.undivided_declared(registry, self.layouts.entries))
         self.shard_map = self.layouts.shard_map(self._place.mesh, unfit)
         # The holders of a common component may have turned out to differ; see replicas.py.
@@ -516,7 +526,7 @@ class Restoration:
             for param in registry.parameters.values():
                 allocate(param)  # a survivor without a mesh expects to keep its old memory
         world = self._group, self._link, self._nodes
-        part = as_part(assemble(registry, parts, source, *world, give_up, note))
+        part = as_part(assembly.assemble(registry, parts, source, *world, give_up, note))
         if not self._old.owners:
             return part
         having: dict[int, list[int]] = {}

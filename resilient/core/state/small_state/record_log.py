@@ -9,11 +9,11 @@ newest record for its place, wherever it is.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING
 
 from resilient.core.protocol.model import StateCopy
 from resilient.core.protocol.node_memory.loose import RECEIVED, LooseImages
 from resilient.core.protocol.page import Page
-from resilient.core.protocol.peer_page import RecordSender
 from resilient.core.state.small_state.open_record import OpenRecord
 from resilient.core.state.small_state.record import (
     Draft,
@@ -23,6 +23,9 @@ from resilient.core.state.small_state.record import (
     record_of,
 )
 from resilient.core.state.small_state.record_writer import RecordWriter
+
+if TYPE_CHECKING:
+    from resilient.core.protocol.peer_page import RecordSender
 
 
 class RecordLog:

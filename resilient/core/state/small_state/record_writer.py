@@ -18,15 +18,21 @@ import mmap
 import queue
 import threading
 import weakref
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
+from resilient.core import on_demand
 from resilient.core.protocol.page import TICKET_BYTES, Page
-from resilient.core.protocol.peer_page import SEND_TIMEOUT_S, RecordSender
 from resilient.core.state.small_state.open_record import OpenRecord, TailDelivery
 from resilient.core.state.threads import beside_captures, start_thread
 from resilient.core.torch_private import waits
+
+if TYPE_CHECKING:
+    from resilient.core.protocol import peer_page
+else:
+    peer_page = on_demand.module("resilient.core.protocol.peer_page")
 
 _MIN_MAPPED_BYTES = 1 << 16
 
@@ -43,7 +49,7 @@ class RecordWriter:
 
     def __init__(self, page: Page | None) -> None:
         self._page = page
-        self.sender: RecordSender | None = None
+        self.sender: peer_page.RecordSender | None = None
         self._areas: _DeviceAreas | None = None
         self._deliveries: dict[int, tuple[TailDelivery, weakref.ref[OpenRecord]]] = {}  # by area
         self._courier: _Courier | None = None
@@ -140,7 +146,7 @@ def _unregister(words: Tensor) -> None:
 class _Courier:
     """Sends the records that need the device, in their order."""
 
-    def __init__(self, sender: RecordSender) -> None:
+    def __init__(self, sender: peer_page.RecordSender) -> None:
         self._sender = sender
         self._queue: queue.Queue[tuple[int, int, OpenRecord] | None] = queue.Queue()
         self._last_step = -1
@@ -158,7 +164,7 @@ class _Courier:
 
     def close(self) -> None:
         self._queue.put(None)
-        self._thread.join(SEND_TIMEOUT_S)
+        self._thread.join(peer_page.SEND_TIMEOUT_S)
 
     def _run(self) -> None:
         for area, step, record in iter(self._queue.get, None):

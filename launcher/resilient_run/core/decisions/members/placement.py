@@ -1,6 +1,6 @@
 """The mesh of the next generation: which slots have a place in it, and which ranks they get.
 
-decisions/members/membership.py says which workers are there, and protocol/mesh/layout.py chooses
+decisions/members/membership.py says which workers are there, and protocol/mesh/choice.py chooses
 the mesh and the place of each slot. A worker that gets no place may have a part of the state that
 no rank has. Such a worker is a donor (donors.py). So the mesh can be chosen for its speed alone,
 whatever state the workers have.
@@ -19,15 +19,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain, groupby
+from typing import TYPE_CHECKING
 
-from resilient.core.protocol.mesh.layout import (
-    Mesh,
-    MeshLayout,
-    Refusal,
-    advice_on_depth,
-    choose,
-    fastest,
-)
+from resilient.core import on_demand
+from resilient.core.protocol.mesh.layout import Mesh, MeshLayout, Refusal
 from resilient.core.protocol.mesh.parallel import FULLY_SHARDED, Parallel
 from resilient.core.protocol.model import (
     Group,
@@ -43,6 +38,11 @@ from resilient.errors import ConfigError
 from resilient_run.core.decisions.members.donors import as_groups, outside_of
 from resilient_run.core.decisions.members.membership import Membership
 from resilient_run.core.decisions.state import JobState
+
+if TYPE_CHECKING:
+    from resilient.core.protocol.mesh import choice
+else:
+    choice = on_demand.module("resilient.core.protocol.mesh.choice")
 
 
 @dataclass(frozen=True)
@@ -105,7 +105,7 @@ def why_no_mesh(state: JobState, chosen: Membership, coming: Iterable[Slot] = ()
         return ""
     if isinstance(parallel, Parallel):
         ready = (slot for slot, _ in _ready(state, chosen))
-        found = fastest(parallel, _counts([*ready, *_waited_for(state, chosen), *coming]))
+        found = choice.fastest(parallel, _counts([*ready, *_waited_for(state, chosen), *coming]))
         if isinstance(found, Refusal) and state.keeps_size:
             return "the job must keep its mesh, which does not fit on the remaining slots"
         return found.reason if isinstance(found, Refusal) else ""
@@ -122,10 +122,10 @@ def without_waiting(state: JobState, chosen: Membership) -> Membership:
     ready = [slot for slot, _ in _ready(state, chosen)]
     if not state.config.replace and len(_counts(ready)) < state.config.min_nodes:
         return chosen  # the slots that are dropped would never return
-    now = fastest(parallel, _counts(ready))
+    now = choice.fastest(parallel, _counts(ready))
     if isinstance(now, Refusal):
         return chosen
-    if is_faster(fastest(parallel, _counts([*ready, *_waited_for(state, chosen)])), now):
+    if is_faster(choice.fastest(parallel, _counts([*ready, *_waited_for(state, chosen)])), now):
         return chosen
     awaited = [in_memory_of(state, node) for node in _counts(_waited_for(state, chosen))]
     if any(awaited):
@@ -144,7 +144,7 @@ def lay_out(state: JobState, chosen: Membership) -> PlacedMesh | Refusal:
         return parallel or Refusal("no mesh is asked for")
     assert state.plan is not None and not chosen.waiting
     workers = dict(_ready(state, chosen))
-    layout = choose(parallel, _by_node(workers), layout_of(state.plan), state.node_ranks)
+    layout = choice.choose(parallel, _by_node(workers), layout_of(state.plan), state.node_ranks)
     if isinstance(layout, Refusal):
         return layout
     slots, size = (*layout.slots, *layout.idle), layout.world_size
@@ -227,7 +227,7 @@ def advice(plan: Plan) -> str:
     if plan.parallel is None or not plan.idle:
         return ""
     slots = chain((member.slot for member in plan.members), plan.idle)
-    return advice_on_depth(plan.parallel, _counts(slots))
+    return choice.advice_on_depth(plan.parallel, _counts(slots))
 
 
 def is_chosen(plan: Plan) -> bool:
@@ -255,7 +255,7 @@ def place_of(plan: Plan, shard: int, num_shards: int) -> str:
 
 
 def is_faster(one: tuple[float, Mesh] | Refusal, other: tuple[float, Mesh] | Refusal) -> bool:
-    """Return whether the first mesh is faster. Both arguments are results of `layout.fastest`."""
+    """Return whether the first mesh is faster. Both arguments are results of `choice.fastest`."""
     if isinstance(one, Refusal) or isinstance(other, Refusal):
         return isinstance(other, Refusal) and not isinstance(one, Refusal)
     return one[0] > other[0]

@@ -8,14 +8,20 @@ again soon. With a mesh, the job scales up only if the new mesh is faster.
 from __future__ import annotations
 
 from collections import Counter
+from typing import TYPE_CHECKING
 
-from resilient.core.protocol.mesh.layout import fastest
+from resilient.core import on_demand
 from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.core.protocol.model import Plan
 from resilient.core.protocol.ranks import full
 from resilient_run.core.decisions.members.placement import allowed, is_faster
 from resilient_run.core.decisions.members.standby import idle_workers, standby_nodes, usable_nodes
 from resilient_run.core.decisions.state import JobState
+
+if TYPE_CHECKING:
+    from resilient.core.protocol.mesh import choice
+else:
+    choice = on_demand.module("resilient.core.protocol.mesh.choice")
 
 MAX_LOSSES_COUNTED = 7
 """Further losses of a node do not make the wait longer. So it is at most 2 ** 7 times as long."""
@@ -80,9 +86,9 @@ def _losses_of_a_faster_mesh(state: JobState, plan: Plan) -> int | None:
     if not candidates or not isinstance(parallel, Parallel):
         return None
     current = Counter({node: len(plan.ranks_on(node)) for node in plan.nodes})
-    current_mesh = fastest(parallel, current)
+    current_mesh = choice.fastest(parallel, current)
     for max_losses in sorted({lost for lost, _ in candidates}):
         added = Counter(slot.node for lost, slot in candidates if lost <= max_losses)
-        if is_faster(fastest(parallel, current + added), current_mesh):
+        if is_faster(choice.fastest(parallel, current + added), current_mesh):
             return max_losses
     return None
