@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 from torch.utils.data import BatchSampler, DataLoader
 
+from resilient.core import on_demand
 from resilient.core.checks.suspicions import suspect
 from resilient.core.data.beside.passes import NO_CYCLE
 from resilient.core.data.contents import BatchChecksum, describe_samples, own_copy
@@ -42,7 +43,7 @@ from resilient.core.data.interfaces import (
     Position,
     TooFewBatches,
 )
-from resilient.core.data.processes import FORK, Loader, Loading, LoadRequest, Requests, WorkerRandom
+from resilient.core.data.processes import FORK, Loading, LoadRequest, Requests, WorkerRandom
 from resilient.core.data.samples import checksum_of_samples
 from resilient.core.data.sampling import OR_KEEP, UNEQUAL_SHARDS, DrawStart, EpochSampler, Shuffler
 from resilient.core.data.variables import Values
@@ -62,8 +63,11 @@ from resilient.core.transient_errors import transient_cause_of
 from resilient.errors import CheckpointCorrupt, ConfigError
 
 if TYPE_CHECKING:
+    from resilient.core.data import workers as data_workers
     from resilient.core.data.lookahead import Window
     from resilient.core.data.prefetch import Prefetcher, ReadAhead
+else:
+    data_workers = on_demand.module("resilient.core.data.workers")
 
 _FIXED = ("worker_init_fn", "multiprocessing_context")
 _OWN_DRAWS = "draws other random numbers on each rank: let it use a seed and the epoch"
@@ -279,7 +283,7 @@ class Indexed:
         self._given_size = plain.batch_size or 1
         self._looked: tuple[_Pass, WorkerRandom | None] | None = None  # see `peek`
         self._is_persistent = plain.persistent_workers
-        self._workers: Loader | None = None
+        self._workers: data_workers.Loader | None = None
         self._settings, self._options = settings, {name: getattr(plain, name) for name in _FIXED}
         self._num_loaded = 0  # the number of the request after the last loaded one of this pass
         self._follow_workers()
@@ -531,7 +535,7 @@ class Indexed:
             old.close()
         self._workers, hooks.writes.draws_here = None, not num_workers
         if num_workers:
-            self._workers = Loader(
+            self._workers = data_workers.Loader(
                 self._loading, num_workers, self._options, hooks.check_interrupted, hooks.writes
             )
 

@@ -29,7 +29,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from resilient.core import imports
-from resilient.core.data.processes import Loader
+from resilient.core.data.processes import Loading
 from resilient.core.devices import timeouts
 from resilient.core.loop.votes import Votes
 from resilient.core.protocol.activity import QUANTUM_S, Activity, Sight
@@ -53,7 +53,7 @@ _WAITING_MODULES = frozenset(
     }
 )
 """The modules in which each long call into C++ is a collective."""
-_LOADERS = frozenset({DataLoader.__module__, Loader.__module__})
+_LOADERS = frozenset({DataLoader.__module__, Loading.__module__, "resilient.core.data.workers"})
 _VOTES = Votes.__module__
 _IDLE = (Activity.STARTING, Activity.WAITING, Activity.FINISHED)
 

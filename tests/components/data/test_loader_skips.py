@@ -62,7 +62,7 @@ def use(loader: Any, batch: torch.Tensor) -> int:
 @pytest.fixture
 def deaths(monkeypatch) -> list[Any]:
     found: list[Any] = []
-    monkeypatch.setattr("resilient.core.data.processes.warn", lambda *line: found.append(line))
+    monkeypatch.setattr("resilient.core.data.workers.warn", lambda *line: found.append(line))
     return found
 
 

@@ -21,7 +21,7 @@ from torch.distributed.tensor import DTensor, Shard, distribute_tensor
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.resume_point import alone, newest_resume_point
 from resilient.core.state import gather
-from resilient.core.state.moving import restore, shard_checks
+from resilient.core.state.moving import assembly, shard_checks
 from resilient.core.state.moving.shard_checks import check_restored, difference_of
 from resilient.core.state.protect import Protected
 from resilient.core.state.snapshot import local_of
@@ -386,7 +386,7 @@ def test_a_sharded_buffer_from_after_protect_is_refused(tmp_path: Path) -> None:
 
 def enter_the_same_mesh(rank: int) -> None:
     """Nothing is cut then, so the ranks make no plan for boxes."""
-    restore.assemble = None
+    assembly.assemble = None
     entries, resume_point, addresses = Entries(rank), BEGINNING, []
     for step in range(3):
         model = sharded_net()

@@ -7,6 +7,7 @@ nodes, then a long check.
 from __future__ import annotations
 
 import asyncio
+import importlib
 import time
 from collections.abc import Iterable
 from typing import Any
@@ -63,6 +64,8 @@ class MachineService(AgentService):
         self.node_tests = NodeTestRunner(
             options, agent.host.zygote, agent.run_directory, see=self._see, say=agent.say
         )
+        if options.rendezvous.has_peers:  # a recovery may order a node test
+            importlib.import_module("resilient_run.ext.machines.node_test")
         self._records = MachineRecords(options.machine_file, agent.say)
         self._work = WorkMeter(options.node)
         self._machine = Machine(options.machine)

@@ -10,9 +10,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from resilient.core import on_demand
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Phase, Plan, Wait, WaitKind
 from resilient.ext.machines.messages import Finding, Ground, MachineConfig, NodeTested, RunNodeTest
@@ -21,7 +23,7 @@ from resilient_run.core.decisions.faults.verdict import HANG
 from resilient_run.core.decisions.members.next_members import next_step
 from resilient_run.core.decisions.members.standby import usable_nodes
 from resilient_run.core.decisions.state import JobState
-from resilient_run.ext.machines import node_test, slow_links
+from resilient_run.ext.machines import slow_links
 from resilient_run.ext.machines.inquiry import Inquiry, NodeTest, TestedNodes
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials
 from resilient_run.ext.machines.standing import (
@@ -29,6 +31,11 @@ from resilient_run.ext.machines.standing import (
     exclude_node,
     readmit,
 )
+
+if TYPE_CHECKING:
+    from resilient_run.ext.machines import node_test
+else:
+    node_test = on_demand.module("resilient_run.ext.machines.node_test")
 
 TEST_PAUSE_S = 5.0
 """Time between two node tests, while the job waits for its network."""
@@ -236,7 +243,7 @@ def _conclude(draft: DecisionDraft) -> bool:
     # A device that computes wrongly is worse than any slow link.
     if is_search and not any(result.problem for result in test.results.values()):
         excluded = draft.state[NodeEvidence].exclusions
-        slow_links.conclude(draft, node_test.judge(test.results, excluded, slow_links.LIMIT))
+        slow_links.conclude(draft, node_test.judge(test.results, excluded, node_test.SLOWED))
         return advance_test(draft)
     draft.update(Inquiry, link_search=None)
     is_doubt_new = not found.doubtful & found.bad.keys() <= draft.state[Inquiry].doubted

@@ -28,6 +28,8 @@ class Limit(NamedTuple):
 
 BROKEN = Limit(10.0, SLOW_S)
 """The limit of a link over which a job could hardly train."""
+SLOWED = Limit(factor=1.5, time_s=0.0)
+"""A link with half of the usual speed exceeds this, for example if one of two ports is down."""
 
 
 class NodeFindings(NamedTuple):

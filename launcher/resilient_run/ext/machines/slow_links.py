@@ -12,6 +12,8 @@ suspect (trials.py). It returns if the job is no faster without it.
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from msgspec.structs import replace
 
 from resilient.core.protocol.model import FaultKind
@@ -19,12 +21,13 @@ from resilient.ext.machines.messages import Finding, Ground, LinksDoubted, NameL
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.job.orders import pause
 from resilient_run.core.decisions.members.waits import describe_nodes
-from resilient_run.ext.machines import node_test, standing, trials
+from resilient_run.ext.machines import standing, trials
 from resilient_run.ext.machines.inquiry import Inquiry, LinkSearch
 from resilient_run.ext.machines.messages import NodeEvidence
 
-LIMIT = node_test.Limit(factor=1.5, time_s=0.0)
-"""A link with half of the usual speed exceeds this, for example if one of two ports is down."""
+if TYPE_CHECKING:
+    from resilient_run.ext.machines.node_test import NodeFindings
+
 NUM_TESTS = 3
 """The number of tests in a row in which a node must be slow."""
 
@@ -58,8 +61,8 @@ def order_test(draft: DecisionDraft) -> None:
         draft.update(Inquiry, needs_test=True)
 
 
-def conclude(draft: DecisionDraft, found: node_test.NodeFindings) -> None:
-    """Draw the conclusion from a test with `LIMIT`, or leave `needs_test` set for another one."""
+def conclude(draft: DecisionDraft, found: NodeFindings) -> None:
+    """Conclude from a test with `node_test.SLOWED`, or leave `needs_test` set for another one."""
     state, search = draft.state, draft.state[Inquiry].link_search
     assert state.plan is not None and search is not None
     slow = frozenset(found.bad.keys() & (search.nodes if search.num_tests else state.plan.nodes))
