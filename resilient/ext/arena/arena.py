@@ -375,7 +375,8 @@ class Arena:
             return
         if not storages.are_supported():
             raise CheckpointError("this release of torch cannot use an arena")
-        gpu.unmap_unused()
+        if self._device != HOST:
+            gpu.unmap_unused()
         host.drop_copy_for_children()
         index, side = self._own_index(), 0 if self._device == HOST else 1 - self._record.side
         tensors = snapshot.tensors()
