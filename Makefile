@@ -73,7 +73,7 @@ test-nightly: ## do the same with new seeds, and add the long runs, the schedule
 	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-vllm test-gpu-all test-slurm test-kubernetes test-ray
 
 test-busy: $(VENV)/.dev ## run `make test` beside eight busy loops
-	+$(BIN)/python -m tests.support.busy 8 $(EACH) test
+	+$(BIN)/python -m tests.support.tools.busy 8 $(EACH) test
 
 test-cpu: $(VENV)/.dev ## run the quick and the slow tests on CPUs, with those on several hosts (root)
 	@test $$(id -u) = 0 || { echo 'Run this as root: the tests on several hosts would all be skipped.'; exit 1; }
@@ -176,7 +176,7 @@ gpu-venv: $(GPU_VENV)/.gpu
 	$(if $(HAS_GPU),,@$(MAKE) --silent -j 2 -C tests/gpu/emulator PYTHON=$(abspath $(<D))/bin/python)
 
 # The targets test-next-* upgrade an environment of their own beyond all pins and upper bounds.
-UPGRADE = $(<D)/bin/python tests/support/newest.py
+UPGRADE = $(<D)/bin/python tests/support/tools/newest.py
 NIGHTLY_INDEX ?= https://download.pytorch.org/whl/nightly
 # This is the release of CUDA that `pip install torch` brings.
 NIGHTLY_CUDA ?= cu132

@@ -14,8 +14,8 @@ import torch
 
 from tests.jobs.recovery.harness import Run, assert_same_samples, assert_same_state
 from tests.support import clock, commands
-from tests.support.busy import busy_loops
 from tests.support.references import References
+from tests.support.tools.busy import busy_loops
 from tests.support.waiting import wait_until
 from tests.support.warm import ROOT, WarmServer
 

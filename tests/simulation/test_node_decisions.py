@@ -23,7 +23,7 @@ from resilient_run.core.decisions.cluster.liveness import Liveness
 from resilient_run.core.decisions.cluster.node_state import NodeState
 from resilient_run.core.decisions.cluster.parts import PlanPart
 from resilient_run.core.decisions.cluster.rules import node_lease, node_reports, node_stop
-from resilient_run.ext.machines import slow_ranks
+from resilient_run.ext.machines.speed import slow_ranks
 from resilient_run.ext.storage.node_policy import (
     DiskPolicy,
     WritersProbed,

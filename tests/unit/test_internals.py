@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ROOT / "resilient", ROOT / "launcher" / "resilient_run"
+PRODUCT = ROOT / "resilient", ROOT / "launcher" / "resilient_run"
+PACKAGES = *PRODUCT, *(package / "core" for package in PRODUCT)
 PAGES = [ROOT / f"docs/internals/{name}.md" for name in ("batch", "sigkill", "tensor")]
 MAX_LINES, MAX_COLUMNS = 80, 120
 

@@ -101,7 +101,9 @@ INTERVENTIONS = re.compile(
 
 def modules_of_a_rank() -> dict[str, Path]:
     package = ROOT / "resilient"
-    found = {str(path.relative_to(package)): path for path in package.rglob("*.py")}
+    found = {
+        str(path.relative_to(package)).removeprefix("core/"): path for path in package.rglob("*.py")
+    }
     return found | {
         "zygote/bootstrap.py": ROOT / "launcher/resilient_run/core/zygote/bootstrap.py",
         "launch/by_value.py": ROOT / "launcher/resilient_run/commands/launch/by_value.py",

@@ -18,7 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import commands, newest
+from tests.support import commands
+from tests.support.tools import newest
 
 ROOT = Path(__file__).resolve().parents[2]
 

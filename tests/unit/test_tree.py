@@ -9,16 +9,23 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = (ROOT / "resilient", ROOT / "launcher" / "resilient_run")
+ROOTS = (*PRODUCT, *(package / "core" for package in PRODUCT))
 MAX_MODULES = 16
-OF_THE_REPOSITORY = {"test_internals.py", "test_project.py", "test_reference.py", "test_tree.py"}
+OF_THE_REPOSITORY = {
+    f"test_{name}.py" for name in ("internals", "kernel", "project", "reference", "tree")
+}
 
 
 def names_in(package: Path) -> set[str]:
     """Return the names of the modules and subpackages that the tests of this package may have."""
-    if package in PRODUCT:
+    if package in ROOTS:
         return {path.stem for path in package.glob("*.py")}
     modules = {path.stem for path in package.rglob("*.py")}
     return modules | {path.parent.name for path in package.glob("*/**/__init__.py")}
+
+
+def has_name_of(test: Path, names: set[str]) -> bool:
+    return any(f"{test.stem}_".startswith(f"test_{name}_") for name in names)
 
 
 def test_a_test_file_has_the_name_of_a_module_of_its_package() -> None:
@@ -26,9 +33,20 @@ def test_a_test_file_has_the_name_of_a_module_of_its_package() -> None:
         tests = [path.relative_to(top) for path in top.rglob("test_*.py")]
         assert tests
         for test in tests:
-            names = {name for root in PRODUCT for name in names_in(root / test.parent)}
-            has_name = any(f"{test.stem}_".startswith(f"test_{name}_") for name in names)
+            names = {name for root in ROOTS for name in names_in(root / test.parent)}
+            has_name = has_name_of(test, names)
             assert has_name or str(test) in OF_THE_REPOSITORY, f"{top / test} names no module."
+
+
+def test_a_test_file_of_an_extension_has_the_name_of_one_of_its_modules() -> None:
+    top = ROOT / "tests" / "ext"
+    tests = list(top.rglob("test_*.py"))
+    assert tests
+    for test in tests:
+        extension, kind, *_ = test.relative_to(top).parts
+        names = {name for root in PRODUCT for name in names_in(root / "ext" / extension)}
+        assert names and kind in ("unit", "components", "jobs"), f"{test} is in the wrong folder."
+        assert kind == "jobs" or has_name_of(test, names), f"{test} names no module."
 
 
 def test_no_folder_has_too_many_modules() -> None:

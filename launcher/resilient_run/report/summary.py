@@ -28,7 +28,7 @@ older step, the usual time of the repeated steps is added. The interrupted part 
 counted if the beginning of the fault is unknown.
 
 A *slowdown* is a time in which the steps take longer than the job has needed for the same work
-before (ext/machines/slowdowns.py). The additional time of these steps is lost, too.
+before (ext/machines/speed/slowdowns.py). The additional time of these steps is lost, too.
 
 The *effective training time ratio* is (training time - time lost) / training time. The training
 time begins with the first call of the train function. The time before it is the start-up time.

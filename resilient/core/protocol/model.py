@@ -582,7 +582,7 @@ class Plan(Struct, frozen=True, dict=True):
             with the rank that receives this part.
         in_new_processes: workers that have trained before continue in new processes, because one of
             them had too little memory for the recovery, or the job begins again after an anomaly.
-        renewed: workers that do so because a symptom has come twice; see hardware/machines.py.
+        renewed: workers that do so because a symptom has come twice.
         seed: a number that stays the same in this start of the job, and differs between jobs.
         racks: a number for each of `nodes`, which is equal for the nodes of one rack. It is empty
             unless the nodes have named several racks.

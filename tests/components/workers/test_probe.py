@@ -14,8 +14,8 @@ from resilient.core.protocol.model import Worker
 from resilient.core.protocol.page import Page, StepTimes
 from resilient_run.core.workers import diagnostics
 from resilient_run.core.workers.process import WorkerProcess
-from resilient_run.ext.machines import work
-from tests.support.busy import busy_loops
+from resilient_run.ext.machines.speed import work
+from tests.support.tools.busy import busy_loops
 from tests.support.waiting import wait_until
 
 

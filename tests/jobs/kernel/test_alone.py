@@ -1,8 +1,12 @@
-"""The kernel survives faults in a copy of the product from which all extensions are deleted."""
+"""The kernel survives faults in a copy of the product from which all extensions are deleted.
+
+The extension that CONTRIBUTING.md shows works in such a copy, too.
+"""
 
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
 import socket
@@ -88,3 +92,55 @@ def test_a_job_survives_a_kill_and_shrinks_after_a_lost_node(tmp_path, kind):
     assert 0 == steps[0] < steps[1] <= plain_script.KILL_STEP < steps[-1], log.read_text()
     trained = torch.load(tmp_path / "model.pt", weights_only=True)
     torch.testing.assert_close(trained, plain_script.reference(), rtol=0, atol=1e-6)
+
+
+KILLED_ONCE = """
+import os, signal, torch, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loader = job.loader(torch.ones(24, 2), 1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(1):
+        for x in loader:
+            if (job.rank, job.step) == (1, 7) and not os.path.exists("killed"):
+                os.mkdir("killed")
+                os.kill(os.getpid(), signal.SIGKILL)
+            optimizer.zero_grad()
+            model(x).sum().backward()
+            optimizer.step()
+
+main()
+"""
+
+
+def test_the_extension_of_the_contributing_page_runs_in_a_job(tmp_path):
+    copy_without_extensions(product := tmp_path / "product")
+    page = (ROOT / "CONTRIBUTING.md").read_text()
+    files = re.findall(r"(?s)```python\n# (resilient/ext/milestones/\S+)\n(.*?)```", page)
+    assert len(files) == 2
+    (product / "resilient/ext/milestones").mkdir()
+    for path, source in files:
+        (product / path).write_text(source)
+    order = product / "resilient/ext/__init__.py"
+    order.write_text(order.read_text().replace("ORDER = (", 'ORDER = ("milestones",'))
+    (tmp_path / "train.py").write_text(KILLED_ONCE)
+
+    options = "--standalone", "--nproc-per-node=2", "--spares=0"
+    done = commands.run(
+        [sys.executable, "-m", "resilient_run", *options, "train.py"],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(product), "TMPDIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        timeout_s=100,
+    )
+    assert done.returncode == 0, done.stderr
+    assert re.findall(r"milestone: (.*)", done.stderr) == [
+        "the job trains from step 0",
+        "step 5 is committed",
+        "the job trains from step 7",
+        "step 10 is committed",
+    ], done.stderr

@@ -34,8 +34,8 @@ from resilient.ext.updates.messages import RunsCode
 from resilient_run.core.decisions.cluster import leader
 from resilient_run.core.decisions.cluster import log as ch
 from resilient_run.core.decisions.state import JobState
-from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
-from resilient_run.ext.machines.slowness import SlownessAnalysis, slow_ranks_of
+from resilient_run.ext.machines.speed.slow_ranks import SlownessReport, SlowRanks
+from resilient_run.ext.machines.speed.slowness import SlownessAnalysis, slow_ranks_of
 from resilient_run.ext.storage.scans import DiskScan
 
 NUM_SLOTS, NUM_STANDBY, RACK_NODES = 8, 20, 18

@@ -10,7 +10,7 @@ import pytest
 
 from resilient_run.core.decisions.cluster import leader
 from resilient_run.core.decisions.cluster import log as ch
-from resilient_run.ext.machines import slow_ranks
+from resilient_run.ext.machines.speed import slow_ranks
 from tests.simulation.scale.allocations import counting_bytes
 from tests.simulation.scale.large_job import LargeJob
 from tests.simulation.scale.large_restore import SHAPES, LargeRestore

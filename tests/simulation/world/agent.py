@@ -26,8 +26,8 @@ from resilient_run.core.decisions.cluster.job_store import Lease, LeaseLost, Nam
 from resilient_run.core.decisions.cluster.node_state import NodeConfig
 from resilient_run.core.decisions.cluster.parts import NodePlan, Parts
 from resilient_run.ext.machines.node_policy import Unfit
-from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
-from resilient_run.ext.machines.slowness import SlownessAnalysis
+from resilient_run.ext.machines.speed.slow_ranks import SlownessReport, SlowRanks
+from resilient_run.ext.machines.speed.slowness import SlownessAnalysis
 from resilient_run.ext.storage.node_policy import ProbeWriters, WritersProbed
 from resilient_run.ext.updates.node_policy import FollowUpdate
 from tests.simulation.world.link import SimulatedWatch, call

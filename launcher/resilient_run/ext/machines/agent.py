@@ -39,9 +39,9 @@ from resilient_run.ext.machines.node_policy import NodeHealth, Unfit
 from resilient_run.ext.machines.node_testing.runner import NodeTestRunner
 from resilient_run.ext.machines.node_testing.variables import of_network
 from resilient_run.ext.machines.record_access import MachineRecords
-from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks
-from resilient_run.ext.machines.slowness import SlownessAnalysis, slow_ranks_of
-from resilient_run.ext.machines.work import WorkMeter
+from resilient_run.ext.machines.speed.slow_ranks import SlownessReport, SlowRanks
+from resilient_run.ext.machines.speed.slowness import SlownessAnalysis, slow_ranks_of
+from resilient_run.ext.machines.speed.work import WorkMeter
 from resilient_run.options import Options
 
 UNFIT_S = 3.0  # between two health checks of a node that waits until it may train

@@ -23,9 +23,9 @@ from resilient_run.core.decisions.faults.verdict import HANG
 from resilient_run.core.decisions.members.next_members import next_step
 from resilient_run.core.decisions.members.standby import usable_nodes
 from resilient_run.core.decisions.state import JobState
-from resilient_run.ext.machines import slow_links
 from resilient_run.ext.machines.inquiry import Inquiry, NodeTest, TestedNodes
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials
+from resilient_run.ext.machines.speed import slow_links
 from resilient_run.ext.machines.standing import (
     can_do_without,
     exclude_node,

@@ -44,18 +44,11 @@ from resilient_run.core.decisions.policy import (
     with_resume_point,
 )
 from resilient_run.core.decisions.state import JobState
-from resilient_run.ext.machines import (
-    blame,
-    inspection,
-    machine_records,
-    slow_links,
-    slow_remedies,
-    standing,
-    trials,
-)
+from resilient_run.ext.machines import blame, inspection, machine_records, standing, trials
 from resilient_run.ext.machines.blame import RENEWED
 from resilient_run.ext.machines.inquiry import Forgiven, Inquiry, TestedNodes
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials, Trial
+from resilient_run.ext.machines.speed import slow_links, slow_remedies
 from resilient_run.ext.machines.standing import NODE_EXCLUDED
 
 

@@ -23,7 +23,7 @@ from resilient.core.protocol.model import (
 )
 from resilient.ext.machines.messages import Remedy, WorkMeasured
 from resilient_run.core.decisions.state import JobState, WorkerState
-from resilient_run.ext.machines.slow_ranks import (
+from resilient_run.ext.machines.speed.slow_ranks import (
     SlownessReport,
     SlowRanks,
     WorkSummary,

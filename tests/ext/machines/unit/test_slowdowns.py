@@ -29,8 +29,8 @@ from resilient.ext.machines.messages import (
     WorkMeasured,
 )
 from resilient_run.core.decisions.state import GenerationState, JobState
-from resilient_run.ext.machines.slow_ranks import SlowRanks, WorkSummary, WorkTimes, compare
-from resilient_run.ext.machines.slowdowns import PaceWatch, watch
+from resilient_run.ext.machines.speed.slow_ranks import SlowRanks, WorkSummary, WorkTimes, compare
+from resilient_run.ext.machines.speed.slowdowns import PaceWatch, watch
 
 BUSY = Path(__file__).with_name("testdata") / "busy_machine.csv"  # see test_slow_ranks.py
 ENTRY_S = 10.0

@@ -21,7 +21,7 @@ import pytest
 from resilient.ext.storage.checkpoint_catalog import summaries
 from resilient.ext.storage.checkpoint_files import check_files
 from resilient_run.core.helpers.writer_process import TITLE
-from resilient_run.ext.machines.slow_ranks import NUM_STEPS
+from resilient_run.ext.machines.speed.slow_ranks import NUM_STEPS
 from tests.components.devices.mesh_results import (
     ONE_RANK,
     Entry,

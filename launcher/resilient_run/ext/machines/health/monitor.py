@@ -46,11 +46,11 @@ from resilient_run.ext.machines.health.checks import (
 from resilient_run.ext.machines.health.host import read_host
 from resilient_run.ext.machines.health.host_verdicts import Host, judge
 from resilient_run.health.checks import Check, HealthVerdict
-from resilient_run.options import Options
 
 if TYPE_CHECKING:
     from resilient_run.ext.machines.health.custom_checks import LongChecks
     from resilient_run.ext.machines.health.gpu import Gpus
+    from resilient_run.options import Options
 
 _LOGGED = (HealthVerdict.WARN, HealthVerdict.EXCLUDE)
 LINKS_EVERY_S = 2.0

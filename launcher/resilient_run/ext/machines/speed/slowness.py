@@ -11,8 +11,8 @@ from resilient.ext.machines.messages import HealthCheckFailed, WorkerSlow, WorkM
 from resilient_run.core.decisions.cluster.analysis import Analysis, AnalysisNews
 from resilient_run.core.decisions.cluster.leader import LeaderState
 from resilient_run.core.decisions.state import JobState
-from resilient_run.ext.machines.slow_ranks import SlownessReport, SlowRanks, compare
-from resilient_run.ext.machines.slowdowns import PaceWatch, watch
+from resilient_run.ext.machines.speed.slow_ranks import SlownessReport, SlowRanks, compare
+from resilient_run.ext.machines.speed.slowdowns import PaceWatch, watch
 
 
 class SlownessAnalysis(Analysis, frozen=True):

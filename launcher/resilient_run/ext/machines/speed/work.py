@@ -12,7 +12,7 @@ from resilient.ext.machines.messages import WorkMeasured
 from resilient_run.core.decisions.cluster.parts import NodePlan
 from resilient_run.core.workers import diagnostics
 from resilient_run.core.workers.process import WorkerProcess
-from resilient_run.ext.machines.slow_ranks import WorkSummary, WorkTimes
+from resilient_run.ext.machines.speed.slow_ranks import WorkSummary, WorkTimes
 
 
 class WorkMeter:

@@ -41,8 +41,8 @@ from resilient.ext.machines.messages import (
     RankWork,
 )
 from resilient_run.core.decisions.state import JobState
-from resilient_run.ext.machines import slow_ranks
-from resilient_run.ext.machines.slow_ranks import CHANGE, MIN_DIFFERENCE_S, SLOW, SlowRanks
+from resilient_run.ext.machines.speed import slow_ranks
+from resilient_run.ext.machines.speed.slow_ranks import CHANGE, MIN_DIFFERENCE_S, SLOW, SlowRanks
 
 LASTING_STEPS, LASTING_S = slow_ranks.NUM_STEPS, 5.0
 """A pace lasts if it holds for as many steps as a summary covers, and for this time."""

@@ -1,4 +1,4 @@
-"""Runs a command beside busy loops: `python -m tests.support.busy NUM_LOOPS COMMAND...`."""
+"""Runs a command beside busy loops: `python -m tests.support.tools.busy NUM_LOOPS COMMAND...`."""
 
 from __future__ import annotations
 

@@ -1,0 +1,1 @@
+"""Finds slow ranks, links and jobs, and remedies them. Begin to read at slowness.py."""
