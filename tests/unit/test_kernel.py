@@ -57,9 +57,9 @@ OTHER_MEANINGS = """
     has_rebuilt_buckets is_anomaly_enabled is_exact is_persistent is_precaution is_slow isfinite
     join_unless_slow kill_persistent_workers m_arena_max machine machinery must_verify
     non_persistent_buffers_set num_to_skip num_verified other_code persistent_workers
-    rebuild_buckets service service_check services set_anomaly_enabled skip skip_first_draw
-    skip_loop skip_saves skip_the_rest skip_to skipped_saves skipping slow_s slow_share slowdown_s
-    slowdown_us unverified wrong_service
+    readexactly rebuild_buckets service service_check services set_anomaly_enabled skip
+    skip_first_draw skip_loop skip_saves skip_the_rest skip_to skipped_saves skipping slow_s
+    slow_share slowdown_s slowdown_us unverified wrong_service
 """
 """Names in which such a word means something else, such as a bucket of DDP."""
 

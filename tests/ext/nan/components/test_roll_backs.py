@@ -11,6 +11,7 @@ from resilient.core.protocol.model import Precautions, ResumeKind, ResumePoint
 from resilient.core.protocol.steps import joined_steps
 from resilient.ext.nan.messages import NanPrecautions, Spike
 from resilient.ext.nan.roll_backs import RollBacks
+from resilient.ext.nan.skips import SkippedSteps
 
 
 def restored(loaded, oldest_step: int, directory: str = "") -> RollBacks:
@@ -24,7 +25,8 @@ def restored(loaded, oldest_step: int, directory: str = "") -> RollBacks:
         steps=joined_steps(NanPrecautions.of(point.precautions).skipped_from(20), loaded)
     )
     context = SimpleNamespace(memory_checkpoints=SimpleNamespace(steps=lambda: [oldest_step]))
-    return RollBacks(SimpleNamespace(skipped=skipped, context=context), None, directory, point)
+    protected = SimpleNamespace(extensions={SkippedSteps: skipped}, context=context)
+    return RollBacks(protected, None, directory, point)
 
 
 @pytest.mark.parametrize(("loaded", "target"), [((), 10), (((10, 13),), 14), (((10, 19),), None)])

@@ -13,6 +13,7 @@ from resilient.core.process.reports import is_in_collective
 from resilient.core.protocol.model import ErrorInfo, Harm
 from resilient.errors import ConfigError, Interrupted
 from resilient.ext.inject.plain_job import PlainJob
+from resilient.ext.services.messages import ServiceInfo
 from resilient.ext.services.page_rows import MAX_SERVICES, OTHER_SERVICES, ServiceRows
 from resilient.ext.services.worker import ServicesWorker
 from tests.components.loop.test_steps import DATA, Process, begin_training, train_on
@@ -47,7 +48,7 @@ def test_errors_come_as_they_are_and_belong_to_the_service() -> None:
     wrapped = KeyError()
     wrapped.__cause__ = error
     errors = error, wrapped, late.value, KeyError()
-    assert [described(one).service for one in errors] == ["a", "a", "b", ""]
+    assert [ServiceInfo.of(described(one)).service for one in errors] == ["a", "a", "b", ""]
     assert ServiceRows(process.context.page).uses()["a"] == (3, 2, 0.0, 0)
     assert ServiceRows(process.context.page).current_wait() is None
 
