@@ -10,7 +10,8 @@ the ranks compare what a later node has found on disk; see comparison.py.
 
 Any other file is read from disk. If it has changed since the first set-up, the job suspects it. A
 file that this set-up has made, such as a cache, has not changed. A later node learns from the other
-ranks when this set-up has ended, so it decides only in the restore.
+ranks when this set-up has ended, so it decides only in the restore. A file that the preamble of
+this process has created is like one of its variables, as long as nothing writes it again.
 """
 
 from __future__ import annotations
@@ -78,6 +79,7 @@ class SetUpFiles:
         self._written: set[str] = set()
         self._num_bytes = 0
         self._of_preamble: dict[str, bytes] = {}
+        self._created: dict[str, int] = {}  # by the preamble; with their times at its end
         self._undecided: dict[str, tuple[str, int]] = {}  # by key, the path and its time
 
     def begin(self, training: int, *, is_repeated: bool) -> None:
@@ -91,6 +93,8 @@ class SetUpFiles:
     def end(self) -> None:
         """Let all further reads go to the disk."""
         self._patches.close()
+        if self._began_ns and not self._training:
+            self._created = {path: changed_ns(path) for path in self._created}
         is_first, self._began_ns = self._began_ns and not self._is_repeated, 0
         if is_first and self._training:
             self._note_ends(of_preamble_ns=1)  # it has ended before the version was taken
@@ -132,6 +136,8 @@ class SetUpFiles:
         kept = None
         with suppress(OSError, TypeError, ValueError):  # `open` itself names a wrong argument
             path, is_read = os.fsdecode(file), set(mode) <= set("rbt")
+            if not (is_read or self._training or os.path.exists(path)):
+                self._created[os.path.abspath(path)] = 0
             kept = self._choose(path, is_read=is_read)
             if kept is None and is_read and self._is_repeated:
                 self._suspect_if_changed(path)
@@ -143,6 +149,8 @@ class SetUpFiles:
         """Suspect a file that has changed between the first set-up and this one."""
         keeping, modified_ns = self._keeping(), changed_ns(path)
         if keeping is None or not keeping.taken_ns < modified_ns < self._began_ns:
+            return
+        if self._created.get(os.path.abspath(path)) == modified_ns:
             return
         key, end_ns = f"{self._training} {self._folders.name_of(path)}", self.first_end_ns()
         is_log = path.endswith(_SUFFIXES) and _OUTPUT.search(os.path.basename(path).lower())

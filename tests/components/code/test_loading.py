@@ -129,6 +129,25 @@ Path('teacher.pt').write_text('new')"""
     assert node.run("", training.format(True)) == "teacher.pt"
 
 
+def test_a_file_that_the_preamble_of_this_process_has_created_is_not_suspected(tmp_path):
+    node = Node(tmp_path)
+    preamble = """
+import time; time.sleep(0.02); CODE.begin_set_up(0, is_repeated={0})
+names = f'own-{{os.getpid()}}', f'rewritten-{{os.getpid()}}', 'shared'
+for name in names:
+    Path(name).write_text('first')"""
+    training = """
+from resilient.code import inputs
+inputs.suspect = lambda name, *_: print(name.partition('-')[0])
+time.sleep(0.02); Path(names[1]).write_text('second')
+time.sleep(0.02); CODE.begin_set_up(1, is_repeated={0})
+for name in names:
+    Path(name).read_bytes()
+CODE.end_set_up()"""
+    assert node.run(preamble.format(False), training.format(False)) == ""
+    assert node.run(preamble.format(True), training.format(True)) == "rewritten\nshared"
+
+
 def test_a_later_node_suspects_only_what_has_changed_since_the_first_set_up(tmp_path):
     first, later = Node(tmp_path), Node(tmp_path)
     first.write({"teacher.pt": "old", "params.json": "same"})
