@@ -51,7 +51,7 @@ from resilient.checks.liveness import (
     stored,
 )
 from resilient.data.variables import Writes
-from resilient.imports import is_script_module, may_be_edited
+from resilient.imports import is_of_framework, is_script_module, may_be_edited
 from resilient.protocol.startup import read_settings
 from resilient.state.objects.marks import MAX_COMPARED, glance_at, items_of, module_parts
 from resilient.state.objects.plain import State
@@ -560,7 +560,9 @@ class CarriedVariables:
 
     def _is_open(self, value: Any) -> bool:
         """Return whether a value is unprotected, and is data or an object of the script."""
-        is_own = issubclass(type(value), _DATA) or is_script_module(type(value).__module__)
+        module = type(value).__module__  # a framework may run from a clone
+        is_of_script = is_script_module(module) and not is_of_framework(module)
+        is_own = is_of_script or issubclass(type(value), _DATA)
         return is_own and not self._restored.has(value) and not self._is_restored(value)
 
 

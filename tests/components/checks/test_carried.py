@@ -129,6 +129,31 @@ def test_the_loop_of_a_framework_is_not_named_even_in_a_clone(capfd, monkeypatch
     assert not said_by(capfd, of_clone)
 
 
+def test_the_wrapper_of_a_framework_is_not_named_even_in_a_clone(capfd, monkeypatch):
+    class Wrapper:
+        __module__ = "lightning.fabric.wrappers"
+
+        def __init__(self, inner):
+            self.inner = inner
+
+        def __getattr__(self, name):
+            return getattr(self.inner, name)
+
+    @resilient.train
+    def main(job):
+        model, loader = DDP(nn.Linear(4, 1)), job.loader(torch.randn(16, 4), 4)
+        optimizer = Wrapper(torch.optim.SGD(model.parameters(), lr=0.1))
+        job.protect(model=model, optimizer=optimizer.inner, loader=loader)
+        for _ in job.epochs(2):
+            for x in loader:
+                optimizer.zero_grad()
+                model(x).square().mean().backward()
+                optimizer.step()
+
+    monkeypatch.setitem(sys.modules, Wrapper.__module__, SimpleNamespace(__file__=__file__))
+    assert not refusal_of(capfd, main)
+
+
 def noisy(job, loader, protect, step, model, groups):
     count = job.step
     sign = 1
