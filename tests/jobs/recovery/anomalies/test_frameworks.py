@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 import torch
 
@@ -60,7 +62,8 @@ def test_the_trainer_lends_the_batches_that_it_reads_ahead(launch):
     faults = ["--verify-every=3", "--inject=biased-device:rank=1,step=4"]
     arguments = options(gradient_accumulation_steps=2)
     run = finish(launch, "trainer", arguments, faults=faults, num_ranks=3, code=1)
-    assert "step 5: the gradient of" in run.stderr and "on rank 1 than" in run.stderr, run.text()
+    blame = r"step 5: the gradient of \S+ differed on rank 1 from that of another device"
+    assert re.search(blame, run.stderr), run.text()
     assert "only on the same device" not in run.stderr, run.text()
 
 
