@@ -498,7 +498,10 @@ class CarriedVariables:
             mark = [glance_at(its) for its in buffers]
             if self._differs(name, loop, mark, ".buffers"):
                 self._findings.suspect(name, place, "changes its buffers", Correction.PROTECT)
-        if self._is_changed(name, value, loop) and not is_container_of_library(name, value):
+        if self._is_stepped(name, value, loop) and self._has_protected_list(value):
+            what = "steps it, and it may have more state than its protected parts"
+            self._findings.suspect(name, place, what, Correction.PROTECT)
+        elif self._is_changed(name, value, loop) and not is_container_of_library(name, value):
             correction = Correction.CREATE_EARLY if name in self._made_late else Correction.PROTECT
             is_iterator = hasattr(type(value), "__next__")
             self._findings.note(
@@ -557,6 +560,11 @@ class CarriedVariables:
         if is_other or f"{name}.step(" not in ast.unparse(loop):
             return False
         return not any(id(part) in self._ids for part in attributes_of(value).values())
+
+    def _has_protected_list(self, value: Any) -> bool:
+        """Return whether an object has a list of protected ones, as a vector environment may."""
+        lists = (its for its in attributes_of(value).values() if type(its) in (list, tuple) and its)
+        return any(self._ids.issuperset(map(id, its)) for its in lists)
 
     def _is_open(self, value: Any) -> bool:
         """Return whether a value is unprotected, and is data or an object of the script."""

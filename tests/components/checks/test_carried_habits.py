@@ -612,6 +612,26 @@ def epochs_of_one_step(job, model):
             model(x * epoch * rates[0])
 
 
+class VectorEnv:
+    __module__ = "gymnasium.vector"
+
+    def __init__(self, envs) -> None:
+        self.envs, self.num_steps = envs, 0
+
+    def step(self) -> None:
+        self.num_steps += 1
+
+
+@expect("unprotected", suspected="envs")
+def environments_of_a_library(job, model):
+    envs, unprotected = VectorEnv([sim := Namespace()]), VectorEnv([Namespace()])
+    job.protect(sim=sim)
+    for _ in range(job.step, 9):
+        envs.step()
+        unprotected.step()
+        job.commit()
+
+
 def _run(script) -> None:
     job = FakeJob()
     script(job, job.model)
