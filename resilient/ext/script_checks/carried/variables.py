@@ -44,7 +44,7 @@ from resilient.core.checks.liveness import (
     stored,
 )
 from resilient.core.data.variables import Writes
-from resilient.core.imports import is_script_module, may_be_edited
+from resilient.core.imports import is_of_framework, is_script_module, may_be_edited
 from resilient.core.protocol.startup import read_settings
 from resilient.core.state.objects.marks import MAX_COMPARED, glance_at, items_of, module_parts
 from resilient.core.state.objects.plain import State
@@ -523,7 +523,10 @@ class CarriedVariables:
             mark = [glance_at(table) for table in buffers]
             if self._differs(name, loop, mark, ".buffers"):
                 self._findings.suspect(name, place, "changes its buffers", Correction.PROTECT)
-        if self._is_changed(name, value, loop) and not is_container_of_library(name, value):
+        if self._is_stepped(name, value, loop) and self._has_protected_list(value):
+            what = "steps it, and it may have more state than its protected parts"
+            self._findings.suspect(name, place, what, Correction.PROTECT)
+        elif self._is_changed(name, value, loop) and not is_container_of_library(name, value):
             correction = Correction.CREATE_EARLY if name in self._made_late else Correction.PROTECT
             is_iterator = hasattr(type(value), "__next__")
             self._findings.note(
@@ -583,9 +586,16 @@ class CarriedVariables:
             return False
         return not any(id(part) in self._ids for part in attributes_of(value).values())
 
+    def _has_protected_list(self, value: Any) -> bool:
+        """Return whether an object has a list of protected ones, as a vector environment may."""
+        lists = (its for its in attributes_of(value).values() if type(its) in (list, tuple) and its)
+        return any(self._ids.issuperset(map(id, its)) for its in lists)
+
     def _is_open(self, value: Any) -> bool:
         """Return whether a value is unprotected, and is data or an object of the script."""
-        is_own = issubclass(type(value), _DATA) or is_script_module(type(value).__module__)
+        module = type(value).__module__  # a framework may run from a clone
+        is_of_script = is_script_module(module) and not is_of_framework(module)
+        is_own = is_of_script or issubclass(type(value), _DATA)
         return is_own and not self._restored.has(value) and not self._is_restored(value)
 
 
