@@ -138,7 +138,7 @@ names = f'own-{{os.getpid()}}', f'rewritten-{{os.getpid()}}', 'shared'
 for name in names:
     Path(name).write_text('first')"""
     training = """
-from resilient.code import inputs
+from resilient.ext.updates import inputs
 inputs.suspect = lambda name, *_: print(name.partition('-')[0])
 time.sleep(0.02); Path(names[1]).write_text('second')
 time.sleep(0.02); CODE.begin_set_up(1, is_repeated={0})
