@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from argparse import Namespace
 from pathlib import Path
 from typing import Any
 
@@ -246,7 +247,12 @@ def test_nodes_compare_the_options_of_the_job_and_no_others(
     parse: Any, option: Option, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An option that changes what a leader decides by must not have the scope of a node."""
-    monkeypatch.setattr(run, "_make_launch", lambda args: None)  # train.py is no module or command
+    launch = run._make_launch
+    as_script = {"no_python": False, "module": False, "adapt": False, "numa_binding": None}
+    # train.py is no module or command.
+    monkeypatch.setattr(
+        run, "_make_launch", lambda args: launch(Namespace(**vars(args) | as_script))
+    )
     monkeypatch.setattr("resilient_run.ext.services.specs._reserve", lambda port: True)
     placeholder = option.usage.partition(" ")[2]
     value = placeholder and OTHER_VALUES.get(option.name, OTHER_VALUES.get(placeholder, "1"))

@@ -84,7 +84,7 @@ def test_a_leader_that_has_missed_reports_ends_its_term(error: Exception) -> Non
         lease = await rendezvous.register("a", 1)
         term = await rendezvous.campaign(lease)
         leading = Leading(
-            rendezvous, lease, term, Config(), None, Mock(), on_decision=Mock(), took_over=Mock(),
+            rendezvous, lease, term, Config(), (), Mock(), on_decision=Mock(), took_over=Mock(),
             carry_out=Mock(), changed=Mock(), doubt=Mock(),
             stopped=lambda: ends.append("stopped"), fail=ends.append,
         )  # fmt: skip
@@ -103,7 +103,7 @@ async def lead_many_nodes(rendezvous: LocalRendezvous, **calls) -> tuple[Leading
     term = await rendezvous.campaign(leases[0])
     names = "on_decision", "took_over", "carry_out", "changed", "doubt", "stopped", "fail"
     calls = {name: Mock() for name in names} | calls
-    leading = Leading(rendezvous, leases[0], term, Config(), None, Mock(), **calls)
+    leading = Leading(rendezvous, leases[0], term, Config(), (), Mock(), **calls)
     leading.start()
     await wait_until_async(lambda: len(leading.state.nodes) == len(leases), "it has read them")
     return leading, leases
