@@ -6,6 +6,7 @@ import sys
 import time
 from types import FunctionType, SimpleNamespace
 
+from resilient.core import imports
 from resilient.ext.script_checks.carried.late_reads import read_after_batches
 
 HOOKED, DURATIONS, SHOWN, PREDICTIONS, RECENT = [], [], [], [], []
@@ -43,7 +44,9 @@ def _call(function, names):
     return function(names)
 
 
-def test_only_what_the_steps_collect_for_later_code_is_found():
+def test_only_what_the_steps_collect_for_later_code_is_found(monkeypatch):
+    # The other test files would count as parts of the script.
+    monkeypatch.setattr(imports, "is_script_module", lambda name: name == __name__)
     call = FunctionType(_call.__code__, {"__name__": "resilient.api.train"})
     names = ["DURATIONS", "HOOKED", "PREDICTIONS", "RECENT", "SHOWN", "trainer.summed", "other"]
     assert call(epochs, names) == ["HOOKED", "trainer.summed"]
