@@ -34,6 +34,7 @@ from resilient.errors import Interrupted
 from resilient.core.torch_private import gloo, lazy_gloo
 from resilient.core.devices import groups
 from resilient.core.process.agent_client import AgentClient
+from resilient.ext.storage.messages import Persisted
 
 client = AgentClient.from_environment()
 client.open()
@@ -165,6 +166,7 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.devices import groups
 from resilient.core.process.agent_client import AgentClient
+from resilient.ext.storage.messages import Persisted
 
 client = AgentClient.from_environment()
 client.open()

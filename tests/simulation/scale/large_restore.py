@@ -124,7 +124,7 @@ class LargeRestore:
 
     def assign_roles(self) -> None:
         self._context.divide(self._restoration.shard_map)
-        MemorySaver(self._context, None, None).enter(GENERATION + 1, STEP)  # type: ignore[arg-type]
+        MemorySaver(self._context, None).enter(GENERATION + 1, STEP)  # type: ignore[arg-type]
         assert [placement.shard for placement in self._restoration.placements] == [0]
         assert self._memory.shards == [0] and self._context.lone_shard == 0
 

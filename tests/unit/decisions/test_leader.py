@@ -454,4 +454,4 @@ def test_the_job_takes_the_code_of_most_nodes_and_a_new_leader_knows_it() -> Non
     for node in digests:
         job.joined(node, managed=True)
     starts = [e for order in job.orders for e in order.effects if isinstance(e, ev.StartWorker)]
-    assert (starts[0].code, starts[-1].code) == ("", "b")
+    assert (RunsCode.of(starts[0]).code, RunsCode.of(starts[-1]).code) == ("", "b")
