@@ -10,7 +10,7 @@ from resilient.core.devices import device
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import DEVICE_LOST_EXIT_CODE, Harm
 from tests.components.harness import Agent
-from tests.components.process.test_train import (
+from tests.components.process.test_worker import (
     STEPS,
     TOY,
     answers,

@@ -24,8 +24,8 @@ def restored(loaded, oldest_step: int, directory: str = "") -> RollBacks:
     skipped = SimpleNamespace(
         steps=joined_steps(NanPrecautions.of(point.precautions).skipped_from(20), loaded)
     )
-    context = SimpleNamespace(memory_checkpoints=SimpleNamespace(steps=lambda: [oldest_step]))
-    protected = SimpleNamespace(extensions={SkippedSteps: skipped}, context=context)
+    copies = SimpleNamespace(steps=lambda: [oldest_step])
+    protected = SimpleNamespace(extensions={SkippedSteps: skipped}, memory_checkpoints=copies)
     return RollBacks(protected, None, directory, point)
 
 
