@@ -35,7 +35,13 @@ from resilient.core.resolver import without_name_servers
 from resilient.ext.arena.messages import ArenaSettings
 from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.nan.messages import NanSettings
-from resilient.ext.storage.messages import CheckpointOptions, LeaveRandom, Persist, ScanCheckpoints
+from resilient.ext.storage.messages import (
+    CheckpointOptions,
+    LeaveRandom,
+    Persist,
+    ScanCheckpoints,
+    StorageSettings,
+)
 from resilient.ext.trainings.messages import TrainingSettings
 from resilient_run.core.decisions.cluster.parts import NodePlans
 from resilient_run.core.decisions.job import coordinator
@@ -153,13 +159,14 @@ class Node(ExitStack):
             self.enter_context(writer_of(self.memory))
             self.callback(self.memory.mark_stale)
         self._settings = startup.WorkerSettings(
-            checkpoints,
             memory_path=f"/proc/{os.getpid()}/fd/{self.memory.fd}",
             memory_every=memory_every,
             job_directory=str(self._directory),
+            persists=checkpoints is not None and checkpoints.is_regular,
             extras=extras(
                 ArenaSettings(arenas_path=f"/proc/{os.getpid()}/fd/{self._arenas.fd}"),
                 NanSettings(checks_finite=True),
+                StorageSettings(checkpoints),
                 TrainingSettings(results_directory=str(self._directory)),
             ),
         )

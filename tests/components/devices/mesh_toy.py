@@ -33,6 +33,7 @@ from torch.distributed.tensor.parallel import (
 import resilient
 from resilient.core.state.moving import assembly, restore, shard_checks
 from resilient.core.state.snapshot import local_of
+from resilient.ext.storage.state import DiskSaver
 from tests.support.waiting import must_leave, wait_at_gate
 
 OUT = Path(os.environ["OUT"])
@@ -257,8 +258,10 @@ ORIGINALS: dict[str, Any] = {}
 def inject_into_state(job: resilient.Job) -> None:
     """Inject faults while the state is restored, and while the last checkpoint is written."""
     state = job._call.context.protected
-    places = [(state.disk, "persist_last"), (state.memory, "begin"), (restore, "choose_copies")]
-    places += [
+    places = [
+        (DiskSaver, "persist_last"),
+        (state.memory, "begin"),
+        (restore, "choose_copies"),
         (restore, "rounds_of"),
         (assembly, "exchange"),
         (shard_checks, "check_restored"),
