@@ -3,17 +3,14 @@
 
 PYTHON ?= python3
 TORCH  ?= $(shell sed -n 's/^torch==//p' constraints.txt)
-# `make test TORCH=2.14.1` has an environment of its own, with that release of torch.
-VENV := .venv$(if $(filter-out file,$(origin TORCH)),-torch-$(TORCH))
+# `make test TORCH=2.15.0` has environments of its own, with that release of torch.
+SUFFIX := $(if $(filter-out file,$(origin TORCH)),-torch-$(TORCH))
+VENV := .venv$(SUFFIX)
 BIN  := $(VENV)/bin
 
 # The GPU tests need a CUDA build of torch. Without a GPU, the emulator is built into their environment.
-GPU_TORCH ?= 2.14.1
-HAS_GPU   := $(shell nvidia-smi -L 2>/dev/null | grep -m 1 '^GPU')
-GPU_VENV  := $(if $(HAS_GPU),.venv-gpu,.venv-emulator)$(if $(filter-out file,$(origin GPU_TORCH)),-torch-$(GPU_TORCH))
-# torchtitan needs a newer torch, so it has an environment of its own.
-TITAN_TORCH := 2.15.0
-TITAN_VENV  := $(if $(HAS_GPU),.venv-gpu,.venv-emulator)-titan
+HAS_GPU  := $(shell nvidia-smi -L 2>/dev/null | grep -m 1 '^GPU')
+GPU_VENV := $(if $(HAS_GPU),.venv-gpu,.venv-emulator)$(SUFFIX)
 
 # Each target shows its most expensive tests, and records the times of all in build/tests/TARGET.xml.
 RECORD = --costs=10 --junitxml=build/tests/$@.xml
@@ -53,7 +50,7 @@ lint: $(VENV)/.dev ## run ruff, mypy and import-linter
 	$(BIN)/lint-imports --no-cache
 
 # The linters use only one core, so they run beside the tests.
-test: $(VENV)/.dev ## run the linters and the tests that are not slow; TORCH=2.14.1 chooses another torch
+test: $(VENV)/.dev ## run the linters and the tests that are not slow; TORCH=2.15.0 chooses another torch
 	+@linters=$$(mktemp); $(EACH) lint >$$linters 2>&1 & $(EACH) test-quick; tested=$$?; \
 	  wait $$!; linted=$$?; cat $$linters; rm $$linters; test $$tested = 0 || exit $$tested; \
 	  test $$linted = 0 || { echo 'The tests have passed, but `make lint` has failed.'; exit 1; }
@@ -62,11 +59,11 @@ test-quick: $(VENV)/.dev
 	$(PYTEST) $(PARALLEL) -m 'not slow and not frameworks' --ignore=tests/gpu tests
 
 ci: SLURM_TESTS := -m 'not slow'
-ci: NCCL2_TESTS := -k 'test_nccl or test_node_test or four or costs_no_survivor or the_same_holds'
-ci: test test-multinode test-slurm test-gpu test-gpu-nccl2 ## run what must pass before a change is merged
+ci: OLD_NCCL_TESTS := -k 'test_nccl or test_node_test or four or costs_no_survivor or the_same_holds'
+ci: test test-multinode test-slurm test-gpu test-gpu-old-nccl ## run what must pass before a change is merged
 
 test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, several hosts (root), frameworks and GPUs
-	+@$(EACH) lint test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-vllm test-gpu-sample test-gpu-nccl2
+	+@$(EACH) lint test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-vllm test-gpu-sample test-gpu-old-nccl
 
 test-nightly: export RESILIENT_SEED ?= $(shell date -u +%Y%m%d)
 test-nightly: ## do the same with new seeds, and add the long runs, the schedulers, and all cases on GPUs
@@ -93,22 +90,21 @@ llama-venv:
 	  'llama.cpp=9222=cpu*' && touch .venv-llama/.programs; }
 
 # They have an environment of their own, because Accelerate imports DeepSpeed wherever it finds it.
-test-large: large-venv ## test DeepSpeed (Python 3.11 or later)
+test-large: large-venv ## test DeepSpeed
 	$(GPU_VENV)-large/bin/python -m pytest $(RECORD) --device cuda $(if $(HAS_GPU),,-n 2 --dist worksteal) \
 	  -m '$(BY_DAY) slow' -k 'not torchtitan' tests/jobs/recovery/large
 	$(GPU_VENV)-large/bin/python -m pytest -k 'zero2 or zero3' tests/jobs/recovery/formats
 
 large-venv: $(GPU_VENV)-large/.large gpu-venv
 
-test-torchtitan: titan-venv ## test torchtitan (Python 3.11 or later)
-	$(TITAN_VENV)/bin/python -m pytest $(RECORD) --device cuda $(if $(HAS_GPU),,-n 2 --dist worksteal) \
+test-torchtitan: titan-venv ## test torchtitan
+	$(GPU_VENV)-titan/bin/python -m pytest $(RECORD) --device cuda $(if $(HAS_GPU),,-n 2 --dist worksteal) \
 	  -m '$(BY_DAY) slow' -k torchtitan tests/jobs/recovery/large
 
-titan-venv:
-	+@$(EACH) GPU_TORCH=$(TITAN_TORCH) $(TITAN_VENV)/.titan gpu-venv
+titan-venv: $(GPU_VENV)-titan/.titan gpu-venv
 
 # The plugin is that of a newer release, which this environment hides. DeepSpeed 0.18.4 cannot compile its Adam for CPUs with torch 2.14.
-test-programs: programs-venv ## test LLaMA-Factory, ms-swift and TRL, and DeepSpeed as they pin it (Python 3.11 or later)
+test-programs: programs-venv ## test LLaMA-Factory, ms-swift and TRL, and DeepSpeed as they pin it
 	$(GPU_VENV)-programs/bin/python -m pytest -p no:huggingface_hub $(RECORD) --device cuda -m '$(BY_DAY) slow' \
 	  -k 'not zero2-offload' tests/jobs/recovery/programs/test_releases.py tests/jobs/recovery/large/test_deepspeed.py
 
@@ -117,22 +113,11 @@ programs-venv: $(GPU_VENV)-programs/.programs gpu-venv
 test-vllm: $(GPU_VENV)/.vllm gpu-venv ## test TRL with the weight transfer of vLLM (three GPUs, or emulated ones)
 	PYTHONPATH=$(call SITE_OF,$(<D))/other-vllm $(PYTEST) --device cuda tests/jobs/recovery/inference/test_vllm.py
 
-test-megatron: megatron-venv ## test Megatron-Core and the loop of Megatron-LM (Python 3.12 or later, or micromamba)
+test-megatron: megatron-venv ## test Megatron-Core and the loop of Megatron-LM
 	$(GPU_VENV)-megatron/bin/python -m pytest $(RECORD) --device cuda $(if $(HAS_GPU),,-n 2 --dist worksteal) \
 	  -m '$(BY_DAY) slow' tests/jobs/recovery/large/test_megatron.py
 
-# Megatron-Core needs a newer Python than the other environments may have, so it shares nothing with them.
-HAS_NEW_PYTHON = -c 'import ensurepip, sys; sys.exit(not (3, 12) <= sys.version_info < (3, 15))' 2>/dev/null
-megatron-venv:
-	+@for python in $(PYTHON) python3.12 python3.13 $(abspath .venv-python)/bin/python ''; do \
-	  test -z "$$python" || ! $$python $(HAS_NEW_PYTHON) || break; done; \
-	if test -z "$$python"; then \
-	  command -v micromamba >/dev/null || { echo 'Megatron-Core needs Python 3.12 or later with python3-venv: name one, as in' \
-	    '`make PYTHON=python3.12 $(MAKECMDGOALS)`, or install micromamba, which gets it from conda-forge.' >&2; exit 1; }; \
-	  rm -rf .venv-python && python=$(abspath .venv-python)/bin/python && \
-	  micromamba create --quiet --yes --prefix $(abspath .venv-python) --override-channels --channel conda-forge python=3.12 || exit; \
-	fi; $(MAKE) --silent PYTHON=$$python $(GPU_VENV)-megatron/.megatron
-	$(if $(HAS_GPU),,@$(MAKE) --silent -j 2 -C tests/gpu/emulator PYTHON=$(abspath $(GPU_VENV))-megatron/bin/python)
+megatron-venv: $(GPU_VENV)-megatron/.megatron gpu-venv
 
 test-multinode: $(VENV)/.dev ## test several hosts with a real etcd (needs root for network namespaces)
 	$(PYTEST) $(PARALLEL) -m 'not slow and not scheduler' multinode_tests
@@ -157,14 +142,14 @@ test-gpu-quick: gpu-venv
 	$(GPU_PYTEST) -m 'not slow and (gpu or not frameworks)'
 
 test-gpu-torchtitan: titan-venv
-	$(TITAN_VENV)/bin/python -m pytest $(RECORD) --device cuda --gpu-report=build/gpu-report-torchtitan.txt \
+	$(GPU_VENV)-titan/bin/python -m pytest $(RECORD) --device cuda --gpu-report=build/gpu-report-torchtitan.txt \
 	  -m slow -k as_it_is_shipped tests/jobs/recovery/large/test_torchtitan.py
 
-test-gpu-nccl2: export TORCH_DIST_USE_NCCL2 := 1
-test-gpu-nccl2: GPU_REPORT := gpu-report-nccl2
-test-gpu-nccl2: GPU_TESTS := $(patsubst %,tests/gpu/test_%.py,aborted_collectives nccl node_test recoveries)
-test-gpu-nccl2: gpu-venv ## repeat the tests of NCCL with its new back end, which is not the default of torch 2.14
-	$(GPU_PYTEST) -m 'not slow' $(NCCL2_TESTS)
+test-gpu-old-nccl: export TORCH_DIST_USE_NCCL2 := 0
+test-gpu-old-nccl: GPU_REPORT := gpu-report-old-nccl
+test-gpu-old-nccl: GPU_TESTS := $(patsubst %,tests/gpu/test_%.py,aborted_collectives nccl node_test recoveries)
+test-gpu-old-nccl: gpu-venv ## repeat the tests of NCCL with its old back end, the default before torch 2.15
+	$(GPU_PYTEST) -m 'not slow' $(OLD_NCCL_TESTS)
 
 test-gpu-sample: gpu-venv ## also run a sample of the slow tests and of the frameworks on GPUs
 	$(GPU_PYTEST) -m 'not nightly and (gpu_sample or gpu and not slow or not frameworks and (gpu or not slow))'
@@ -216,7 +201,7 @@ bench-ray: $(VENV)-ray/.ray ## compare a recovery with that of Ray Train (needs 
 	$(<D)/bin/python -m bench.comparisons.ray_train
 
 clean: ## remove everything that these targets have created
-	rm -rf .venv $(addprefix .venv-,torch-* next-* frameworks ray gpu* emulator* python llama docs slurm kubernetes)
+	rm -rf .venv $(addprefix .venv-,torch-* next-* frameworks ray gpu* emulator* llama docs slurm kubernetes)
 	rm -rf build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -not -path './.git/*' -prune -exec rm -rf {} +
 
@@ -226,22 +211,21 @@ FRAMEWORKS          := -e '.[dev,transformers,accelerate,lightning]' trl dataset
 PACKAGES.run        := -e '.[demo,etcd]'
 PACKAGES.dev        := -e '.[dev,s3-tests]'
 PACKAGES.ray        := -e '.[dev,ray]' 'ray[train]'
-PACKAGES.frameworks := $(FRAMEWORKS) webdataset torchft wandb gymnasium hydra-core peft gguf
+PACKAGES.frameworks := $(FRAMEWORKS) webdataset wandb gymnasium hydra-core peft gguf
 PACKAGES.gpu        := $(FRAMEWORKS) $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)
-PACKAGES.megatron   := -e '.[dev,megatron]' $(if $(HAS_GPU),,nvidia-cuda-crt nvidia-cuda-cccl)
 PACKAGES.docs       := mkdocs-material
 PACKAGES.optimizers := pytorch_optimizer timm bitsandbytes torchao
 PACKAGES.vllm       := vllm pybase64 peft
 PACKAGES.loaders    := litdata boto3 botocore jmespath s3transfer tifffile \
   mosaicml-streaming brotli catalogue cramjam python-snappy zstd \
-  'grain; python_version >= "3.11"' array-record etils portpicker zipp
+  grain array-record etils portpicker zipp
 
 # The emulator and the GPUs need a CUDA build, even if pip also knows an index with CPU builds.
-CUDA_BUILD = $(GPU_TORCH),!=$(GPU_TORCH)+cpu
+CUDA_BUILD = $(TORCH),!=$(TORCH)+cpu
 
 CHECK_PYTHON = \
-  $(PYTHON) -c 'import sys; sys.exit(not (3, 10) <= sys.version_info < (3, 15))' 2>/dev/null || \
-    { echo '$(PYTHON) is not Python 3.10 to 3.14: choose one, as in `make PYTHON=python3.14 $(MAKECMDGOALS)`.' >&2; exit 1; }; \
+  $(PYTHON) -c 'import sys; sys.exit(not (3, 14) <= sys.version_info < (3, 16))' 2>/dev/null || \
+    { echo '$(PYTHON) is not Python 3.14 or 3.15: choose one, as in `make PYTHON=python3.14 $(MAKECMDGOALS)`.' >&2; exit 1; }; \
   $(PYTHON) -c 'import ensurepip, venv' 2>/dev/null || \
     { echo "$(PYTHON) lacks python3-venv: run \`apt-get install $$($(PYTHON) -V | sed -E 's/P(ython) (3.[0-9]+).*/p\1\2/')-venv\`." >&2; exit 1; }
 
@@ -249,7 +233,7 @@ CHECK_PYTHON = \
 # environment changes, and the next set-up empties an environment in which it finds this file. That
 # also holds for a target that is up to date, because .run and .dev share an environment.
 .SECONDEXPANSION:
-$(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks .venv-docs/.docs $(GPU_VENV)-megatron/.megatron \
+$(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks .venv-docs/.docs \
   $(sort $(GPU_VENV)/.gpu .venv-next-nccl/.gpu) .venv-next-torch/.dev .venv-next-frameworks/.frameworks: \
   pyproject.toml constraints.txt $$(if $$(wildcard $$(@D)/.unfinished),unfinished)
 	@test ! -e $(@D)/.unfinished -a -x $(@D)/bin/python -a -x $(@D)/bin/pip || { $(CHECK_PYTHON); }
@@ -257,28 +241,35 @@ $(VENV)/.run $(VENV)/.dev $(VENV)-ray/.ray $(VENV)-frameworks/.frameworks .venv-
 	  find $(@D)/ -mindepth 1 ! -name .unfinished -delete; else echo 'setting up $(@D) (once)'; fi
 	@mkdir -p $(@D) && touch $(@D)/.unfinished
 	@test -x $(@D)/bin/python -a -x $(@D)/bin/pip || $(PYTHON) -m venv $(@D)
-	@sed 's/^torch==.*/torch==$(if $(filter .gpu .megatron,$(@F)),$(CUDA_BUILD),$(TORCH))/' constraints.txt >$(@D)/constraints.txt
+	@sed 's/^torch==.*/torch==$(if $(filter .gpu,$(@F)),$(CUDA_BUILD),$(TORCH))/' constraints.txt >$(@D)/constraints.txt
 	@$(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(@D)/constraints.txt $(PACKAGES$(@F))
 	@rm $(@D)/.unfinished && touch $@
 
-# This environment sees the packages of the GPU environment.
+# The following environments see the packages of the GPU environment.
 SITE_OF = $$($(1)/bin/python -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
 INSTALL_LARGE = $(@D)/bin/python -m pip --disable-pip-version-check install --quiet --no-compile -c $(@D)/constraints.txt
+define ABOVE_GPU_VENV
+@echo 'setting up $(@D) (once)'
+@$(PYTHON) -m venv --clear $(@D)
+@echo "import site; site.addsitedir('$(call SITE_OF,$(<D))')" >$(call SITE_OF,$(@D))/gpu.pth
+@cp $(<D)/constraints.txt $(@D)/constraints.txt
+endef
+
 $(GPU_VENV)-large/.large: $(GPU_VENV)/.gpu
-	@echo 'setting up $(@D) (once)'
-	@$(PYTHON) -m venv --clear $(@D)
-	@echo "import site; site.addsitedir('$(call SITE_OF,$(<D))')" >$(call SITE_OF,$(@D))/gpu.pth
-	@cp $(<D)/constraints.txt $(@D)/constraints.txt
+	$(ABOVE_GPU_VENV)
 	@$(INSTALL_LARGE) deepspeed
 	@$(INSTALL_LARGE) --no-deps -e .
 	@touch $@
 
+$(GPU_VENV)-megatron/.megatron: $(GPU_VENV)/.gpu
+	$(ABOVE_GPU_VENV)
+	@$(INSTALL_LARGE) -e '.[megatron]'
+	@touch $@
+
 # torchtitan and its older datasets come without their requirements, which exclude our release of transformers.
-$(TITAN_VENV)/.titan: $(GPU_VENV)/.gpu
-	@echo 'setting up $(@D) (once)'
-	@$(PYTHON) -m venv --clear $(@D)
-	@echo "import site; site.addsitedir('$(call SITE_OF,$(<D))')" >$(call SITE_OF,$(@D))/gpu.pth
-	@sed -e 's/^datasets==.*/datasets==4.7.0/' -e 's/^grain==.*/grain==0.2.18/' $(<D)/constraints.txt >$(@D)/constraints.txt
+$(GPU_VENV)-titan/.titan: $(GPU_VENV)/.gpu
+	$(ABOVE_GPU_VENV)
+	@sed -i -e 's/^datasets==.*/datasets==4.7.0/' -e 's/^grain==.*/grain==0.2.18/' $(@D)/constraints.txt
 	@$(INSTALL_LARGE) einops grain httpx spmd_types torch_checkpointing torch_remat renderers
 	@$(INSTALL_LARGE) --no-deps torchtitan datasets -e .
 	@touch $@
@@ -286,9 +277,7 @@ $(TITAN_VENV)/.titan: $(GPU_VENV)/.gpu
 # This one has the releases that LLaMA-Factory pins. Two folders have what only ms-swift and the current TRL add to their paths.
 # The programs come without the requirements of their web pages. They must start a torchrun with the Python of this environment.
 $(GPU_VENV)-programs/.programs: $(GPU_VENV)/.gpu tests/jobs/recovery/programs/requirements.txt
-	@echo 'setting up $(@D) (once)'
-	@$(PYTHON) -m venv --clear $(@D)
-	@echo "import site; site.addsitedir('$(call SITE_OF,$(<D))')" >$(call SITE_OF,$(@D))/gpu.pth
+	$(ABOVE_GPU_VENV)
 	@grep -E '^(torch|numpy|protobuf)==' $(<D)/constraints.txt >$(@D)/constraints.txt
 	@$(INSTALL_LARGE) -r tests/jobs/recovery/programs/requirements.txt
 	@$(INSTALL_LARGE) --no-deps llamafactory==0.9.5 ms-swift==4.6.0 torchaudio==2.11.1 -e .

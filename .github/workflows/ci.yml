@@ -23,13 +23,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.10", "3.11", "3.12", "3.13", "3.14"]
-        torch: ["2.13.0", "2.14.1", "2.15.0"]
-        exclude:
-          - {python: "3.10", torch: "2.15.0"} # this torch has no build for this Python
+        python: ["3.14", "3.15"]
+        torch: ["2.13.0", "2.14.1", "2.15.0", "2.16.0"]
+        exclude: # these have no build for this Python
+          - {python: "3.15", torch: "2.13.0"}
+          - {python: "3.15", torch: "2.14.1"}
     env:
       TORCH: ${{ matrix.torch }}
-      GPU_TORCH: ${{ matrix.torch == '2.13.0' && '2.14.1' || matrix.torch }}
       PIP_NO_CACHE_DIR: "1"
     steps:
       - uses: actions/checkout@v5
@@ -42,7 +42,7 @@ jobs:
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       # The tests on several hosts need root for their network namespaces, and are skipped without it.
       - name: Run .ci/run
-        run: sudo --preserve-env=TORCH,GPU_TORCH,PIP_NO_CACHE_DIR env "PATH=$PATH" .ci/run
+        run: sudo --preserve-env=TORCH,PIP_NO_CACHE_DIR env "PATH=$PATH" .ci/run
 
   nightly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
@@ -58,7 +58,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - uses: mamba-org/setup-micromamba@v2
       - name: Make room for the environments
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
@@ -85,7 +85,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install -c constraints.txt msgspec
       # Each seed begins with the date. A failure prints its seed, and the command that repeats it.
       - name: Simulate jobs with the seeds of this day

@@ -25,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - name: Make room for the CUDA libraries
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: make ${{ matrix.target }}
