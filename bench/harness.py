@@ -17,11 +17,9 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 import psutil
-
-Found = TypeVar("Found")
 
 ROOT = Path(__file__).resolve().parents[1]
 WORKLOAD = ROOT / "bench" / "workloads" / "small.py"
@@ -121,7 +119,7 @@ def run(
         fail(out, f"{' '.join(command)}\nended with {code}")
 
 
-def wait_for(
+def wait_for[Found](
     find: Callable[[], Found],
     out: Path,
     what: str,

@@ -187,7 +187,7 @@ class Etcd:
                 answer = connection.getresponse()
                 found = json.loads(answer.read())
                 return found if answer.status == 200 else {}
-            except (OSError, http.client.HTTPException, ValueError):
+            except OSError, http.client.HTTPException, ValueError:
                 return {}
             finally:
                 connection.close()

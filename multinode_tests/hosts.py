@@ -31,12 +31,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
-from typing import TypeVar
 
 from multinode_tests import enter
 from tests.support.waiting import wait_until
-
-T = TypeVar("T")
 
 MARK = "resilient-hosts"
 SCRATCH = "/proc/1/cwd"
@@ -394,7 +391,7 @@ class Network:
             run("ip", "netns", "delete", namespace, check=False)
         self.hosts.clear()
 
-    def within(self, function: Callable[[], T]) -> T:
+    def within[T](self, function: Callable[[], T]) -> T:
         """Calls it in a thread that is at the switch, so that it reaches every host."""
 
         def call() -> T:

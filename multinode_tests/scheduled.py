@@ -11,7 +11,7 @@ import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 
@@ -20,7 +20,6 @@ from tests.support import commands
 from tests.support.step_gate import StepGate
 from tests.support.warm import ROOT
 
-T = TypeVar("T")
 SCRIPT = Path(__file__).with_name("scheduled_script.py")
 WAIT_S = 180.0
 """Schedulers notice some changes only every 30 s, and each start imports torch on every node."""
@@ -74,7 +73,7 @@ class Scheduler:
         """Return the output of the jobs and of the scheduler, for the message of a failure."""
         raise NotImplementedError
 
-    def wait_until(self, condition: Callable[[], T], what: str) -> T:
+    def wait_until[T](self, condition: Callable[[], T], what: str) -> T:
         return self._gate.wait_until(condition, what, self.seen, WAIT_S)
 
     def steps(self) -> list[Step]:

@@ -22,7 +22,7 @@ def main() -> None:
     try:
         importlib.import_module("megatron.training")  # so that a spare has it ready
     except ModuleNotFoundError as error:
-        _refuse(f"{error}: install the extra [megatron], which needs Python 3.12 or later")
+        _refuse(f"{error}: install the extra [megatron]")
     program.run(lambda: runpy.run_path(script, run_name="__main__"))
 
 

@@ -46,7 +46,7 @@ def frames(pid: int) -> set[int]:
                 data = os.pread(
                     pagemap.fileno(), (end - start) // page_bytes * 8, start // page_bytes * 8
                 )
-            except (OSError, OverflowError):
+            except OSError, OverflowError:
                 continue  # [vsyscall] has no entries
             words = array("Q")
             words.frombytes(data[: len(data) // 8 * 8])

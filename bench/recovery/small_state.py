@@ -83,8 +83,8 @@ def kill_with_page(pid: int, out: Path) -> None:
     for path in Path(f"/proc/{pid}/fd").iterdir():
         if path.stat().st_size == page.PAGE_BYTES:
             with path.open("r+b") as file:
-                for start in range(page.HEADER_BYTES, page.PAGE_BYTES, page.AREA_BYTES):
-                    os.pwrite(file.fileno(), bytes(8), start)
+                for offset in range(page.HEADER_BYTES, page.PAGE_BYTES, page.AREA_BYTES):
+                    os.pwrite(file.fileno(), bytes(8), offset)
     os.kill(pid, signal.SIGKILL)
 
 

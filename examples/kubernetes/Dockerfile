@@ -4,7 +4,7 @@ FROM debian:bookworm-slim AS etcd
 RUN apt-get update && apt-get install -y --no-install-recommends etcd-server && rm -r /var/lib/apt/lists
 
 # The packages of torch bring the CUDA libraries, and the node brings the driver.
-FROM python:3.12-slim AS train
+FROM python:3.15-slim AS train
 COPY pyproject.toml README.md LICENSE /src/
 COPY resilient /src/resilient
 COPY launcher /src/launcher

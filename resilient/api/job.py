@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -40,8 +40,6 @@ if TYPE_CHECKING:
     from resilient.core.gradients.pipeline import Pipeline
     from resilient.ext.services.orders import Service
     from resilient.ext.services.versions import Versions, WeightVersion
-
-Result = TypeVar("Result")
 
 
 class Job:
@@ -115,7 +113,7 @@ class Job:
 
     # ------------------------------------------------------------ before the loop
 
-    def build(self, factory: Callable[[], Result]) -> Result:
+    def build[Result](self, factory: Callable[[], Result]) -> Result:
         """Call `factory()`, and keep its result for the next call of the train function.
 
         After a fault, a surviving process gets the same result again. This saves the time to load a
@@ -507,7 +505,9 @@ class Job:
         """
         self._call.log(values)
 
-    def wait(self, future: Future[Result], *, name: str, timeout_s: float | None = None) -> Result:
+    def wait[Result](
+        self, future: Future[Result], *, name: str, timeout_s: float | None = None
+    ) -> Result:
         """Wait for something outside the job, such as a server, and return `future.result()`.
 
         A fault interrupts the wait at once, and leaves the future as it is. The waiting time does

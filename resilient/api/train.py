@@ -13,7 +13,7 @@ import types
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, overload
 
 from resilient.adapter import registry as adapters
 from resilient.api.framework_loop import FrameworkLoop
@@ -38,17 +38,15 @@ if TYPE_CHECKING:
     from resilient.ext.trainings.jobs import TrainingSequence
 
 
-P = ParamSpec("P")
-R = TypeVar("R")
 _USUAL_MAX_SLOTS = 16
 
 
 @overload
-def train(fn: Callable[Concatenate[Job, P], R]) -> Callable[P, R]: ...
+def train[**P, R](fn: Callable[Concatenate[Job, P], R]) -> Callable[P, R]: ...
 
 
 @overload
-def train(
+def train[R, **P](
     fn: None = None,
     *,
     exact: bool = False,

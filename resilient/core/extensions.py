@@ -12,11 +12,9 @@ import importlib
 import importlib.util
 from collections.abc import Iterable
 from types import ModuleType
-from typing import Any, TypeVar
+from typing import Any
 
 LIBRARY, LAUNCHER = "resilient.ext", "resilient_run.ext"
-
-T = TypeVar("T")
 
 
 @functools.cache
@@ -54,15 +52,15 @@ class ByType:
     def __init__(self, objects: Iterable[object] = ()) -> None:
         self._objects = tuple(objects)
 
-    def all(self, kind: type[T]) -> list[T]:
+    def all[T](self, kind: type[T]) -> list[T]:
         """Return the objects of this class, in their order."""
         return [candidate for candidate in self._objects if isinstance(candidate, kind)]
 
-    def get(self, kind: type[T]) -> T | None:
+    def get[T](self, kind: type[T]) -> T | None:
         """Return the first object of this class, or None."""
         return next(iter(self.all(kind)), None)
 
-    def __getitem__(self, kind: type[T]) -> T:
+    def __getitem__[T](self, kind: type[T]) -> T:
         """Return the first object of this class, which must exist."""
         return self.all(kind)[0]
 

@@ -137,7 +137,7 @@ def _number(path: Path) -> int | None:
     """Return the number in a file. None: there is no such file, or no limit ("max")."""
     try:
         return int(path.read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

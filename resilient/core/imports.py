@@ -182,7 +182,7 @@ def imports_resilient(path: str) -> bool:
         with open(path, "rb") as file, warnings.catch_warnings():
             warnings.simplefilter("ignore")  # the workers show them
             nodes = list(ast.walk(ast.parse(file.read())))
-    except (OSError, SyntaxError, ValueError):  # the workers report this, too
+    except OSError, SyntaxError, ValueError:  # the workers report this, too
         return False
     names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     names += [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]

@@ -223,7 +223,7 @@ def _dotted_names_in(code: CodeType) -> frozenset[tuple[Any, str]]:
     """
     kinds, pairs, meanings = ("LOAD", "STORE", "IMPORT"), set(), {}
     for one, other in pairwise(i for i in dis.get_instructions(code) if i.opname.startswith(kinds)):
-        # Since Python 3.13, one instruction can name two variables.
+        # One instruction can name two variables.
         name = one.argval[-1] if type(one.argval) is tuple and one.argval else one.argval
         if other.opname.endswith("_ATTR"):
             pairs.add((name, other.argval))

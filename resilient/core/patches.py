@@ -71,11 +71,7 @@ def _own_value(owner: Any, name: str) -> Any:
 
 
 def around(function: Callable[..., Any]) -> Wrap:
-    """Return a `wrap` for a function that takes the former one as its first argument.
-
-    Before Python 3.14, the result is not bound like a method. So a class can take it only as a
-    temporary patch.
-    """
+    """Return a `wrap` for a function that takes the former one as its first argument."""
     return lambda below: functools.partial(function, below)
 
 

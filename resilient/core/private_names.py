@@ -101,7 +101,7 @@ def _missing_in(place: str, words: str) -> list[str]:
         paths = [os.path.join(location, *folders) for location in spec.submodule_search_locations]
         spec = PathFinder.find_spec(module, paths)
         used = set(_names_in(spec.loader.get_code(module)))
-    except (ImportError, AttributeError):  # the place itself is gone
+    except ImportError, AttributeError:  # the place itself is gone
         used = set()
     return [name for name in words.split() if name not in used]
 

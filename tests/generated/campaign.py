@@ -78,9 +78,7 @@ def run_scripts(scripts: Sequence[Script], device: str) -> Iterator[Report]:
                     break  # the script may have written to memory that was freed
 
 
-def run_on_cores(
-    scripts: Sequence[Script], device: str, cores: Sequence[int]
-) -> Generator[Report, None, None]:
+def run_on_cores(scripts: Sequence[Script], device: str, cores: Sequence[int]) -> Generator[Report]:
     """Give each core a share of the scripts, and yield the reports as they come."""
     parent, context = os.getpid(), multiprocessing.get_context("fork")
 

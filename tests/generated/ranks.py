@@ -120,7 +120,7 @@ def _serve(channel: socket.socket, runner: Lives | PlainRank) -> NoReturn:
         result = None
         try:
             result = runner.run(order, fds)
-        except (SystemExit, Death):
+        except SystemExit, Death:
             pass
         except Exception:
             traceback.print_exc()

@@ -1,6 +1,6 @@
 """Runs the GPU tests with the Python and the torch of a machine that has no network.
 
-    python3 tests/gpu/bare.py --download 3.12         with a network, for that machine's Python
+    python3 tests/gpu/bare.py --download 3.15         with a network, for that machine's Python
     python3 tests/gpu/bare.py [arguments of pytest]   on that machine
 
 The first command puts the other packages that the tests need into build/gpu-bundle, which travels

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent import futures
-from typing import TypeVar
 
 from resilient_run.core.threads import in_thread
 from tests.support.clock import SAMPLE_S, Deadline
 
-T = TypeVar("T")
 
-
-def wait_result(call: Callable[..., T], *arguments: object, timeout_s: float) -> T:
+def wait_result[T](call: Callable[..., T], *arguments: object, timeout_s: float) -> T:
     """Return the result of the call, or raise its exception. The call runs in another thread.
 
     Raises:

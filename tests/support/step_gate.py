@@ -10,12 +10,11 @@ import math
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.clock import Deadline
 from tests.support.waiting import wait_at_gate, wait_until
 
-T = TypeVar("T")
 LINK = "first-closed-step"
 STRIDE = 3
 """So many further steps bring every rank into a collective with a lost rank, or to a stop."""
@@ -77,7 +76,7 @@ class StepGate:
         """Let the job run to its end."""
         self._link.unlink(missing_ok=True)
 
-    def wait_until(
+    def wait_until[T](
         self, condition: Callable[[], T], what: str, seen: Callable[[], object], timeout_s: float
     ) -> T:
         """Wait for something that the job may only do while it trains.

@@ -8,11 +8,10 @@ import select
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from tests.support.clock import SAMPLE_S, Deadline
 
-T = TypeVar("T")
 WAIT_S = 30.0
 POLL_S = 0.01
 LONGEST_POLL_S = 0.05
@@ -31,7 +30,9 @@ def _pause_s(started_s: float) -> float:
     return min(max(POLL_S, (time.monotonic() - started_s) / 20), LONGEST_POLL_S)
 
 
-def wait_at_most(timeout_s: float, condition: Callable[[], T], wakes: Readable | None = None) -> T:
+def wait_at_most[T](
+    timeout_s: float, condition: Callable[[], T], wakes: Readable | None = None
+) -> T:
     """Return the value of the condition as soon as it is true, or its value after the timeout.
 
     Args:
@@ -50,7 +51,7 @@ def wait_at_most(timeout_s: float, condition: Callable[[], T], wakes: Readable |
             select.select([wakes], [], [], SAMPLE_S)
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T],
     what: str,
     seen: Callable[[], object] = lambda: "",
@@ -84,7 +85,7 @@ async def wait_until_async(
         await asyncio.sleep(POLL_S)
 
 
-async def wait_for(awaitable: Awaitable[T], timeout_s: float = WAIT_S) -> T:
+async def wait_for[T](awaitable: Awaitable[T], timeout_s: float = WAIT_S) -> T:
     """Do the same as `asyncio.wait_for`, but raise AssertionError after the timeout."""
     deadline, task = Deadline(timeout_s), asyncio.ensure_future(awaitable)
     try:

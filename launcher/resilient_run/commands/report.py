@@ -16,7 +16,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import psutil
@@ -40,8 +39,6 @@ COPIES_SOCKET = "copies.sock"
 COPIES_TIMEOUT_S = 8.0  # the agent first waits for the other nodes
 MAX_STATUS_BYTES = 16 * 2**20
 NOT_LED = "this node has not led the job: the log directory of the leader has the report"
-
-_T = TypeVar("_T")
 
 
 class _AgentWait(msgspec.Struct):
@@ -307,7 +304,7 @@ def _ask(journal: str) -> _AgentStatus | None:
     return _read(journal, STATUS_SOCKET, _AgentStatus, STATUS_TIMEOUT_S)
 
 
-def _read(journal: str, name: str, kind: type[_T], timeout_s: float) -> _T | None:
+def _read[T](journal: str, name: str, kind: type[T], timeout_s: float) -> T | None:
     """Return the answer on a socket beside this journal, or None."""
     deadline_s = time.monotonic() + timeout_s
     try:

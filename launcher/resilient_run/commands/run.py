@@ -459,7 +459,7 @@ def _find_module(name: str) -> str:
     sys.path.insert(0, os.getcwd())
     try:
         return str(find_main_spec(name).origin)
-    except (ImportError, ValueError, AttributeError):
+    except ImportError, ValueError, AttributeError:
         raise ConfigError(f"there is no module {name!r} that python -m could run") from None
     finally:
         sys.path.pop(0)

@@ -5,12 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def in_thread(function: Callable[..., T], *arguments: object) -> Future[T]:
+def in_thread[T](function: Callable[..., T], *arguments: object) -> Future[T]:
     """Start the call. Unlike the threads of an executor, this one does not delay the exit."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()

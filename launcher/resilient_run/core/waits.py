@@ -13,11 +13,9 @@ import itertools
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from resilient_run.core.workers import diagnostics
-
-_Result = TypeVar("_Result")
 
 POLL_S = 1.0
 PATIENCE_S = 30.0
@@ -96,17 +94,17 @@ def _work_of(pid: int) -> list[bytes]:
     return []
 
 
-async def within(bound_s: float, work: Coroutine[Any, Any, _Result]) -> _Result:
-    """Return the result of `work`, or raise asyncio.TimeoutError after `bound_s` seconds.
+async def within[Result](bound_s: float, work: Coroutine[Any, Any, Result]) -> Result:
+    """Return the result of `work`, or raise TimeoutError after `bound_s` seconds.
 
-    Use this function instead of asyncio.wait_for. On Python 3.10 and 3.11, asyncio.wait_for ignores
-    a cancellation that arrives together with the result, so the cancelled task goes on for ever.
+    asyncio.wait_for would drop a result that is ready together with the timeout, as it is after
+    this process has been stalled.
     """
     task = asyncio.ensure_future(work)
     try:
         await asyncio.wait([task], timeout=bound_s)
         if not task.done():
-            raise asyncio.TimeoutError
+            raise TimeoutError
         return task.result()
     finally:
         if not task.done():

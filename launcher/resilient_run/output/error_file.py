@@ -29,7 +29,7 @@ def write_error_file(path: str, reason: str, cause: Fault | None = None, source:
         with open(source) as file:
             content = json.load(file)
         message = content["message"]
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         text = reason if cause is None else f"{fault_text(cause)}: {reason}"
         callstack = cause.error.text if cause is not None and cause.error is not None else text
         extra = {"py_callstack": callstack, "timestamp": str(int(time.time()))}

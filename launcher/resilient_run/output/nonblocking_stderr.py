@@ -56,7 +56,7 @@ class NonblockingStream:
                 if begins_line:
                     data = line_start(self._stream.fileno()).encode() + data
                 num_written = os.write(self._stream.fileno(), data[:CHUNK_BYTES])
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 num_written = len(data)  # the stream is closed, so drop the text
             with self._changed:
                 self._texts[0] = data[num_written:], False

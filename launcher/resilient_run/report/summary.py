@@ -42,7 +42,7 @@ import math
 import time
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, astuple, dataclass, field, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.messages import Message
@@ -159,9 +159,6 @@ class Standstill:
         """Return its duration and that of the repeated steps. It ends now at the latest."""
         until_s = now_s if self.ended_s is None else self.ended_s
         return until_s - self.began_s + self.num_redone * self.step_s
-
-
-_Stop = TypeVar("_Stop", bound=Standstill)
 
 
 @dataclass(frozen=True)
@@ -966,7 +963,7 @@ class Summarizer:
         self._use(opened.generation, opened.first_step, began_s, opened.step)
         self.open = None
 
-    def _with_nodes(self, stop: _Stop, opened: _Open) -> _Stop:
+    def _with_nodes[Stop: Standstill](self, stop: Stop, opened: _Open) -> Stop:
         """Return a standstill with the nodes that it is about, and with the time of a step."""
         plans = opened.attempts[0].plan, opened.attempts[-1].plan
         before, after = (set(plan.nodes if plan else ()) for plan in plans)
@@ -1079,7 +1076,7 @@ def time_of_day(unix_s: float) -> str:
     """Return the local time, as in "2026-03-14 02:17:09"."""
     try:
         return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(unix_s))
-    except (OverflowError, OSError, ValueError):  # the journal is damaged
+    except OverflowError, OSError, ValueError:  # the journal is damaged
         return "an unknown time"
 
 

@@ -20,7 +20,7 @@ from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import islice, takewhile
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from torch.utils.data import DataLoader
 
@@ -31,8 +31,6 @@ from resilient.core.state.objects.values import is_generator
 from resilient.core.state.objects.walk import attributes_of
 from resilient.core.state.small_state.rng import Generators, RandomState
 from resilient.errors import ConfigError
-
-Tag = TypeVar("Tag")
 
 _END = object()
 
@@ -86,7 +84,7 @@ class Prefetcher:
                     "a fault: remove it, and let the prefetcher draw from the global generators"
                 )
 
-    def over(self, batches: Iterator[Any], length: int) -> Generator[Any, None, None]:
+    def over(self, batches: Iterator[Any], length: int) -> Generator[Any]:
         """Yield the results of the wrapper for these batches, of which there are `length`.
 
         Raises:
@@ -159,7 +157,7 @@ class _Feed:
 
 
 @dataclass
-class _Fetched(Generic[Tag]):
+class _Fetched[Tag]:
     """A batch that is in the prefetcher.
 
     Attributes:
@@ -170,7 +168,7 @@ class _Fetched(Generic[Tag]):
     generators: Generators
 
 
-class ReadAhead(Generic[Tag]):
+class ReadAhead[Tag]:
     """One pass through a prefetcher, which may read its feed in a thread of its own.
 
     Args:

@@ -672,7 +672,7 @@ class LoaderReader:
         try:
             with self._set_apart():
                 self._read_again(self.passes[number], bookmark, stop, number == self.trained)
-        except (OtherBatches, OSError, DataWorkerDied, ConfigError):
+        except OtherBatches, OSError, DataWorkerDied, ConfigError:
             raise  # another way would not help
         except Exception as error:
             self._hooks.check_interrupted()  # the loader may use collectives
@@ -782,7 +782,7 @@ def _mark_of_generator(generator: Any) -> list[int]:
         return []
     mark = _mark_of_generator(getattr(generator, "gi_yieldfrom", None))
     for value in gc.get_referents(generator):
-        if type(value) is FrameType:  # it has the variables before Python 3.11
+        if type(value) is FrameType:  # a frame object that the script has asked for
             mark += _mark_of_generator(value)
         elif type(value) is not dict:
             mark.append(value if type(value) is int else id(value))

@@ -157,7 +157,7 @@ def connect(host: str, port: int, check: Callable[[], None]) -> dist.TCPStore:
                     wait_for_workers=False,
                     timeout=timedelta(seconds=_CONNECT_TRY_S),
                 )
-        except (RuntimeError, ValueError):
+        except RuntimeError, ValueError:
             check()
             if time.monotonic() > deadline_s:
                 raise

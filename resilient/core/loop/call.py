@@ -22,6 +22,7 @@ from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
 from resilient.core import extensions
 from resilient.core.data import samples
+from resilient.core.data.base import BaseLoader
 from resilient.core.devices.device import is_capturing
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.gradients.local import GradientObservers
@@ -30,7 +31,7 @@ from resilient.core.loop.between_steps.monitors import Monitors
 from resilient.core.loop.between_steps.stopping import Stopping
 from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.extension import CallExtensions, Objects
-from resilient.core.loop.loaders import Loader, Loaders
+from resilient.core.loop.loaders import Loaders
 from resilient.core.loop.optimizer_hooks import OptimizerHooks
 from resilient.core.loop.steps import Steps
 from resilient.core.protocol.model import ResumeKind
@@ -231,7 +232,9 @@ class TrainCall:
             for extension in self.extensions:
                 extension.after_broadcast(changed)
 
-    def loader(self, kind: type[Loader], *arguments: Any, **options: Any) -> Loader:
+    def loader[Loader: BaseLoader](
+        self, kind: type[Loader], *arguments: Any, **options: Any
+    ) -> Loader:
         self.begin_building()
         return self.loaders.create(kind, self.saved_objects, *arguments, **options)
 

@@ -19,7 +19,7 @@ from resilient.core.loop.metrics import MetricsLog
 from resilient.core.protocol import wire
 from resilient.core.protocol.mesh.axes import Axes
 from resilient.core.protocol.mesh.parallel import Parallel
-from resilient.core.protocol.messages import AnyNotice
+from resilient.core.protocol.messages import Notice
 from resilient.core.protocol.page import Page
 from resilient.core.protocol.startup import WorkerSettings
 from resilient.core.setup.build import BuildCache
@@ -56,7 +56,7 @@ class AgentConnection(Protocol):
     def abort(self, generation: int) -> None: ...
     def is_aborted(self, generation: int) -> bool: ...
     def has_order(self) -> bool: ...
-    def notice(self, kind: type[AnyNotice]) -> AnyNotice: ...
+    def notice[Kind: Notice](self, kind: type[Kind]) -> Kind: ...
     def wait_abort(self, generation: int, timeout_s: float) -> bool: ...
     def call_at_abort(self, call: Callable[[], None] | None) -> None: ...
 
@@ -87,7 +87,7 @@ class NoAgent:
     def is_aborted(self, generation: int) -> bool:
         return False
 
-    def notice(self, kind: type[AnyNotice]) -> AnyNotice:
+    def notice[Kind: Notice](self, kind: type[Kind]) -> Kind:
         return kind()
 
     def has_order(self) -> bool:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from inspect import ismethod
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -30,9 +30,6 @@ the rank's report, and a `ConfigError` ends the job."""
 
 Objects = dict[str, Any]
 """The protected objects, by name."""
-
-Kind = TypeVar("Kind", bound="CallExtension")
-Hook = TypeVar("Hook")
 
 
 class StepHooks:
@@ -329,18 +326,18 @@ class CallExtensions:
     def __reversed__(self) -> Iterator[CallExtension]:
         return reversed(self._all)
 
-    def add(self, extension: Kind) -> Kind:
+    def add[Kind: CallExtension](self, extension: Kind) -> Kind:
         """Turn an extension on. It gets the `StepHooks` only if the steps have not begun yet."""
         self._all = sorted([*self._all, extension], key=_position)  # a loop may read the old list
         self.reached = _overridden(hooks.reached for hooks in self._all)
         self.substituted_steps = _overridden(hooks.substituted_steps for hooks in self._all)
         return extension
 
-    def get(self, kind: type[Kind]) -> Kind | None:
+    def get[Kind: CallExtension](self, kind: type[Kind]) -> Kind | None:
         """Return the extension of this class, or None if it is off."""
         return next((extension for extension in self._all if isinstance(extension, kind)), None)
 
-    def __getitem__(self, kind: type[Kind]) -> Kind:
+    def __getitem__[Kind: CallExtension](self, kind: type[Kind]) -> Kind:
         """Return the extension of this class, which must be on."""
         return next(extension for extension in self._all if isinstance(extension, kind))
 
@@ -348,7 +345,7 @@ class CallExtensions:
 _DEFAULTS = [*vars(StepHooks).values(), *vars(CallExtension).values()]
 
 
-def _overridden(hooks: Iterable[Hook]) -> list[Hook]:
+def _overridden[Hook](hooks: Iterable[Hook]) -> list[Hook]:
     """Return those of these bound methods that do something."""
     return [hook for hook in hooks if not (ismethod(hook) and hook.__func__ in _DEFAULTS)]
 

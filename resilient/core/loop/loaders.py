@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 import torch
@@ -29,8 +29,6 @@ from resilient.notices import warn
 
 if TYPE_CHECKING:
     from resilient.core.data.streams.shards import Shards
-
-Loader = TypeVar("Loader", bound=BaseLoader)
 
 
 class Loaders:
@@ -75,7 +73,7 @@ class Loaders:
         """The hooks of the loaders that the script has passed to `job.protect`."""
         return [hooks for hooks in self._of_set_up if hooks.protected]
 
-    def create(
+    def create[Loader: BaseLoader](
         self, kind: Callable[..., Loader], saved_objects: Objects, *arguments: Any, **options: Any
     ) -> Loader:
         """Create a loader of this class, and connect it with the steps."""

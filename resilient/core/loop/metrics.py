@@ -160,7 +160,7 @@ def _number(name: str, value: Any) -> float | None:
     try:
         # float() of a tensor that needs a gradient makes torch print a warning.
         number = float(value.detach() if hasattr(value, "detach") else value)
-    except (TypeError, ValueError, RuntimeError):
+    except TypeError, ValueError, RuntimeError:
         raise ConfigError(
             f"job.log({name}=...) takes a number, not {type(value).__name__}"
         ) from None

@@ -32,7 +32,7 @@ from typing import Any
 from resilient.core.devices import nccl
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import startup, wire
-from resilient.core.protocol.messages import AnyNotice, Notice
+from resilient.core.protocol.messages import Notice
 from resilient.core.protocol.model import DEVICE_LOST_EXIT_CODE
 from resilient.core.protocol.page import Page
 from resilient.core.stderr import say_directly
@@ -192,7 +192,7 @@ class AgentClient:
         """Return whether an order is waiting. `Import` does not count, because it is not urgent."""
         return any(not isinstance(order, wire.Import) for order, _ in self._orders.copy())
 
-    def notice(self, kind: type[AnyNotice]) -> AnyNotice:
+    def notice[Kind: Notice](self, kind: type[Kind]) -> Kind:
         """Return the newest notice of this class, or one with the defaults."""
         newest = self._notices.get(kind)
         return newest if isinstance(newest, kind) else kind()

@@ -14,15 +14,15 @@ from __future__ import annotations
 import importlib
 from collections.abc import Iterable
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, Union
+from typing import TYPE_CHECKING, Any, TypeAlias, Union
 
 from resilient.core import extensions
 from resilient.core.protocol import messages
 
-_Base = TypeVar("_Base")
 
-
-def subclasses(base: type[_Base], modules: Iterable[ModuleType] | None = None) -> list[type[_Base]]:
+def subclasses[Base](
+    base: type[Base], modules: Iterable[ModuleType] | None = None
+) -> list[type[Base]]:
     """Return the subclasses that these modules define, without those that are only base classes.
 
     Args:
@@ -44,7 +44,7 @@ def subclasses(base: type[_Base], modules: Iterable[ModuleType] | None = None) -
 def extras_type(kinds: Iterable[type]) -> Any:
     """Return the type of a field `extras` that may have values of these classes."""
     members = tuple(kinds)
-    return tuple[Union[members], ...] if members else tuple[()]  # type: ignore[valid-type]
+    return tuple[members, ...] if members else tuple[()]  # type: ignore[valid-type]
 
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ else:
         if name == "Extras":
             found = extras_type(subclasses(messages.Extra))
         elif name in ("Event", "Effect", "FromWorker", "FromAgent"):
-            found = Union[tuple(subclasses(vars(messages)[name]))]
+            found = Union[tuple(subclasses(vars(messages)[name]))]  # noqa: UP007
         else:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return globals().setdefault(name, found)

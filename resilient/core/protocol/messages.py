@@ -11,13 +11,10 @@ from __future__ import annotations
 import enum
 import functools
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar, get_args
+from typing import Any, ClassVar, Protocol, Self, get_args
 
 from msgspec import Struct
 from msgspec.structs import replace
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
 
 
 class Message(Struct, frozen=True, tag=True):
@@ -80,9 +77,6 @@ class Notice(FromAgent, frozen=True):
     order, it reaches a worker also while that trains. Each field needs a default."""
 
 
-AnyNotice = TypeVar("AnyNotice", bound=Notice)
-
-
 class HasExtras(Protocol):
     """A frozen struct to which extensions may add fields."""
 
@@ -90,11 +84,7 @@ class HasExtras(Protocol):
     def extras(self) -> tuple[Extra[Any], ...]: ...
 
 
-Holder = TypeVar("Holder", bound=HasExtras)
-_Same = TypeVar("_Same", bound=HasExtras)
-
-
-class Extra(Struct, Generic[Holder], frozen=True, tag=True, omit_defaults=True):
+class Extra[Holder: HasExtras](Struct, frozen=True, tag=True, omit_defaults=True):
     """The fields that one extension adds to a struct of the kernel, which is called the *holder*.
 
     Each field needs a default, so a holder has a value of every such class:
@@ -123,11 +113,11 @@ class Extra(Struct, Generic[Holder], frozen=True, tag=True, omit_defaults=True):
         return _default(cls)  # type: ignore[no-any-return]
 
     @classmethod
-    def update(cls, holder: _Same, /, **changes: object) -> _Same:
+    def update[Same: HasExtras](cls, holder: Same, /, **changes: object) -> Same:
         """Return the holder with other values for some fields of this class."""
         return replace(cls.among(holder.extras), **changes).into(holder)
 
-    def into(self, holder: _Same) -> _Same:
+    def into[Same: HasExtras](self, holder: Same) -> Same:
         """Return the holder with this value in place of the one that it has."""
         return replace(holder, extras=extras(*holder.extras, self))  # type: ignore[type-var]
 

@@ -117,7 +117,7 @@ def _switch(path: str, get: Callable[[], Any], put: Callable[[Any], object]) -> 
     def read() -> Content:
         try:
             return {"": get()}
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             # The directory was deleted, or the script has mixed both interfaces for the precision.
             return {}
 

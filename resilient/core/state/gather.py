@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from functools import partial, reduce
 from operator import add
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import torch
@@ -30,7 +30,6 @@ from resilient.core.torch_private.process_groups import (
     timeout_of,
 )
 
-_Tag = TypeVar("_Tag")
 _LENGTH_BYTES, _HEAD_BYTES, _KEY_BYTES = 8, 128, 32
 _REDUCE_TAG, _QUEUE_TAG, _ADD_TAG, _BYTES_TAG = range(0x72640000, 0x72640004)
 _MAX_IN_RING = 3
@@ -348,9 +347,9 @@ def broadcast(data: bytes, source: int, group: Any) -> bytes:
     return gather_distinct([data if is_source else b""], group)[0][source]
 
 
-def gather_grouped(
-    own: Sequence[tuple[bytes, _Tag]], kind: type[_Tag], group: Any
-) -> dict[bytes, list[_Tag]]:
+def gather_grouped[Tag](
+    own: Sequence[tuple[bytes, Tag]], kind: type[Tag], group: Any
+) -> dict[bytes, list[Tag]]:
     """Return each blob that any rank has passed, with all of its tags, in the order of the ranks.
 
     Args:
@@ -364,7 +363,7 @@ def gather_grouped(
         (all_blobs,), all_tags = gather_distinct(all_blobs, group), gather(all_tags[0], group)
     decoded = {data: decode(data, list[bytes]) for data in set(all_blobs)}
     decoder = msgspec.msgpack.Decoder(list[tuple[int, kind]])  # type: ignore[valid-type]
-    found: dict[bytes, list[_Tag]] = {}
+    found: dict[bytes, list[Tag]] = {}
     for data, tags in zip(all_blobs, all_tags, strict=True):
         for index, tag in decoder.decode(tags):
             found.setdefault(decoded[data][index], []).append(tag)

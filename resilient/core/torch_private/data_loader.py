@@ -178,7 +178,7 @@ class LoaderWatch:
         try:
             with watching(iterator, self._check):
                 yield
-        except (DataWorkerDied, Interrupted):
+        except DataWorkerDied, Interrupted:
             kill_data_workers(iterator)  # the generator would wait for them while it ends
             raise
 

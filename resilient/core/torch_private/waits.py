@@ -18,14 +18,13 @@ from __future__ import annotations
 import functools
 import threading
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import torch
 import torch.distributed as dist
 
 from resilient.core.patches import patch
 
-_Function = TypeVar("_Function", bound=Callable[..., Any])
 _frames: Any = torch._C._dynamo.eval_frame
 
 COLLECTIVES = (
@@ -78,7 +77,9 @@ def stop_observing() -> None:
     _observer = None
 
 
-def reported(function: _Function, *, of_stream: bool = False) -> _Function:
+def reported[Function: Callable[..., Any]](
+    function: Function, *, of_stream: bool = False
+) -> Function:
     """Return a function that reports each call of this one as a wait.
 
     Args:
@@ -100,7 +101,7 @@ def reported(function: _Function, *, of_stream: bool = False) -> _Function:
         return result
 
     never_compile(report_and_call, with_callees=True)
-    return cast(_Function, report_and_call)
+    return cast(Function, report_and_call)
 
 
 def never_compile(function: Any, *, with_callees: bool) -> None:

@@ -219,7 +219,7 @@ def _replace(pages: range, new: range) -> None:
     A thread that writes to the pages meanwhile waits until the descriptor is closed. If this thread
     held the GIL, nobody could close it. So no Python code may run from the protection to the close.
 
-    Since Python 3.14, each call through ctypes begins with the audit hooks, which may be Python
+    Each call through ctypes begins with the audit hooks, which may be Python
     code. So the pages are protected and copied while ctypes converts the last argument of `mremap`.
     If the protection fails, this argument is -1, which `mremap` refuses.
     """

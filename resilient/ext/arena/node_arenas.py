@@ -156,7 +156,7 @@ class NodeArenas(RegionFiles):
         """Become the owner of an arena, if it has none, and still has this record."""
         try:
             fcntl.lockf(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, index * _PAIR_BYTES)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         self._owned.add(index)
         if self.records().get(index) != record:

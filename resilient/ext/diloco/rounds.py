@@ -55,7 +55,9 @@ class Rounds:
         size = options.group_size or len(ranks)
         first = ranks.index(rank) // size * size
         protected.keep_copies(ranks[first])
-        self.group = dist.new_group(ranks[first : first + size], use_local_synchronization=True)
+        group = dist.new_group(ranks[first : first + size], use_local_synchronization=True)
+        assert isinstance(group, dist.ProcessGroup)  # this rank is a member
+        self.group = group
 
     def make_outer_optimizer(self, objects: Mapping[str, Any], params: list[Tensor]) -> Optimizer:
         """Return the outer optimizer for these parameters of the protected objects.

@@ -85,7 +85,8 @@ class SelfCheck:
         if module.training and torch.is_grad_enabled():
             kind = self._device.type
             cast = (kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind))
-            self._call = (*tree_map(_copy, (args, kwargs)), cast)
+            args, kwargs = tree_map(_copy, (args, kwargs))
+            self._call = (args, kwargs, cast)
 
     def run(self) -> str:
         """Run the check. Call this once, after the microbatches of the first step.

@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from torch import Tensor
@@ -38,7 +38,6 @@ from resilient.ext.services import desk as talk
 from resilient.ext.services.messages import BUGS, ServiceSetting
 from resilient.ext.services.versions import WeightVersion
 
-Answer = TypeVar("Answer")
 Load = Callable[[str, WeightVersion], object]
 Loaded = Callable[[str], "str | None"]
 
@@ -327,7 +326,7 @@ class Service:
         self.name, self.addresses = name, book.services[name].addresses
         self._book, self._timeout_s, self._place = book, float(timeout_s), place
 
-    def order(
+    def order[Answer](
         self, function: Callable[..., Answer], version: WeightVersion | None, *args: Any
     ) -> Future[Answer]:
         """Let an instance that has this version answer `function(address, *args)`.

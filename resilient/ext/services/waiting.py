@@ -20,7 +20,7 @@ import threading
 import time
 from concurrent import futures
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from resilient.core.devices import timeouts
 from resilient.core.patches import around, patch
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from resilient.core.loop.context import ProcessContext
     from resilient.core.loop.steps import Steps
 
-Result = TypeVar("Result")
 
 SLICE_S = 0.02
 MAX_NAME_BYTES = 100
@@ -54,7 +53,9 @@ class ServiceWaits:
         self._caller, self._abandoned = caller, context.extensions[ServicesWorker].abandoned
         self._patches = ExitStack()
 
-    def wait(self, future: futures.Future[Result], name: str, timeout_s: float | None) -> Result:
+    def wait[Result](
+        self, future: futures.Future[Result], name: str, timeout_s: float | None
+    ) -> Result:
         """See `Job.wait`."""
         self._check_call(future, name, timeout_s)
         if future.done() and not self._steps.is_made:  # a step that is made can still be committed

@@ -239,7 +239,7 @@ def reading(name: str) -> Iterator[None]:
     """
     try:
         yield
-    except (CheckpointError, UnsupportedFormat, MemoryError):
+    except CheckpointError, UnsupportedFormat, MemoryError:
         raise
     except Exception as error:
         first_line = str(error).partition("\n")[0]  # torch appends the frames of its C++ code

@@ -314,7 +314,7 @@ def write(
             leave_shard(request, part)
             return
         save(request, part, is_stale, is_last=is_last)
-    except (OSError, CheckpointError):
+    except OSError, CheckpointError:
         if not is_superseded(directory, part.manifest.step, request.num_sections):
             raise
         return

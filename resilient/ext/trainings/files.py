@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import numpy
@@ -30,8 +30,6 @@ RESULTS = "results"
 
 _ITEM_BYTES, _MAX_DEPTH = 16, 8
 _PLAIN = bool, int, float, str
-
-Content = TypeVar("Content", bound=msgspec.Struct)
 
 
 def has_directory() -> bool:
@@ -70,7 +68,9 @@ def store(number: int, name: str, content: msgspec.Struct, *, with_copy: bool = 
         place.put(f"{RESULTS}/{name}", data)
 
 
-def load(number: int, name: str, kind: type[Content], *, with_copy: bool = False) -> Content:
+def load[Content: msgspec.Struct](
+    number: int, name: str, kind: type[Content], *, with_copy: bool = False
+) -> Content:
     """Read a file of a training. Raises OSError, CheckpointCorrupt or UnsupportedFormat."""
     from resilient import migration
 
@@ -82,7 +82,7 @@ def load(number: int, name: str, kind: type[Content], *, with_copy: bool = False
     return content
 
 
-def load_of_rank(read: Callable[[int], Content], rank: int) -> Content:
+def load_of_rank[Content: msgspec.Struct](read: Callable[[int], Content], rank: int) -> Content:
     """Return the file of a rank. A rank that the training did not have gets that of its last."""
     try:
         return read(rank)

@@ -147,7 +147,7 @@ class Trainings:
         rank = preamble.read_rank(f"the script calls training {number}")
         try:
             stored = _read_result(number, rank)
-        except (FileNotFoundError, CheckpointCorrupt):
+        except FileNotFoundError, CheckpointCorrupt:
             return None
         except OSError as error:
             if preamble.is_late:  # the first processes of this start have compared the call
@@ -194,7 +194,7 @@ class Trainings:
         number, settings = self.num_passed + 1, startup.read_settings()
         try:
             last = files.load(number, _LAST_CALL, _LastCall, with_copy=True)
-        except (FileNotFoundError, CheckpointCorrupt):
+        except FileNotFoundError, CheckpointCorrupt:
             return None
         only_numbers = last.start == settings.job_directory != "" or settings.adapts
         path = self._call.difference_from(last.call, only_numbers=only_numbers)

@@ -202,7 +202,8 @@ class Pretraining:
 
         loop.use_checkpoints(newest, load)
         begins = [loop.step, training._TRAIN_START_TIME]
-        self._first_step, began_s = loop.choose_once("megatron", lambda _: begins) or begins
+        first_step, began_s = loop.choose_once("megatron", lambda _: begins) or begins
+        self._first_step: int = first_step
         training.set_startup_timestamps(program_start=began_s)  # for --exit-duration-in-mins
         # A checkpoint of another training, or of steps that the user gives up, is overwritten.
         self._goes_back = loop.goes_back and saved > loop.step

@@ -20,7 +20,7 @@ import functools
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import pytest
 
@@ -46,8 +46,6 @@ from resilient_run.core.decisions.cluster.parts import PlanPart, divide
 from resilient_run.core.decisions.job import coordinator, failover
 from tests.support.seeds import SEED
 from tests.support.waiting import ENDLESS_S, wait_for
-
-_T = TypeVar("_T")
 
 TEST_S = 30.0
 SOON_S = 10.0
@@ -87,7 +85,7 @@ def order(term: int, number: int) -> rdzv.Ordered:
     return rdzv.Ordered(term, number, (kill,), {"n0": 1})
 
 
-async def take(stream: AsyncIterator[_T], count: int) -> list[_T]:
+async def take[T](stream: AsyncIterator[T], count: int) -> list[T]:
     return [await wait_for(anext(stream), SOON_S) for _ in range(count)]
 
 
@@ -104,10 +102,10 @@ async def until(
     return seen
 
 
-async def rest(stream: AsyncIterator[_T]) -> list[_T]:
+async def rest[T](stream: AsyncIterator[T]) -> list[T]:
     """What comes to the end of the stream."""
 
-    async def all_of_it() -> list[_T]:
+    async def all_of_it() -> list[T]:
         return [change async for change in stream]
 
     return await wait_for(all_of_it(), SOON_S)

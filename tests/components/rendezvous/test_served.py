@@ -817,7 +817,7 @@ def test_an_old_connection_does_not_displace_a_newer_one() -> None:
     async def is_welcome(reader: asyncio.StreamReader) -> bool:
         try:
             answer = tcp.decode_answer_to_hello(await tcp.read_frame(reader))
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return False
         return isinstance(answer, tcp.Welcome)
 

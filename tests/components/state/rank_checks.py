@@ -476,7 +476,7 @@ def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> 
                 world_size=2,
                 group=group,
             )
-        except (RuntimeError, Interrupted):
+        except RuntimeError, Interrupted:
             pass
         else:
             raise AssertionError("half a state was taken for a whole one")

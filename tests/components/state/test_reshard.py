@@ -501,7 +501,7 @@ def in_place(rank: int, fails: bool) -> None:
 
     try:
         move(layouts, {rank: dict(half)}, new, link=with_progress(progress))
-    except (InterruptedError, RuntimeError):
+    except InterruptedError, RuntimeError:
         assert fails and torch.equal(memory, old_bits)
     else:
         assert not fails and bits(new) == before

@@ -9,14 +9,13 @@ if it is cut, the agent reads on later.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from resilient.errors import RendezvousError
 
 if TYPE_CHECKING:
     from tests.simulation.world.agent import SimulatedAgent
 
-Answer = TypeVar("Answer")
 Sink = Callable[[Sequence[Any]], None]
 
 
@@ -73,7 +72,7 @@ class SimulatedWatch:
             self._sink(changes)
 
 
-def call(
+def call[Answer](
     agent: SimulatedAgent,
     do: Callable[[], Answer],
     answered: Callable[[Answer], None] | None = None,

@@ -152,7 +152,7 @@ class CacheFiles:
 def _default_of_inductor() -> str:
     try:
         user = re.sub(r'[\\/:*?"<>|]', "_", getpass.getuser())
-    except (KeyError, OSError):  # a container may have no name for its user
+    except KeyError, OSError:  # a container may have no name for its user
         user = f"uid_{os.getuid()}"
     return os.path.join(tempfile.gettempdir(), f"torchinductor_{user}")
 

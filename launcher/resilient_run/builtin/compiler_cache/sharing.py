@@ -22,7 +22,6 @@ import random
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from typing import TypeVar
 
 import msgspec
 
@@ -44,7 +43,6 @@ LISTING_LASTS_S, LISTING_LASTS_SCANS = 2.0, 100
 """A listing serves for so long, and for so many times the time that its scan has taken."""
 
 _SIGNATURE_BYTES = 32
-_T = TypeVar("_T")
 
 
 class _CacheListing(msgspec.Struct, frozen=True):
@@ -143,7 +141,7 @@ class CacheSharing:
         if is_complete:
             self._digests[known] = listing.digest
 
-    async def _ask(self, source: str, topic: str, kind: type[_T]) -> _T | None:
+    async def _ask[T](self, source: str, topic: str, kind: type[T]) -> T | None:
         """Return an answer, or None. It is signed, because a connection can be taken over after
         its handshake."""
         for attempt in range(NUM_ATTEMPTS):
@@ -212,7 +210,7 @@ class CacheSharing:
                 num_bytes += len(content)
                 yield name, content
 
-    def _open(self, topic: str, signed: bytes, kind: type[_T]) -> _T | None:
+    def _open[T](self, topic: str, signed: bytes, kind: type[T]) -> T | None:
         signature, data = signed[:_SIGNATURE_BYTES], signed[_SIGNATURE_BYTES:]
         if not hmac.compare_digest(signature, self._sign(topic, data)):
             return None
@@ -253,5 +251,5 @@ def _tag_of(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
-async def _call(function: Callable[..., _T], *arguments: object) -> _T:
+async def _call[T](function: Callable[..., T], *arguments: object) -> T:
     return await asyncio.wrap_future(in_thread(function, *arguments))

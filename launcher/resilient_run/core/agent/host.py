@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from typing import TypeVar, cast
+from typing import cast
 
 from resilient.core.stderr import write
 from resilient_run.core.waits import Reminder
 from resilient_run.core.workers.process import ZygoteChannel
 from resilient_run.core.zygote import scratch
-
-_T = TypeVar("_T")
 
 
 class AgentHost:
@@ -32,11 +30,11 @@ class AgentHost:
         self.logs, self.cleanup = ExitStack(), ExitStack()
         self._kept: dict[type[object], object] = {}
 
-    def keep(self, kind: type[_T], create: Callable[[], _T]) -> _T:
+    def keep[T](self, kind: type[T], create: Callable[[], T]) -> T:
         """Return the one object of this class for all jobs. The first call creates it."""
         if kind not in self._kept:
             self._kept[kind] = create()
-        return cast(_T, self._kept[kind])
+        return cast(T, self._kept[kind])
 
     def close(self) -> None:
         """End the zygote, and with it all processes that are left."""

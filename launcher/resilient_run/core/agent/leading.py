@@ -139,7 +139,7 @@ class Leading:
                     self._changed()
                 if len(self._new_changes) % MAX_CHANGES_AT_ONCE == 0:
                     await asyncio.sleep(0)
-        except (RendezvousClosed, StoreLost):
+        except RendezvousClosed, StoreLost:
             pass  # the session of this node reports this error, too
         except RendezvousError as error:
             # Another watch would not say what has gone in the meantime, so this term must end. The

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from resilient.core.protocol.model import Plan
 from resilient_run.core.agent import backends
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from resilient_run.core.network.peers import Connection
 
 TELL_DEAD_AFTER_S = 0.25
-_T = TypeVar("_T")
 
 
 class OtherAgents(NamedTuple):
@@ -170,14 +169,14 @@ class JobNetwork:
 
     # ------------------------------------------------------------ other agents
 
-    async def ask(
+    async def ask[T](
         self,
         name: str,
         question: str,
-        kind: type[_T],
+        kind: type[T],
         timeout_s: float,
         max_bytes: int | None = None,
-    ) -> _T | None:
+    ) -> T | None:
         """Return the answer of a known node, or None if it gives none of this kind in time."""
         return (
             await self.links.ask(name, question, kind, timeout_s, max_bytes) if self.links else None

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TypeVar
 
 from resilient_run.core.agent import next_node
 from resilient_run.core.agent.pump import EventPump
@@ -17,8 +16,6 @@ from resilient_run.core.network import addresses, peers
 from resilient_run.core.network.neighbours import Neighbours
 from resilient_run.core.rendezvous.tcp.handshake import job_key
 from resilient_run.core.workers.pool import WorkerPool
-
-_T = TypeVar("_T")
 
 
 class PeerLinks:
@@ -70,9 +67,9 @@ class PeerLinks:
     async def reaches(self, node: str, address: str) -> bool:
         return await peers.reaches(node, address, self._hello(), self.key())
 
-    async def ask(
-        self, name: str, question: str, kind: type[_T], timeout_s: float, max_bytes: int | None
-    ) -> _T | None:
+    async def ask[T](
+        self, name: str, question: str, kind: type[T], timeout_s: float, max_bytes: int | None
+    ) -> T | None:
         """Return the answer of a known node, or None if it gives none of this kind in time."""
         if (other := self._contacts().nodes.get(name)) is None:
             return None

@@ -231,7 +231,7 @@ class RendezvousSession:
         while self.lease is lease:
             try:
                 term = await self.rendezvous.campaign(lease)
-            except (LeaseLost, RendezvousClosed):
+            except LeaseLost, RendezvousClosed:
                 return  # `_renew` and `_follow` report this
             except StoreLost:
                 raise

@@ -10,7 +10,7 @@ table with an entry for each node is changed through `own`, so that a decision c
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from msgspec.structs import replace
 
@@ -33,7 +33,6 @@ from resilient.core.protocol.ranks import Ranks, bit, from_ranks, iterate
 from resilient.core.protocol.resume_point import alone
 from resilient_run.core.decisions.state import JobState, Roster, WorkerState
 
-_Value = TypeVar("_Value")
 _Table = Literal[
     "nodes",
     "incarnations",
@@ -349,7 +348,7 @@ def describe_status(status: int) -> str:
     return f"was killed by signal {-status}" if status < 0 else f"ended with exit code {status}"
 
 
-def without(by_node: Mapping[str, _Value], nodes: Iterable[str]) -> dict[str, _Value]:
+def without[Value](by_node: Mapping[str, Value], nodes: Iterable[str]) -> dict[str, Value]:
     """Return a copy of the mapping without these nodes."""
     gone = set(nodes)
     return {node: value for node, value in by_node.items() if node not in gone}

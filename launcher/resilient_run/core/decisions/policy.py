@@ -19,7 +19,7 @@ import functools
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 from msgspec.structs import replace
 
@@ -49,7 +49,6 @@ from resilient_run.core.decisions.state import Drain, Ending, JobState, WorkerSt
 RETURNED = "the job has returned to an earlier step, and trains again"
 """The `Policy.obstacle` of each policy that takes the job back."""
 
-_Answer = TypeVar("_Answer")
 
 Handler = Callable[[DecisionDraft, Any], None]
 
@@ -390,7 +389,7 @@ def tell(draft: DecisionDraft, news: object) -> None:
         observer(draft, news)
 
 
-def first_answer(answers: Iterable[_Answer | None]) -> _Answer | None:
+def first_answer[Answer](answers: Iterable[Answer | None]) -> Answer | None:
     """Return the first answer that is not None, without asking the later policies."""
     for answer in answers:
         if answer is not None:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from math import inf
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -449,9 +449,6 @@ class EndingPart(Extra[Ending], frozen=True):
     """The state of a policy that lasts from the decision to end the job until the job closes."""
 
 
-Part = TypeVar("Part", bound=Extra[Any])
-
-
 # ---------------------------------------------------------------- the whole state
 
 
@@ -503,7 +500,7 @@ class JobState(Durable, frozen=True):
     node_drains: Mapping[str, Drain] = {}
     ending: Ending | None = None
 
-    def __getitem__(self, kind: type[Part]) -> Part:
+    def __getitem__[Part: Extra[Any]](self, kind: type[Part]) -> Part:
         """Return the state of a policy."""
         if issubclass(kind, DurablePart):
             return kind.of(self)

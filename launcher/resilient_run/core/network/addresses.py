@@ -87,7 +87,7 @@ def _sources_for(endpoint: str) -> list[str | None]:
     try:
         host, port = split_host_port(endpoint, 1)
         infos = socket.getaddrinfo(host, port or 1, type=socket.SOCK_DGRAM)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return [_source_for(str(address[0]), family) for family, _, _, _, address in infos]
 

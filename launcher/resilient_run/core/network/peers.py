@@ -22,7 +22,7 @@ import hmac
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 
@@ -54,8 +54,6 @@ MAX_HELLO_BYTES = 4096
 MAX_ANSWER_BYTES = 1 << 20
 PURPOSE = "agent"
 """The kind of port, for the key of the handshake."""
-
-_T = TypeVar("_T")
 
 
 class AgentHello(msgspec.Struct, frozen=True, tag="resilient-agent"):
@@ -92,9 +90,9 @@ async def _send(writer: asyncio.StreamWriter, message: object) -> None:
     await writer.drain()
 
 
-async def _receive(
-    reader: asyncio.StreamReader, kind: type[_T], max_bytes: int = MAX_HELLO_BYTES
-) -> _T:
+async def _receive[T](
+    reader: asyncio.StreamReader, kind: type[T], max_bytes: int = MAX_HELLO_BYTES
+) -> T:
     """Return the next message of the other agent.
 
     Raises:
@@ -162,7 +160,7 @@ class Listener:
             while ping := await within(FORGET_S, reader.read(64)):
                 writer.write(ping)
                 await writer.drain()
-        except (OSError, ValueError, asyncio.IncompleteReadError, asyncio.TimeoutError):
+        except TimeoutError, OSError, ValueError, asyncio.IncompleteReadError:
             pass  # the other agent has gone, or another program has connected
         finally:
             self._open.discard(writer)
@@ -325,7 +323,7 @@ class Peers:
                 return
             try:
                 heard = await within(self._ping_s, connection.reader.read(64))
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 self._on_silence(peer)
                 return
             except OSError:
@@ -336,7 +334,7 @@ class Peers:
             try:  # wait until the next ping is due, or until the connection ends
                 if not await within(self._ping_s, connection.reader.read(64)):
                     return
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 pass
             except OSError:
                 return
@@ -414,9 +412,9 @@ async def dial(
 
     try:
         answer = await within(timeout_s, attempt())
-    except (ConnectionRefusedError, ValueError, WrongService, OtherJob):
+    except ConnectionRefusedError, ValueError, WrongService, OtherJob:
         answer = Refused
-    except (OSError, EOFError, HungUp, asyncio.TimeoutError):
+    except TimeoutError, OSError, EOFError, HungUp:
         pass
     finally:  # also after a cancellation, because the event loop would keep the connection open
         if writer is not None and not isinstance(answer, Connection):
@@ -424,15 +422,15 @@ async def dial(
     return answer
 
 
-async def ask(
+async def ask[T](
     other: NodeArrived,
     me: AgentHello,
     key: bytes,
     question: str,
-    kind: type[_T],
+    kind: type[T],
     timeout_s: float,
     max_bytes: int = MAX_ANSWER_BYTES,
-) -> _T | None:
+) -> T | None:
     """Return the answer of another agent to a question, or None if it gives none of this kind."""
     hello = msgspec.structs.replace(me, question=question)
     connection = await dial(other.node, other.address, hello, key, timeout_s)
@@ -440,7 +438,7 @@ async def ask(
         return None
     try:
         return await within(timeout_s, _receive(connection.reader, kind, max_bytes))
-    except (OSError, ValueError, EOFError, asyncio.TimeoutError):
+    except TimeoutError, OSError, ValueError, EOFError:
         return None
     finally:
         connection.close()

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
-from typing import TypeVar
 
 from resilient.errors import RendezvousError, RendezvousTimeout
 from resilient_run.core.decisions.cluster.job_store import JobStore
@@ -22,8 +21,6 @@ from resilient_run.core.rendezvous import (
     NodeChange,
 )
 from resilient_run.core.rendezvous.store_client import StoreClient
-
-_T = TypeVar("_T")
 
 
 class LocalRendezvous(StoreClient):
@@ -123,12 +120,12 @@ class LocalRendezvous(StoreClient):
     async def look(self, *, timeout_s: float = DEFAULT_TIMEOUT_S) -> list[Change]:
         return self._open().snapshot(reports=False)
 
-    async def _stream(
+    async def _stream[T](
         self,
-        follow: Callable[[Callable[[_T], None]], list[_T]],
-        unfollow: Callable[[Callable[[_T], None]], None],
-    ) -> AsyncGenerator[_T, None]:
-        queue: asyncio.Queue[_T | RendezvousError] = asyncio.Queue()
+        follow: Callable[[Callable[[T], None]], list[T]],
+        unfollow: Callable[[Callable[[T], None]], None],
+    ) -> AsyncGenerator[T]:
+        queue: asyncio.Queue[T | RendezvousError] = asyncio.Queue()
         tell = queue.put_nowait
         for change in follow(tell):
             tell(change)

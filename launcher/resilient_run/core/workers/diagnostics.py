@@ -28,7 +28,7 @@ def process_state(pid: int | None) -> str:
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             return file.read().rpartition(b")")[2].split()[0].decode()
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return ""
 
 
@@ -43,7 +43,7 @@ def queued_s(pid: int | None) -> float:
     try:
         with open(f"/proc/{pid}/schedstat", "rb") as file:
             return int(file.read().split()[1]) / 1e9
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return 0.0
 
 
@@ -63,7 +63,7 @@ def children(pid: int | None) -> list[int]:
     try:
         with open(f"/proc/{pid}/task/{pid}/children") as file:
             return [int(child) for child in file.read().split()]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
 
 
@@ -88,5 +88,5 @@ def read_error_file(path: str) -> ErrorInfo | None:
         added = extensions.create(extensions.LAUNCHER, "error_extra", extra, text)
         tail = text[-MAX_TEXT_BYTES:]
         return ErrorInfo(name, frame, tail, at_import=at_import, extras=extras(*added))
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
@@ -11,9 +10,7 @@ from resilient.core.protocol.model import StateCopy
 from resilient.core.protocol.startup import WorkerSettings
 from resilient_run.core.workers.process import WorkerProcess
 
-LastReport = TypeVar(
-    "LastReport", bound=ev.WorkerExited | ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished
-)
+type LastReport = ev.WorkerExited | ev.WorkerInterrupted | ev.WorkerFailed | ev.WorkerFinished
 
 
 class PoolHooks:
@@ -30,7 +27,7 @@ class PoolHooks:
         """Return the order with which a rank enters a generation, with the part of this service."""
         return start
 
-    def add_to_report(self, process: WorkerProcess, report: LastReport) -> LastReport:
+    def add_to_report[Report: LastReport](self, process: WorkerProcess, report: Report) -> Report:
         """Return the event with which a worker leaves its generation or ends, with what this
         service knows."""
         return report

@@ -340,7 +340,7 @@ class WorkerPool:
         else:
             self._callbacks.fail(ConfigError(error))
 
-    def _complete(self, process: WorkerProcess, report: LastReport) -> LastReport:
+    def _complete[Report: LastReport](self, process: WorkerProcess, report: Report) -> Report:
         for hook in self._hooks:
             report = hook.add_to_report(process, report)
         return report

@@ -83,7 +83,7 @@ class WorkerProcess:
         does not read."""
         try:
             socket.send_fds(self.socket, [wire.encode(message)], fds)
-        except (BrokenPipeError, ConnectionResetError, BlockingIOError):
+        except BrokenPipeError, ConnectionResetError, BlockingIOError:
             return False
         return True
 
@@ -97,7 +97,7 @@ class WorkerProcess:
         """
         try:
             data, fds, flags, _ = socket.recv_fds(self.socket, zg.MAX_DATAGRAM_BYTES, 4)
-        except (BlockingIOError, ConnectionResetError):
+        except BlockingIOError, ConnectionResetError:
             return None
         if not data:
             self.is_silent = True
@@ -133,7 +133,7 @@ class WorkerProcess:
             assert self.pid > 1, self.pid
             try:
                 os.killpg(self.pid, signal.SIGKILL)
-            except (ProcessLookupError, PermissionError):
+            except ProcessLookupError, PermissionError:
                 pass
 
     def close(self) -> None:

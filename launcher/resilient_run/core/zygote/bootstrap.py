@@ -346,8 +346,6 @@ def _new_main(path: str, loader: Any, spec: importlib.machinery.ModuleSpec | Non
     module.__cached__ = None if spec is None else spec.cached
     module.__package__ = None if spec is None else spec.parent
     module.__builtins__ = sys.modules["builtins"]
-    if sys.version_info < (3, 14):  # later, it would hide the annotations of the script
-        module.__annotations__ = {}
     # This function runs in the globals of the old module, so they must stay alive.
     _replaced_main.append(sys.modules["__main__"])
     sys.modules["__main__"] = module
@@ -398,7 +396,7 @@ def _report(error: BaseException, ran_s: float) -> None:
         # Print earlier output first, as at a normal end.
         sys.stdout.flush()
         _print_traceback(error)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass  # a full disk or a closed stream; the agent reads the error file
 
 

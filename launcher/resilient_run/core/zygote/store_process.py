@@ -11,7 +11,6 @@ import resource
 import socket
 from contextlib import suppress
 from datetime import timedelta
-from typing import Union
 
 import msgspec
 import psutil
@@ -42,7 +41,7 @@ class StoreFailed(msgspec.Struct, frozen=True, tag=True):
     reason: str
 
 
-decode = msgspec.msgpack.Decoder(Union[StoreStarted, StoreFailed]).decode
+decode = msgspec.msgpack.Decoder(StoreStarted | StoreFailed).decode
 
 
 def main(channel_fd: int, listening_fd: int, max_bytes: int) -> None:

@@ -47,7 +47,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import NoReturn, Union
+from typing import NoReturn
 
 import msgspec
 import psutil
@@ -154,10 +154,10 @@ class Fork(msgspec.Struct, frozen=True, tag=True):
     """
 
     number: int
-    environment: dict[str, Union[str, None]]
+    environment: dict[str, str | None]
     stdout: str = ""
     stderr: str = ""
-    local_rank: Union[int, None] = None
+    local_rank: int | None = None
     is_late: bool = False
 
 
@@ -259,8 +259,8 @@ class Exited(msgspec.Struct, frozen=True, tag=True):
 
 
 HelperRequest = ForkModule | ForkStore | KillModule
-Request = Union[Fork, HelperRequest, SignalGroup, ImportAhead, AlwaysKillGroup]
-Reply = Union[ImportsDone, Forked, Exited]
+Request = Fork | HelperRequest | SignalGroup | ImportAhead | AlwaysKillGroup
+Reply = ImportsDone | Forked | Exited
 encode = msgspec.msgpack.Encoder().encode
 decode_request = msgspec.msgpack.Decoder(Request).decode
 decode_reply = msgspec.msgpack.Decoder(Reply).decode
@@ -867,12 +867,12 @@ def _kill_group(pid: int, signum: int) -> None:
     assert pid > 1, pid  # killpg(0) signals the own process group, and killpg(1) all processes
     try:
         os.killpg(pid, signum)
-    except (ProcessLookupError, PermissionError):
+    except ProcessLookupError, PermissionError:
         # The worker has not called setsid yet, so it has no group of its own. Or the group belongs
         # to another user now, because the worker has started sudo.
         try:
             os.kill(pid, signum)
-        except (ProcessLookupError, PermissionError):
+        except ProcessLookupError, PermissionError:
             pass
 
 
@@ -888,5 +888,5 @@ def _flush() -> None:
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
-        except (OSError, ValueError, AttributeError):
+        except OSError, ValueError, AttributeError:
             pass

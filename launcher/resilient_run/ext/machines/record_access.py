@@ -40,7 +40,7 @@ class MachineRecords:
 
         try:
             return machine_file.record_of(name, await within(TIMEOUT_S, self._read()))
-        except (OSError, UnsupportedFormat, asyncio.TimeoutError) as error:
+        except (TimeoutError, OSError, UnsupportedFormat) as error:
             self._say(f"the machine file {self._path} cannot be read: {str(error) or 'no answer'}")
             return Machine(name)
 

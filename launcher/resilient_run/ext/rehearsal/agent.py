@@ -81,7 +81,7 @@ class RehearsalService(AgentService):
         if plan is not None and not agent.has_ranks and not agent.are_devices_claimed(self):
             self._order(plan)
 
-    def add_to_report(self, process: WorkerProcess, report: LastReport) -> LastReport:
+    def add_to_report[Report: LastReport](self, process: WorkerProcess, report: Report) -> Report:
         if isinstance(report, ev.WorkerExited) and _rehearses(process):
             return RehearsalExit.update(report, in_rehearsal=True)
         return report

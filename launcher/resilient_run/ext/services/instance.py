@@ -312,7 +312,7 @@ async def _probe(spec: InstanceSpec, limit_s: float) -> ProbeAnswer:
         return await within(limit_s, ask())
     except ConnectionRefusedError:
         return ProbeAnswer.REFUSED
-    except asyncio.TimeoutError:
+    except TimeoutError:
         return ProbeAnswer.SILENT
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return ProbeAnswer.BAD

@@ -195,6 +195,6 @@ def is_free(port: int) -> bool:
     """Return whether no process listens at this port of the loopback address."""
     try:
         socket.create_server(("127.0.0.1", port)).close()
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         return False
     return port > 0

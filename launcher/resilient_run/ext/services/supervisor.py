@@ -329,7 +329,7 @@ class ServiceSupervisor:
                 else:  # a fault finds this order in progress
                     self._loop.call_soon(self._inject, message.step)
                     await service.serve(caller, message)
-        except asyncio.CancelledError:  # Python 3.12 would log it
+        except asyncio.CancelledError:  # asyncio would log it
             pass
         finally:
             writer.close()

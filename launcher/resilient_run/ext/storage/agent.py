@@ -146,7 +146,7 @@ class StorageService(AgentService):
             self._needs_writer = False
             self._agent.memory.writer.start()
 
-    def add_to_report(self, process: WorkerProcess, report: LastReport) -> LastReport:
+    def add_to_report[Report: LastReport](self, process: WorkerProcess, report: Report) -> Report:
         """Add a newer step that the writer process has published."""
         if (written := self._memory.persisted_step) > (report.persisted_step or 0):
             report = replace(report, persisted_step=written)

@@ -42,7 +42,7 @@ def read_returns(directory: Place) -> list[int]:
     """Return the steps to which roll-backs have returned since the last transfer."""
     try:
         return [int(word) for word in directory.read(GIVEN_UP).split()]
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return []
 
 

@@ -19,7 +19,7 @@ import sys
 from collections.abc import Callable, Collection, Coroutine, Iterable
 from contextlib import suppress
 from fnmatch import fnmatch
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -52,8 +52,6 @@ MAX_PREFIXES, PREFIX_LENGTH = 400, 6
 """A question has room for the beginnings of so many checksums. Beyond this, it asks for all."""
 _NO_ANSWER, _NOWHERE = "no node that has this code answers", "no node has this code"
 _SIGNATURE_BYTES = 32
-
-_T = TypeVar("_T")
 
 
 class _CodeListing(msgspec.Struct, frozen=True):
@@ -144,9 +142,9 @@ class CodeVersions:
         Nothing follows the signature if this node lacks the version."""
         return await _call(self._answer, topic)
 
-    def _once(
-        self, work: Callable[..., Coroutine[Any, Any, _T]], digest: str, *more: str
-    ) -> asyncio.Task[_T]:
+    def _once[T](
+        self, work: Callable[..., Coroutine[Any, Any, T]], digest: str, *more: str
+    ) -> asyncio.Task[T]:
         """Return the task that does this work for a version. Start it unless it still runs."""
         key = f"{work.__name__} {digest}"
         if key not in self._tasks:
@@ -224,7 +222,7 @@ class CodeVersions:
                 if data := await self._ask(node, f"listing {digest}"):
                     listing = msgspec.convert(json.loads(data), _CodeListing)
                     return await self._complete(digest, listing, node)
-            except (ConnectionError, ValueError, msgspec.MsgspecError):
+            except ConnectionError, ValueError, msgspec.MsgspecError:
                 why = _NO_ANSWER
             except OSError as error:
                 return f"it cannot keep the code: {error}"
@@ -370,7 +368,7 @@ class CodeVersions:
         return names
 
 
-async def _call(function: Callable[..., _T], *arguments: object) -> _T:
+async def _call[T](function: Callable[..., T], *arguments: object) -> T:
     return await asyncio.wrap_future(in_thread(function, *arguments))
 
 

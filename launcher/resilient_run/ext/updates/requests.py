@@ -113,7 +113,7 @@ class UpdateRequests:
         respond(ControlReply(f"a spare tries the new {', '.join(names[:MAX_NAMED_FILES])}{more}"))
         try:
             exited = await within(command.timeout_s, self._try_code(new))
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise ConfigError(
                 f"the new code has not reached the train function in {command.timeout_s} s. "
                 "--timeout sets this limit"
@@ -150,7 +150,7 @@ class UpdateRequests:
         obtaining = self._code.obtain(update.code, update.holder)
         try:
             problem = await within(update.timeout_s, obtaining)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             problem = (
                 f"its disk or its peers have not answered in {update.timeout_s:g} s (--timeout)"
             )

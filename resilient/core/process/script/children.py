@@ -1,6 +1,6 @@
 """Prepares the processes that `multiprocessing` starts for a worker without forking it.
 
-Since Python 3.14, data workers come from a *fork server* by default. This is a fresh interpreter
+Data workers come from a *fork server* by default. This is a fresh interpreter
 that imports the script, and then lives as long as the worker. Its children inherit nothing from the
 worker. So they get these things with the data that `multiprocessing` sends to each of them:
 
@@ -59,7 +59,7 @@ def begin(directory: str, variables: Collection[str], stacks_fd: int, stacks_sig
         def start(process: BaseProcess) -> None:
             try:
                 below(process)
-            except (EOFError, OSError):  # the fork server may have ended
+            except EOFError, OSError:  # the fork server may have ended
                 if directory and os.path.exists(f"{directory}/{_UNGUARDED}"):
                     raise ConfigError(_NEEDS_GUARD) from None
                 raise

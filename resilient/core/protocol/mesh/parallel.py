@@ -141,7 +141,7 @@ class Parallel:
         use = "use step_s=((pp, dp, tp, seconds), ...), each mesh once"
         try:
             rows = tuple((pp, dp, tp, float(seconds)) for pp, dp, tp, seconds in self.step_s)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ConfigError(f"step_s={self.step_s!r} is no list of rows: {use}") from None
         for *mesh, seconds in rows:
             for degree in mesh:

@@ -18,7 +18,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import wraps
-from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
+from typing import Concatenate, NamedTuple
 
 from resilient.core.protocol.model import ResumePoint, StateCopy, Version
 from resilient.core.protocol.node_memory.images import (
@@ -58,9 +58,6 @@ from resilient.errors import CheckpointMissing
 
 _WATCH_S = 0.1  # the agent measures the node as often
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 class SlotContent(NamedTuple):
     """The content of a slot, which is the image of a part; see part_files.py.
@@ -82,7 +79,7 @@ def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
     return SlotContent(part, *decode(attachment, tuple[bytes | None, int]))
 
 
-def _locked(
+def _locked[**P, R](
     method: Callable[Concatenate[MemoryCheckpoints, P], R],
 ) -> Callable[Concatenate[MemoryCheckpoints, P], R]:
     """Let no slot be given up during a method."""

@@ -18,7 +18,7 @@ from functools import cached_property
 from itertools import product
 from math import prod
 from operator import attrgetter
-from typing import NamedTuple, TypeAlias, Union
+from typing import NamedTuple, TypeAlias
 
 from resilient.core.state.boxes import Box, Even, Span, common, cut, joined, size_of
 from resilient.core.state.moving.multimap import MultiMap
@@ -55,7 +55,7 @@ class Edges(NamedTuple):
         return range(bisect_right(self.edges, start) - 1, bisect_left(self.edges, stop))
 
 
-Split: TypeAlias = Union[Even, Edges]
+Split: TypeAlias = Even | Edges
 
 
 class Holders:

@@ -282,7 +282,7 @@ def _is_read_only(array: Any) -> bool:
     try:
         with memoryview(array) as memory:
             return memory.readonly
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

@@ -454,7 +454,7 @@ class _AttributeReader(ValueReader):
                 plain = self.plain(value, path, owner or parameter)
                 _bytes_of((plain_key, plain))  # this refuses unknown types
                 items[plain_key] = path, plain
-            except (ConfigError, TypeError):
+            except ConfigError, TypeError:
                 is_hashable = type(key) in ATOMS or isinstance(key, Tensor)
                 self.failed.setdefault(id(anchor), {})[plain_key if is_hashable else label] = path
 

@@ -72,7 +72,7 @@ def is_opaque(kind: type) -> bool:
     bases = [vars(base) for base in kind.__mro__ if base not in _TRANSPARENT]
     is_native = any(type(names.get("__new__")) is BuiltinFunctionType for names in bases)
     has_attributes = kind.__dictoffset__ or any("__slots__" in names for names in bases)
-    # Since Python 3.14, most classes of files have no `__new__` of their own.
+    # Most classes of files have no `__new__` of their own.
     return is_native or not has_attributes or issubclass(kind, (io.IOBase, *_OF_THREADS))
 
 
@@ -173,7 +173,7 @@ class ValueScan:
             parts.append(chain.from_iterable(map(base.values, alike)))
         if kind not in CONTAINERS:
             own = map(object.__getattribute__, alike, repeat("__dict__"))
-            # Python 3.13 hides the values of an object's own dict from `gc.get_referents`.
+            # Python hides the values of an object's own dict from `gc.get_referents`.
             parts.append(map(attributes_of, alike) if has_slots(kind) else map(dict.copy, own))
             self._todo.append(iter([kind]))
         return chain(*parts)

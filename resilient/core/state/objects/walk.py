@@ -449,7 +449,7 @@ def _assigned_in(code: CodeType) -> Iterator[str]:
     """Yield the name in each statement of the form `self.name = ...`."""
     instructions = dis.get_instructions(code) if _STORE_ATTR in code.co_code[::2] else ()
     for load, store in pairwise(i for i in instructions if i.opcode != dis.EXTENDED_ARG):
-        # Since Python 3.13, one instruction can load two variables.
+        # One instruction can load two variables.
         target = load.argval[-1] if type(load.argval) is tuple and load.argval else load.argval
         if store.opcode == _STORE_ATTR and target == "self":
             yield store.argval

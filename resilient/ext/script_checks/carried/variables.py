@@ -149,11 +149,7 @@ class CarriedVariables:
         function, loops = loops_around(tree, line)
         if function is None or not (loops or self._has_loop):
             return
-        local = frame.f_locals
-        values = {**frame.f_globals, **local}
-        if type(local) is dict:  # before Python 3.13, this copy would keep the batch alive
-            for name in stored(*(loops[:1] or function.body)):
-                local.pop(name, None)
+        values = {**frame.f_globals, **frame.f_locals}
         later = [] if self._has_loop else loop_source.later_loops(function, loops[0])
         self._drop_dead_code(tree, function, [*loops[:1], *later], values)
         if self._is_at_commit:

@@ -21,9 +21,7 @@ from resilient.ext.storage.places.place import (
     MAX_REQUESTS,
     MAX_WHOLE_BYTES,
     FileStatus,
-    Item,
     Place,
-    Result,
 )
 
 _RANGE_BYTES = 8 << 20
@@ -152,7 +150,7 @@ class BucketPlace(Place):
                 for directory, _, _ in client.walk(path, topdown=False):
                     client.rmdir(directory)
 
-    def each(
+    def each[Item, Result](
         self,
         function: Callable[[Item], Result],
         items: Iterable[Item],

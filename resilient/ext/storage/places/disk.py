@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from resilient.ext.storage.places.place import MAX_WHOLE_BYTES, FileStatus, Place, Result
+from resilient.ext.storage.places.place import MAX_WHOLE_BYTES, FileStatus, Place
 
 _UNSUPPORTED = (errno.ENOSYS, errno.ENOTSUP, errno.EPERM, errno.EXDEV, errno.EINVAL, errno.EMFILE)
 """The errors with which file systems refuse an operation that they lack. gcsfuse gives the last one
@@ -36,7 +36,7 @@ class DiskPlace(Place):
     def exists(self) -> bool:
         try:
             return stat.S_ISDIR(_uncached(os.stat, Path(self.location)).st_mode)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
 
     def names(self) -> list[str]:
@@ -151,7 +151,7 @@ def _move(function: Callable[[Path, Path], None], source: Path, target: Path) ->
     return True
 
 
-def _uncached(function: Callable[[Path], Result], path: Path) -> Result:
+def _uncached[Result](function: Callable[[Path], Result], path: Path) -> Result:
     """Call a function for a path, and call it again if an NFS client may have answered by itself
     that the path is missing."""
     try:

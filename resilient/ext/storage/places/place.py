@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import BinaryIO, NamedTuple, TypeVar
+from typing import BinaryIO, NamedTuple, Self
 
 MAX_WHOLE_BYTES = 2**30
 """The largest file that `Place.read` returns, such as an index, a manifest or a record."""
@@ -24,10 +24,6 @@ MAX_WHOLE_BYTES = 2**30
 MAX_REQUESTS = 16
 
 _BLOCK_BYTES = 16 << 20
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-Self = TypeVar("Self", bound="Place")
 
 
 class FileStatus(NamedTuple):
@@ -48,7 +44,7 @@ class Place(ABC):
     def __str__(self) -> str:
         return self.location
 
-    def __truediv__(self: Self, name: str) -> Self:
+    def __truediv__(self, name: str) -> Self:
         return type(self)(f"{self.location.rstrip('/')}/{name}")
 
     @property
@@ -56,7 +52,7 @@ class Place(ABC):
         return os.path.basename(self.location)
 
     @property
-    def parent(self: Self) -> Self:
+    def parent(self) -> Self:
         return type(self)(os.path.dirname(self.location))
 
     # ------------------------------------------------------------ reading
@@ -90,7 +86,7 @@ class Place(ABC):
     def has(self, name: str) -> bool:
         try:
             self.status(name)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
         return True
 
@@ -138,7 +134,7 @@ class Place(ABC):
         refuses to rename it. Some do so only for a directory with many files."""
         return False
 
-    def each(
+    def each[Result, Item](
         self,
         function: Callable[[Item], Result],
         items: Iterable[Item],

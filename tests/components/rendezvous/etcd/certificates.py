@@ -30,7 +30,7 @@ class Authority:
         self.file = self._write(f"{name}.pem", certificate.public_bytes(serialization.Encoding.PEM))
 
     def _builder(self, name: str, key: ec.EllipticCurvePublicKey) -> x509.CertificateBuilder:
-        now = datetime.datetime.now(datetime.timezone.utc)
+        now = datetime.datetime.now(datetime.UTC)
         return (
             x509.CertificateBuilder()
             .subject_name(_name(name))

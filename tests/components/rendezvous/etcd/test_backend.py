@@ -342,7 +342,7 @@ def test_whoever_starts_while_the_last_job_ends_is_never_told_of_a_loss(
             while True:
                 try:
                     return await agent.register("n1", 1)
-                except (RendezvousClosed, rdzv.NameTaken):
+                except RendezvousClosed, rdzv.NameTaken:
                     await asyncio.sleep(0)
 
         for _ in range(5):

@@ -7,7 +7,7 @@ import pickle
 import signal
 import time
 from collections.abc import Callable, Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -166,7 +166,7 @@ def test_a_state_is_only_replaced_by_an_agent_that_has_read_it(client, monkeypat
     state = RendezvousState()
     state.participants = {agents[0]: 0}
     state.wait_list = {agents[1]}
-    state.deadline = datetime.now(timezone.utc)
+    state.deadline = datetime.now(UTC)
     state.last_heartbeats = dict.fromkeys(agents, state.deadline)
     _, token, was_set = backend.set_state(pickle.dumps(state))
     assert was_set

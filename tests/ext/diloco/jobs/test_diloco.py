@@ -79,7 +79,7 @@ def test_the_result_is_that_of_the_paper(launch, arguments, groups, options):
 @pytest.mark.slow
 @pytest.mark.frameworks
 def test_the_bits_are_those_of_torchft(launch, tmp_path):
-    pytest.importorskip("torchft")
+    pytest.importorskip("torchft", reason="it has no wheel for this Python: build it with Rust")
     torchrun(SCRIPT, "--torchft", f"--out={tmp_path}")
     run = train(launch, "--group-size 1", num_ranks=2, code=0)
     torch.testing.assert_close(final_state(run.out), final_state(tmp_path), rtol=0, atol=0)

@@ -180,7 +180,7 @@ def test_each_write_to_s3_may_fail(s3, how):
         try:
             save(place, step, 2, keep=1)
             newest = step
-        except (OSError, CheckpointError):
+        except OSError, CheckpointError:
             pass
         s3.spoil()
         notes = []

@@ -1,8 +1,6 @@
-"""Data workers that come from a fork server, as they do by default since Python 3.14."""
+"""Data workers that come from a fork server, as they do by default."""
 
 from __future__ import annotations
-
-import sys
 
 import pytest
 
@@ -69,6 +67,5 @@ def test_a_script_without_a_guard_is_told_so(launch: Launcher) -> None:
     run = launch("--spares=0", "--max-restarts=0", "script.py")
     status = run.wait()
     assert 'put this call under `if __name__ == "__main__":`' in run.stderr
-    # An older fork server does not import the script, so each data worker fails by itself.
-    assert status == 2 if sys.version_info >= (3, 14) else status != 0
+    assert status == 2
     assert "gets" not in run.stdout

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -30,11 +29,6 @@ pytestmark = [*NEEDS_FRAMEWORKS, pytest.mark.slow]
 SCRIPT = Path(__file__).with_name("libraries_script.py")
 POSITIONS = Path(__file__).with_name("positions_script.py")
 SHARED_MEMORY = Path("/dev/shm")
-
-
-def grain(name: str) -> object:
-    is_old = sys.version_info < (3, 11)
-    return pytest.param(name, marks=pytest.mark.skipif(is_old, reason="Grain needs Python 3.11"))
 
 
 def left_by_mosaic(out: Path, directory: Path) -> list[Path]:
@@ -77,12 +71,12 @@ def assert_quiet(run: Run) -> None:
         assert words not in run.stderr, run.text()
 
 
-@pytest.mark.parametrize("library", ["litdata", "streaming", "torchdata", grain("grain")])
+@pytest.mark.parametrize("library", ["litdata", "streaming", "torchdata", "grain"])
 def test_the_reads_of_a_recovery_do_not_grow_with_the_position(library, tmp_path):
     torchrun(POSITIONS, "positions", tmp_path, library, num_ranks=1)
 
 
-@pytest.mark.parametrize("case", ["litdata", "mosaic --as-set", "torchdata", grain("grain_loader")])
+@pytest.mark.parametrize("case", ["litdata", "mosaic --as-set", "torchdata", "grain_loader"])
 def test_kills_and_a_stop_change_no_batch(case, launch, data, assert_as_torchrun, tmp_path):
     arguments = *case.split(), data
     options = f"--checkpoint-dir={tmp_path / 'checkpoints'}", "--max-restarts=9"
@@ -101,7 +95,7 @@ def test_kills_and_a_stop_change_no_batch(case, launch, data, assert_as_torchrun
 
 
 @pytest.mark.parametrize(
-    "case", ["litdata --as-set", "mosaic", "torchdata_stream", grain("grain_dataset")]
+    "case", ["litdata --as-set", "mosaic", "torchdata_stream", "grain_dataset"]
 )
 def test_a_new_node_takes_the_position_of_a_lost_one(
     case, launcher, etcd, data, assert_as_torchrun, tmp_path

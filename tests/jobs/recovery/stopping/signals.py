@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from resilient.ext.storage.checkpoint_catalog import steps_in
 from tests.components.rendezvous.etcd.etcd_server import EtcdCluster
@@ -26,7 +26,6 @@ from tests.jobs.launcher.harness import Launcher, Run, children_of, descendants_
 from tests.support.step_gate import STRIDE, StepGate
 from tests.support.waiting import wait_until
 
-T = TypeVar("T")
 SCRIPT = Path(__file__).with_name("signals_script.py")
 NUM_RANKS, NUM_STEPS, CHECKPOINT_EVERY = 2, 240, 4
 RECOVERY_S = 90.0
@@ -282,7 +281,7 @@ class SignalledJob:
 
     # ------------------------------------------------------------ waiting
 
-    def _wait_until(self, condition: Callable[[], T], what: str, *, trains: bool = True) -> T:
+    def _wait_until[T](self, condition: Callable[[], T], what: str, *, trains: bool = True) -> T:
         wait = self.gate.wait_until if trains else wait_until
         return wait(lambda: self._poll() or condition(), what, self.seen, RECOVERY_S)
 

@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from resilient.core.protocol.events import Event
 from resilient.errors import RendezvousTimeout
@@ -53,8 +53,6 @@ from resilient_run.core.rendezvous.etcd.transactions import RETRY_S, Transaction
 from resilient_run.core.rendezvous.tcp.handshake import job_key
 from resilient_run.core.waits import within
 
-T = TypeVar("T")
-_Seen = TypeVar("_Seen", bound=Change | NodeChange)
 RENEW_JOB_S = 60.0
 NUM_THREADS = 8
 
@@ -135,7 +133,7 @@ class EtcdRendezvous:
             self._pool.shutdown(wait=False)
             self._renewals.shutdown(wait=False)
 
-    async def _run(
+    async def _run[T](
         self, function: Callable[..., T], *args: Any, pool: ThreadPoolExecutor | None = None
     ) -> T:
         """Call the function in a thread. The function itself keeps its deadline."""
@@ -302,7 +300,7 @@ class EtcdRendezvous:
     async def _wait_lost(self, presence: _Presence, duration_s: float) -> None:
         try:
             await within(duration_s, presence.lost.wait())
-        except asyncio.TimeoutError:
+        except TimeoutError:
             pass
 
     async def _wait_no_leader(
@@ -432,7 +430,7 @@ class EtcdRendezvous:
         finally:
             job_watch.is_over = True
 
-    async def _changes_of(self, node: str, job_watch: JobWatch) -> AsyncGenerator[NodeChange, None]:
+    async def _changes_of(self, node: str, job_watch: JobWatch) -> AsyncGenerator[NodeChange]:
         keys, until_s = self._keys, deadline(DEFAULT_TIMEOUT_S)
         there = await self._run(self._job.follow, job_watch, keys.nodes, until_s)
         stream = NodeStream(keys, node, self._read)
@@ -461,7 +459,7 @@ class EtcdRendezvous:
 
         return await self._run(read, self._keys, deadline(timeout_s))
 
-    def _seen(self, change: _Seen) -> _Seen:
+    def _seen[Seen: Change | NodeChange](self, change: Seen) -> Seen:
         match change:
             case Closed():
                 self._job.has_closed(change)

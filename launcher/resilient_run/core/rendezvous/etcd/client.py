@@ -380,7 +380,7 @@ class EtcdClient:
                 if is_write and is_sent and not _was_not_done(error):
                     took_s = time.monotonic() - began_s
                     raise OutcomeUnknown(_no_answer(problems, self._addresses, took_s)) from None
-            except (ValueError, EOFError):  # the connection was closed in the meantime
+            except ValueError, EOFError:  # the connection was closed in the meantime
                 problems[endpoint.address] = "closed"
             else:
                 if method in _LINEARIZABLE:

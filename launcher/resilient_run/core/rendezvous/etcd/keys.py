@@ -32,16 +32,12 @@ of the other keys, and has a lease of its own.
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import msgspec
 
 from resilient.core.protocol.wire import WireError
 from resilient.errors import ConfigError
 from resilient_run.core.rendezvous import Lease, NodeArrived
 from resilient_run.core.rendezvous.etcd.client import KeyValue, prefix_end
-
-T = TypeVar("T")
 
 
 class JobValue(msgspec.Struct, frozen=True):
@@ -142,7 +138,7 @@ def encoded(value: msgspec.Struct) -> bytes:
     return msgspec.msgpack.encode(value)
 
 
-def decoded(value: bytes, kind: type[T]) -> T:
+def decoded[T](value: bytes, kind: type[T]) -> T:
     """Return the value as an object of this class. Raise WireError if it is invalid."""
     try:
         return msgspec.msgpack.decode(value, type=kind)

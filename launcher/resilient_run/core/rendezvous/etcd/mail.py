@@ -83,7 +83,7 @@ def deletions(keys: Keys, first: bytes, end: bytes) -> list[etcd.Op]:
 
 async def events_for_nodes(
     client: etcd.EtcdClient, keys: Keys, revision: int, read: Read
-) -> AsyncGenerator[Events, None]:
+) -> AsyncGenerator[Events]:
     """Yield the events after this revision that every node needs.
 
     The end of a lease only deletes keys. So it needs a second watch, which leaves out the arrivals
@@ -91,7 +91,7 @@ async def events_for_nodes(
     """
     queue: asyncio.Queue[Events | Exception] = asyncio.Queue()
 
-    async def hand_over(batches: AsyncGenerator[Events, None]) -> None:
+    async def hand_over(batches: AsyncGenerator[Events]) -> None:
         try:
             async with aclosing(batches):
                 async for batch in batches:
@@ -116,7 +116,7 @@ async def events_for_nodes(
 
 async def _departures(
     client: etcd.EtcdClient, keys: Keys, revision: int, read: Read
-) -> AsyncGenerator[Events, None]:
+) -> AsyncGenerator[Events]:
     while True:
         end, start = keys.nodes_end, revision + 1
         watch = client.watch(keys.nodes, range_end=end, start_revision=start, puts=False)

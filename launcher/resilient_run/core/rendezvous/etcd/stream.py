@@ -40,7 +40,7 @@ FLOOD_REVISIONS, FLOOD_S, FLOOD_PAUSE_S = 100, 0.5, 0.1
 Events = tuple[etcd.WatchEvent, ...]
 
 
-async def events_of(watch: etcd.Watch) -> AsyncGenerator[Events, None]:
+async def events_of(watch: etcd.Watch) -> AsyncGenerator[Events]:
     """Yield the events of a watch, which is read in a thread.
 
     Raises:
@@ -80,7 +80,7 @@ async def events_of(watch: etcd.Watch) -> AsyncGenerator[Events, None]:
 
 async def events_in_bulk(
     client: etcd.EtcdClient, key: bytes, range_end: bytes, revision: int
-) -> AsyncGenerator[Events, None]:
+) -> AsyncGenerator[Events]:
     """Yield the events of a range after this revision, like `events_of`.
 
     etcd sends a message for each revision, and a message costs much more processor time than its

@@ -14,7 +14,7 @@ import random
 import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -217,7 +217,7 @@ class ServedRendezvous(StoreClient):
         self._was_welcome = False
         try:
             await self._connect_and_read()
-        except (OSError, EOFError, asyncio.TimeoutError, WireError, HungUp) as error:
+        except (TimeoutError, OSError, EOFError, WireError, HungUp) as error:
             if not isinstance(error, asyncio.TimeoutError):  # a timeout has already set the text
                 self._last_problem = _describe(error)
             if self._instance is None:
@@ -252,12 +252,12 @@ class ServedRendezvous(StoreClient):
         """Connect to the first address of the host that accepts a connection."""
         self._last_problem = "the address of the host cannot be found"
         addresses = await self._lookup.wait_addresses(CONNECT_S)
-        last: Exception = asyncio.TimeoutError()
+        last: Exception = TimeoutError()
         for address in addresses:
             self._last_problem = "it does not accept connections"
             try:
                 connected = await within(CONNECT_S, asyncio.open_connection(address, self._port))
-            except (OSError, asyncio.TimeoutError) as error:
+            except (TimeoutError, OSError) as error:
                 last = error
             else:
                 self._lookup.prefer(address)
@@ -476,7 +476,7 @@ class ServedRendezvous(StoreClient):
 
         try:
             return await within(timeout_s, read())
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise self._timed_out(f"no answer ({timeout_s:g} s)") from None
 
     async def _watch(self, node: str | None, *, only_looks: bool = False) -> AsyncIterator[Any]:
@@ -502,10 +502,7 @@ class ServedRendezvous(StoreClient):
         task.add_done_callback(self._tasks.discard)
 
 
-_Error = TypeVar("_Error", bound=ResilientError)
-
-
-def _copy_of(error: _Error) -> _Error:
+def _copy_of[Error: ResilientError](error: Error) -> Error:
     """Return a copy of the error. If the same object were raised again and again, its traceback
     would grow."""
     return type(error)(str(error))

@@ -67,7 +67,7 @@ class Lookup:
             threading.Thread(target=_look_up, args=arguments, daemon=True).start()
         await asyncio.wait([self._answer], timeout=bound_s)
         if not self._answer.done():
-            raise asyncio.TimeoutError
+            raise TimeoutError
         answer, self._answer = self._answer, None  # the next call looks the host up again
         return sorted(answer.result(), key=lambda address: address != self.preferred)
 

@@ -93,7 +93,7 @@ class ServiceCheck:
     async def _is_tcp_store(self, address: str) -> bool:
         try:
             return await within(PROBE_S, self._ping_tcp_store(address))
-        except (OSError, EOFError, asyncio.TimeoutError):
+        except TimeoutError, OSError, EOFError:
             return False
 
     async def _ping_tcp_store(self, address: str) -> bool:

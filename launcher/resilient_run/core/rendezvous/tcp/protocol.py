@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Annotated, Any, Literal, TypeVar, Union
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
@@ -210,12 +210,12 @@ class TooOld(TcpMessage, frozen=True):
     watch: _Count
 
 
-FromClient = Union[Ping, Request, BeginWatch, EndWatch]
-FromServer = Union[Pong, Done, ErrorReply, Present, News, TooOld]
+FromClient = Ping | Request | BeginWatch | EndWatch
+FromServer = Pong | Done | ErrorReply | Present | News | TooOld
 
 _encoder = msgspec.msgpack.Encoder()
 _hello = msgspec.msgpack.Decoder(Hello)
-_answer_to_hello = msgspec.msgpack.Decoder(Union[Welcome, Unwelcome])
+_answer_to_hello = msgspec.msgpack.Decoder(Welcome | Unwelcome)
 _from_client = msgspec.msgpack.Decoder(FromClient)
 _from_server = msgspec.msgpack.Decoder(FromServer)
 _arguments = {method: msgspec.msgpack.Decoder(types) for method, types in _ARGUMENTS.items()}
@@ -272,9 +272,6 @@ def _decoded(decoder: msgspec.msgpack.Decoder[Any], body: bytes) -> Any:
         return decoder.decode(body)
     except (msgspec.DecodeError, msgspec.ValidationError, RecursionError) as error:
         raise WireError(f"not a message of a rendezvous: {error}") from None
-
-
-_Result = TypeVar("_Result")
 
 
 # ---------------------------------------------------------------- changes

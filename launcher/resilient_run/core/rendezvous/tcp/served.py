@@ -86,7 +86,7 @@ def is_served_here(host: str) -> bool:
         return True
     try:
         addresses = [host] if as_address(host) is not None else resolve(host)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     return bool(addresses) and all(map(_is_own, addresses))
 
@@ -106,7 +106,7 @@ async def _addresses_to_listen_on(host: str) -> list[str]:
         return [host] if _is_own(host) else []
     try:
         found = await Lookup(host).wait_addresses(LOOKUP_S)
-    except (OSError, UnicodeError, asyncio.TimeoutError):
+    except TimeoutError, OSError, UnicodeError:
         return []
     # systemd adds link-local addresses to a machine's own name. Nobody can use them without the
     # name of an interface, which the lookup does not return.

@@ -130,7 +130,7 @@ class Server:
         if self.store.closed is not None:
             try:
                 await within(wait_s, self._wait_all_left())
-            except asyncio.TimeoutError:
+            except TimeoutError:
                 pass
         self._server.close()
         self._ticking.cancel()
@@ -174,7 +174,7 @@ class Server:
         self._clients.add(client)
         try:
             await client.serve()
-        except (OSError, EOFError, WireError, asyncio.TimeoutError, asyncio.CancelledError):
+        except TimeoutError, OSError, EOFError, WireError, asyncio.CancelledError:
             pass  # the client has gone, is not part of the job, or was disconnected
         finally:
             self._clients.discard(client)
@@ -402,7 +402,7 @@ class _Client:
         self._writer.close()
         try:
             await within(FLUSH_S, self._writer.wait_closed())
-        except (OSError, asyncio.TimeoutError):
+        except TimeoutError, OSError:
             pass
 
     def _next(self) -> bytes:

@@ -302,7 +302,7 @@ def _receive(pipes: list[Connection]) -> dict[Connection, _Finding]:
     for pipe in (pipe for pipe in pipes if pipe in ready):
         try:
             found[pipe] = pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             found[pipe] = _Finding(obstacle=CRASHED)
     return found
 
@@ -369,7 +369,7 @@ def _test_link(store: dist.Store, place: _Place, device: torch.device) -> Iterat
         all_reduces.run_one()
         yield _Finding()
         yield _Finding(time_s=all_reduces.measure(place.measure_s))
-    except (dist.DistNetworkError, dist.DistStoreError):
+    except dist.DistNetworkError, dist.DistStoreError:
         raise  # these are errors of the store
     except RuntimeError as error:
         if harm_of(error, None) is Harm.MEMORY:

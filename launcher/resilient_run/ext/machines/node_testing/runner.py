@@ -132,7 +132,7 @@ class NodeTestRunner:
     def _receive(self, test: _RunningTest) -> None:
         try:
             data = test.channel.recv(messages.MAX_BYTES)
-        except (BlockingIOError, ConnectionResetError):
+        except BlockingIOError, ConnectionResetError:
             return  # a process that ends with unread messages causes one reset before its results
         if data:
             test.result = messages.decode_result(data)

@@ -24,7 +24,7 @@ import math
 from collections import deque
 from collections.abc import Container, Iterable, Mapping, Sequence
 from statistics import fmean, median, median_high, median_low
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
@@ -65,8 +65,6 @@ TRY_AGAIN_S = 3600.0
 VERY_SLOW = 2.5
 """A slot is excluded only if its rank is slower by this factor. A smaller factor would not pay off,
 because the remaining ranks may get up to twice as much work."""
-
-_Value = TypeVar("_Value")
 
 
 # ---------------------------------------------------------------- on each node
@@ -548,6 +546,6 @@ def _by_node(ranks: Iterable[int], plan: Plan) -> dict[str, list[int]]:
     return found
 
 
-def _without(by_rank: Mapping[int, _Value], ranks: Sequence[int]) -> dict[int, _Value]:
+def _without[Value](by_rank: Mapping[int, Value], ranks: Sequence[int]) -> dict[int, Value]:
     gone = set(ranks)
     return {rank: value for rank, value in by_rank.items() if rank not in gone}

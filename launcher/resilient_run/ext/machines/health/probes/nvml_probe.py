@@ -97,7 +97,7 @@ class Probe:
         """Return the result of the call, or None if the device does not support it."""
         try:
             return call(*arguments)
-        except (self._nvml.NVMLError, AttributeError):
+        except self._nvml.NVMLError, AttributeError:
             return None
 
     def _fields(self, handle: Any, names: Sequence[str]) -> list[int | None]:
