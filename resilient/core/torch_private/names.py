@@ -17,7 +17,7 @@ WORLD_TABLES = (
     *("pg_coalesce_state", "comms", "pg_flight_recorder_hooks"),
 )
 """The tables in which torch keeps its process groups. The end of a generation clears them.
-The last one is new in torch 2.15."""
+The last two exist only before torch 2.16, and since torch 2.15."""
 
 NEEDED: Names = {
     # data_loader.py
@@ -47,7 +47,7 @@ NEEDED: Names = {
     # process_groups.py and gloo.py
     "torch.distributed.distributed_c10d:": "_new_process_group_helper "
     "_unregister_all_process_groups _update_default_pg",
-    "torch.distributed.distributed_c10d:_world": " ".join(("group_count", *WORLD_TABLES[:-1])),
+    "torch.distributed.distributed_c10d:_world": " ".join(("group_count", *WORLD_TABLES[:-2])),
     "torch.distributed:DeviceMesh": "_flatten _unflatten",
     "torch.distributed:ProcessGroup": "_device_types _get_backend _get_sequence_number_for_group",
     "torch.distributed:ProcessGroupGloo": "options",

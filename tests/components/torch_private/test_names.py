@@ -85,7 +85,7 @@ def test_an_unknown_table_of_groups_is_refused(monkeypatch) -> None:
 
 def test_no_table_keeps_a_group(default_group: None) -> None:
     world = distributed_c10d._world
-    world.comms.append(Mock())
+    world.pg_coalesce_state[Mock()] = []
     forget_process_groups()
     tables = [its for its in dir(world) if its[0] != "_" and its != "pg_config_info"]
     assert not [its for its in tables if getattr(world, its)]
