@@ -44,7 +44,7 @@ def subclasses[Base](
 def extras_type(kinds: Iterable[type]) -> Any:
     """Return the type of a field `extras` that may have values of these classes."""
     members = tuple(kinds)
-    return tuple[members, ...] if members else tuple[()]  # type: ignore[valid-type]
+    return tuple[Union[members], ...] if members else tuple[()]  # type: ignore[valid-type]
 
 
 if TYPE_CHECKING:
@@ -59,7 +59,7 @@ else:
         if name == "Extras":
             found = extras_type(subclasses(messages.Extra))
         elif name in ("Event", "Effect", "FromWorker", "FromAgent"):
-            found = Union[tuple(subclasses(vars(messages)[name]))]  # noqa: UP007
+            found = Union[tuple(subclasses(vars(messages)[name]))]
         else:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         return globals().setdefault(name, found)
