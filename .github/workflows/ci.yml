@@ -41,8 +41,10 @@ jobs:
       - name: Make room for two environments with CUDA libraries
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       # The tests on several hosts need root for their network namespaces, and are skipped without it.
-      - name: Run .ci/run
-        run: sudo --preserve-env=TORCH,PIP_NO_CACHE_DIR env "PATH=$PATH" .ci/run
+      - name: Run the tests
+        env: # the emulator needs torch 2.14
+          COMMAND: ${{ matrix.torch == '2.13.0' && 'make test' || '.ci/run' }}
+        run: sudo --preserve-env=TORCH,PIP_NO_CACHE_DIR env "PATH=$PATH" $COMMAND
 
   nightly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

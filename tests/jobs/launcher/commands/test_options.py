@@ -15,7 +15,10 @@ from resilient_run.options import OPTIONS
 NAMES = [option.name for option in OPTIONS]
 
 
-@pytest.mark.skipif(torch.__version__ >= "2.14", reason="a later torchrun may have more options")
+@pytest.mark.skipif(
+    not torch.__version__.startswith("2.16."),
+    reason="other releases of torchrun have other options",
+)
 def test_each_option_has_one_row() -> None:
     options = [action for action in run.make_parser()._actions if action.option_strings]
     attributes = [action.dest for action in options if action.dest not in ("help", "help_all")]
