@@ -25,6 +25,8 @@ from tests.jobs.launcher.harness import Run as Agent
 from tests.support.waiting import wait_until
 
 SCRIPT = Path(__file__).with_name("train_script.py")
+_TAKE_OUT = {SCRIPT.parent, SCRIPT.parents[2] / "ext"}
+"""The scripts in these folders take the option --out."""
 EXACT = Path(__file__).with_name("exact_script.py")
 
 
@@ -121,7 +123,7 @@ class Launch:
             f"--nproc-per-node={num_ranks}",
             *options,
             script,
-            *(("--out", self.out) if SCRIPT.parent in Path(script).parents else ()),
+            *(("--out", self.out) if _TAKE_OUT & {*Path(script).parents} else ()),
             *arguments,
             env=env,
         )
