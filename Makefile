@@ -145,10 +145,13 @@ test-gpu-torchtitan: titan-venv
 	$(GPU_VENV)-titan/bin/python -m pytest $(RECORD) --device cuda --gpu-report=build/gpu-report-torchtitan.txt \
 	  -m slow -k as_it_is_shipped tests/jobs/recovery/large/test_torchtitan.py
 
-test-gpu-old-nccl: export TORCH_DIST_USE_NCCL2 := 0
-test-gpu-old-nccl: GPU_REPORT := gpu-report-old-nccl
-test-gpu-old-nccl: GPU_TESTS := $(patsubst %,tests/gpu/test_%.py,aborted_collectives nccl node_test recoveries)
-test-gpu-old-nccl: gpu-venv ## repeat the tests of NCCL with its old back end, the default before torch 2.15
+# Torch 2.16 has only the new back end, and would ignore the variable.
+test-gpu-old-nccl: ## repeat the tests of NCCL with its old back end, on torch 2.15 unless TORCH is older
+	+@$(EACH) $(if $(filter 2.13.% 2.14.% 2.15.%,$(TORCH)),,TORCH=2.15.0) TORCH_DIST_USE_NCCL2=0 \
+	  GPU_REPORT=gpu-report-old-nccl OLD_NCCL_TESTS="$(OLD_NCCL_TESTS)" test-gpu-nccl
+
+test-gpu-nccl: GPU_TESTS := $(patsubst %,tests/gpu/test_%.py,aborted_collectives nccl node_test recoveries)
+test-gpu-nccl: gpu-venv
 	$(GPU_PYTEST) -m 'not slow' $(OLD_NCCL_TESTS)
 
 test-gpu-sample: gpu-venv ## also run a sample of the slow tests and of the frameworks on GPUs

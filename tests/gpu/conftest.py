@@ -21,7 +21,9 @@ __all__ = ["launch", "launcher", "unbroken"]  # the fixtures
 Figure = Callable[[str, float, str], None]
 
 IS_NEW_BY_DEFAULT = torch.__version__ >= "2.15.0.dev0"
-IS_NEW = os.environ.get("TORCH_DIST_USE_NCCL2", str(int(IS_NEW_BY_DEFAULT))) == "1"
+HAS_OLD = torch.__version__ < "2.16.0.dev0"
+"""Whether torch still has its old back end for NCCL."""
+IS_NEW = not HAS_OLD or os.environ.get("TORCH_DIST_USE_NCCL2", str(int(IS_NEW_BY_DEFAULT))) == "1"
 """Whether "nccl" means the new back end of torch in this run."""
 IS_PREVIEW = IS_NEW and not IS_NEW_BY_DEFAULT
 """Whether it is that of torch 2.14, which cannot be revoked and has no flight recorder."""

@@ -238,8 +238,9 @@ def test_a_thread_without_a_device_creates_a_context_on_gpu_0(python, other_gpus
         """
         import threading
         torch.cuda.set_device(1)
-        events = [torch.accelerator.current_stream().record_event()]
-        thread = threading.Thread(target=events.clear)
+        # Before torch 2.16, the destructor of a `torch.Event` makes these calls.
+        choose_again = lambda: torch.cuda.set_device(torch.cuda.current_device())
+        thread = threading.Thread(target=choose_again)
         thread.start()
         thread.join()
         """

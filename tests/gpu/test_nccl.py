@@ -43,6 +43,7 @@ from resilient.core.protocol import wire
 from resilient.core.devices import groups
 from resilient.core.devices import nccl
 from resilient.core.process.agent_client import AgentClient
+from resilient.ext.storage.messages import Persisted
 from tests.support.waiting import ENDLESS_S
 
 OUT = Path(os.environ["OUT"])

@@ -27,7 +27,7 @@ import pytest
 import torch
 
 from tests.gpu import IS_EMULATED
-from tests.gpu.conftest import Figure, needs_gpus, only_emulated
+from tests.gpu.conftest import HAS_OLD, Figure, needs_gpus, only_emulated
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import Launch
 from tests.support.seeds import SEED
@@ -66,7 +66,7 @@ VARIANTS = {
     **{
         f"{BASE}, TORCH_DIST_USE_NCCL2={value}": Variant({"TORCH_DIST_USE_NCCL2": value})
         for value, back_end in BACK_ENDS.items()
-        if hasattr(torch.distributed, back_end)
+        if HAS_OLD and hasattr(torch.distributed, back_end)
     },
 }
 

@@ -12,8 +12,8 @@ communicator ends these kernels. There are three problems:
   each abort has its own thread, and `Aborts.wait` has a timeout. If an abort does not end in time,
   the process must be replaced.
 
-Torch has an old back end for NCCL, and a new one, which is the default since torch 2.15.
-docs/internals/nccl.md lists what we assume of each.
+Torch has an old back end for NCCL, and a new one, which is the default in torch 2.15, and the only
+one since torch 2.16. docs/internals/nccl.md lists what we assume of each.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from resilient.core.private_names import require
 from resilient.core.state.threads import beside_captures, start_thread
 from resilient.core.state.verdict import Verdict
 from resilient.core.torch_private import waits
-from resilient.core.torch_private.names import NEEDED_BY_NCCL
+from resilient.core.torch_private.names import NEEDED_BY_NCCL, NEEDED_BY_OLD_NCCL
 from resilient.core.torch_private.process_groups import (
     around_each_new_group,
     backend_of,
@@ -102,10 +102,11 @@ _RISKS = {
 """The risk of each unsafe setting. Those in `SETTINGS` are unsafe if on, and the other if off."""
 _TRUE = ("1", "t", "true", "y", "yes")  # the values with which torch enables a setting
 # A build for CPUs has no back end, and torch 2.13 only the old one. `_connect` refuses others.
-_OLD, _NEW = (
+_NAMED_NCCL, _NEW = (
     (getattr(dist, name),) if hasattr(dist, name) else ()
     for name in ("ProcessGroupNCCL", "ProcessGroupNCCL2")
 )
+_OLD = () if _NAMED_NCCL == _NEW else _NAMED_NCCL  # torch 2.16 gives the new one both names
 _BACKENDS = _OLD + _NEW
 COMMUNICATOR_BYTES = 500 << 20
 """The usual GPU memory of a communicator (NCCL pull request 2366)."""
@@ -202,7 +203,8 @@ def why_not_abortable(backend: Any) -> str:
     """Return why a rank may stay blocked in this back end after a fault, or "" if it cannot."""
     name = type(backend).__name__
     if isinstance(backend, _NEW) and not libnccl.can_revoke(backend):
-        return f"{name} of this torch cannot be revoked (set TORCH_DIST_USE_NCCL2=0)"
+        advice = " (set TORCH_DIST_USE_NCCL2=0)" if _OLD else ""
+        return f"{name} of this torch cannot be revoked{advice}"
     return "" if isinstance(backend, _BACKENDS) else f"resilient does not know the backend {name}"
 
 
@@ -235,6 +237,7 @@ def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> N
         return create
 
     require(NEEDED_BY_NCCL if _BACKENDS else {})
+    require(NEEDED_BY_OLD_NCCL if _OLD else {})
     on_demand.load(libnccl)  # an abort needs it
     aborts.device = device
     for kind in _BACKENDS:
@@ -415,9 +418,10 @@ def _connect(device: torch.device, group: Any, is_bound: bool) -> None:
     """
     backend = backend_of(group, "cuda")
     if backend is not None and "nccl" in backend.name() and not isinstance(backend, _BACKENDS):
+        advice = ", or set TORCH_DIST_USE_NCCL2=0 if you have done so" if _OLD else ""
         raise ConfigError(
             f"a job could not recover safely with the backend {type(backend).__name__}: ask for "
-            '"nccl" instead, or set TORCH_DIST_USE_NCCL2=0 if you have done so'
+            f'"nccl" instead{advice}'
         )
     if isinstance(backend, _NEW):  # it ignores a second call
         backend.eager_connect_single_device(group.bound_device_id or device)

@@ -95,9 +95,12 @@ NEEDED: Names = {
 }
 
 NEEDED_BY_NCCL: Names = {
-    "torch.distributed:ProcessGroupNCCL": "_get_sequence_number_for_group _group_end abort",
+    "torch.distributed:ProcessGroupNCCL": "_get_sequence_number_for_group abort",
 }
 """The names that only a build for GPUs has."""
+
+NEEDED_BY_OLD_NCCL: Names = {"torch.distributed:ProcessGroupNCCL": "_group_end"}
+"""The names of the old back end of NCCL, which torch has only before 2.16."""
 
 NEEDED_BY_TORCHRUN: Names = {
     "torch/distributed/elastic/rendezvous/dynamic_rendezvous": "_NodeDesc _RendezvousState "
