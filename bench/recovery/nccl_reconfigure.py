@@ -3,8 +3,8 @@ experimental `_reconfigure`, which keeps the group.
 
 It uses plain torch on emulated GPUs. Run:
 
-    make gpu-venv GPU_TORCH=2.15.0
-    .venv-emulator-torch-2.15.0/bin/python -m bench.recovery.nccl_reconfigure
+    make gpu-venv
+    .venv-emulator/bin/python -m bench.recovery.nccl_reconfigure
 """
 
 from __future__ import annotations
