@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 from torch.distributed._composable import contract
+from torch.jit._script import script  # public only before torch 2.16
 
 from resilient.core.torch_private import tensors
 from tests.support import commands
@@ -61,7 +62,7 @@ def test_storage_uses_include_those_of_autograd() -> None:
 def test_paths_do_not_depend_on_wrappers() -> None:
     from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-    plain = nn.Sequential(nn.Sequential(nn.Linear(1, 1)), torch.jit.script(nn.Linear(1, 1)))
+    plain = nn.Sequential(nn.Sequential(nn.Linear(1, 1)), script(nn.Linear(1, 1)))
     layers = torch.compile(checkpoint_wrapper(plain[0]), backend="eager"), plain[1]
     wrapped = checkpoint_wrapper(nn.Sequential(*layers))
     assert dict(tensors.parameters_in(wrapped)).keys() == plain.state_dict().keys()

@@ -12,6 +12,7 @@ import numpy
 import pytest
 import torch
 from torch import nn
+from torch.jit._script import script  # public only before torch 2.16
 from torch.nn.utils import prune
 
 from resilient.core.state.objects import marks
@@ -165,7 +166,7 @@ def test_the_attributes_of_torchscript_and_of_a_wrapper_are_restored():
     from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
     def make():
-        model = nn.Sequential(torch.jit.script(Scripted()), checkpoint_wrapper(nn.Tanh()))
+        model = nn.Sequential(script(Scripted()), checkpoint_wrapper(nn.Tanh()))
         model[1].scale = 1
         return model
 

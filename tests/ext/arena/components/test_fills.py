@@ -15,6 +15,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.jit._trace import trace  # public only before torch 2.16
 from torch.utils.dlpack import to_dlpack
 
 from resilient.core.state.tensor_memory import pending_writes, take_over
@@ -106,7 +107,7 @@ def attention(net: nn.Linear) -> Tensor:
 def traced(net: nn.Linear) -> Tensor:
     weight, x = net.weight.detach(), torch.ones(WIDTH)
     with warnings.catch_warnings(action="ignore"):
-        function = torch.jit.trace(lambda x: weight.mul_(2) @ x, x, check_trace=False)
+        function = trace(lambda x: weight.mul_(2) @ x, x, check_trace=False)
     return function(x)
 
 
