@@ -516,6 +516,8 @@ TABLE = {
   "Accepted without effect": (
     Option("--monitor-interval TIME", NODE, "The end of a worker is always noticed at once.",
            read=time_s),
+    Option("--exit-barrier-timeout TIME", NODE, "A node always stays until the job has ended.",
+           read=time_s),
     Option("--event-log-handler NAME", NODE, "The events of a job always go to its journal."),
     Option("--run-path", NODE, "A forked worker always runs the script in its own interpreter."),
   ),

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 
 import pytest
-import torch
 
 from resilient.core import extensions
 from resilient.errors import ConfigError
@@ -15,13 +14,10 @@ from resilient_run.options import OPTIONS
 NAMES = [option.name for option in OPTIONS]
 
 
-@pytest.mark.skipif(
-    not torch.__version__.startswith("2.16."),
-    reason="other releases of torchrun have other options",
-)
 def test_each_option_has_one_row() -> None:
     options = [action for action in run.make_parser()._actions if action.option_strings]
-    attributes = [action.dest for action in options if action.dest not in ("help", "help_all")]
+    start_no_job = "help", "help_all", "print_completion"
+    attributes = [action.dest for action in options if action.dest not in start_no_job]
     assert sorted(attributes) == sorted(option.attribute for option in OPTIONS)
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from resilient_run.commands import run
 from resilient_run.core import rendezvous_options
@@ -37,6 +38,7 @@ C10D = (
     "heartbeat_timeout=700,keep_alive_interval=700,keep_alive_max_attempt=2,read_timeout=700,"
     "store_type=tcp,is_host="
 )
+EXIT_BARRIER = "--exit-barrier-timeout=9 " if torch.__version__ >= "2.16.0.dev0" else ""
 COMMANDS = {
     # The node that starts first gets the name that comes first, which must not decide its ranks.
     "static": [
@@ -48,7 +50,7 @@ COMMANDS = {
         "--standalone --nproc-per-node=3 --virtual-local-rank --log-dir={logs} "
         "--logs-specs=default --redirects=2 --tee=1 --local-ranks-filter=0,2 "
         "--duplicate-stdout-filters=seen --duplicate-stderr-filters=seen --monitor-interval=0.2 "
-        "--event-log-handler=null "
+        f"--event-log-handler=null {EXIT_BARRIER}"
         "--shutdown-timeout=7 --no-python {python} show.py --device=${{local_rank}}"
     ],
     "numa": [
