@@ -305,8 +305,9 @@ class ServiceSupervisor:
     # ------------------------------------------------------------ in the thread of the supervisor
 
     async def _run(self, log_directory: str) -> None:
+        # The socket is named through a descriptor that is closed, so asyncio must not use its name.
         server = await asyncio.start_unix_server(
-            self._talk, sock=self._socket, backlog=socket.SOMAXCONN
+            self._talk, sock=self._socket, backlog=socket.SOMAXCONN, cleanup_socket=False
         )
         keeping = [asyncio.create_task(one.run(log_directory)) for one in self._instances]
         await self._is_over.wait()
