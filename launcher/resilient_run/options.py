@@ -63,7 +63,7 @@ class Options(AgentOptions):
         earlier_copies: the directory and the URL of each earlier training, if they are copied.
         results_directory, results_copy: see `WorkerSettings`.
         has_sequel: see `CheckpointOptions`.
-        may_use_cuda: False if the ranks run a build of torch without CUDA.
+        may_use_cuda: False if the ranks run a build of torch without CUDA, or see no GPU.
     """
 
     machine: str = ""

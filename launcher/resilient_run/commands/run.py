@@ -47,6 +47,7 @@ from resilient_run.core.network import addresses, nccl_files
 from resilient_run.core.network.names import NodeName
 from resilient_run.core.network.nccl_variables import retry_s
 from resilient_run.core.rendezvous import secret
+from resilient_run.core.visible_gpus import may_see_gpus
 from resilient_run.core.waits import Reminder
 from resilient_run.core.zygote import affinity, scratch, sources, zygote
 from resilient_run.output.error_file import write_error_file
@@ -333,7 +334,7 @@ def _may_use_cuda(args: argparse.Namespace) -> bool:
     import torch
 
     has_our_torch = not args.no_python and not os.environ.get("PYTHON_EXEC")
-    return torch.version.cuda is not None or not has_our_torch
+    return may_see_gpus() and (torch.version.cuda is not None or not has_our_torch)
 
 
 def _count_gpus() -> int:

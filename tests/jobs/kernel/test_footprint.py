@@ -66,6 +66,7 @@ ON_DEMAND = (
     "resilient.core.devices.libnccl",
     "resilient.core.state.sums",
     "resilient.ext.arena.gpu",
+    "resilient_run.ext.machines.health.gpu",
     # for meshes
     "resilient.core.protocol.mesh.choice",
     "resilient.core.state.moving.assembly",

@@ -25,6 +25,7 @@ from pathlib import Path
 import msgspec
 
 from resilient_run.core.lifeline import Lifeline
+from resilient_run.core.visible_gpus import may_see_gpus
 from resilient_run.ext.machines.health.gpu_verdicts import (
     Device,
     complete,
@@ -111,18 +112,13 @@ class Gpus:
         """Whether the last request has no answer yet."""
         return self._is_awaited
 
-    @property
-    def _is_needed(self) -> bool:
-        first = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0].strip()
-        return first.isdigit() or first.startswith(("GPU-", "MIG-"))
-
     def ask(self, ours: Iterable[int] = ()) -> None:
         """Request a reading, so that the caller can do something else before it calls `read`.
 
         ours: the pids of this job. The memory that these processes use on a device is not reported
         as used by others.
         """
-        if not self._is_needed:
+        if not may_see_gpus():
             self._last = Readings(ProbeStatus.ABSENT, problem="the job uses no GPU")
         if self._last.state is ProbeStatus.ABSENT or self._is_awaited:
             return
@@ -198,7 +194,7 @@ class Gpus:
         may_be_busy: a missing answer says nothing, because a process may keep the driver busy.
         pause_s: wait this much longer for an overdue answer, before the driver is blamed.
         """
-        if not self._is_needed:
+        if not may_see_gpus():
             return [Check("gpu.driver", "no GPU is visible here", HealthVerdict.OK)]
         found = self.read(ours, timeout_s)
         if found.state is ProbeStatus.STUCK and self.is_silent and pause_s:
