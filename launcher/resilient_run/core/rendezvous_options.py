@@ -33,6 +33,7 @@ STATIC_TIMEOUT_S = 900.0
 CONNECT_TIMEOUT_S = 60.0  # the default of torchrun's read_timeout
 
 _IGNORED = (
+    "cas_backoff_max_seconds",
     "close_timeout",
     "heartbeat_timeout",
     "keep_alive_interval",

@@ -36,7 +36,7 @@ C10D = (
     "--nnodes=1:2 --rdzv-backend=c10d --rdzv-endpoint=127.0.0.1:{port} --local-addr=127.0.0.1 "
     "--rdzv-id=job --rdzv-conf=join_timeout=700,last_call_timeout=700,close_timeout=700,"
     "heartbeat_timeout=700,keep_alive_interval=700,keep_alive_max_attempt=2,read_timeout=700,"
-    "store_type=tcp,is_host="
+    "cas_backoff_max_seconds=0.1,store_type=tcp,is_host="
 )
 EXIT_BARRIER = "--exit-barrier-timeout=9 " if torch.__version__ >= "2.16.0.dev0" else ""
 COMMANDS = {
