@@ -1,7 +1,7 @@
 """A script with DiLoCo, and the same training without `resilient`.
 
 Each rank appends a line for each batch to OUT/batches-PID.txt: GENERATION ROUND EPOCH SAMPLES. It
-saves the moments with which a generation begins to OUT/restored-RANK.pt, and its last parameters to
+saves the moments with which a generation begins to OUT/restored-RANK.json, and its last parameters to
 OUT/final-RANK.pt.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import copy
+import json
 import os
 import signal
 from pathlib import Path
@@ -124,8 +125,12 @@ def main(job: resilient.Job, args: argparse.Namespace) -> None:
     optimizer, scheduler = make_optimizer(model)
     loader = job.loader(SAMPLES, BATCH_SIZE, shuffle=True)
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
-    moments = [[its["exp_avg"], its["exp_avg_sq"]] for its in optimizer.state.values()]
-    torch.save(moments, args.out / f"restored-{job.rank}.pt")
+    moments = [
+        state[key] for state in optimizer.state.values() for key in ("exp_avg", "exp_avg_sq")
+    ]
+    # A repeated torch.save would keep the file of the first call.
+    text = json.dumps([moment.flatten().tolist() for moment in moments])
+    (args.out / f"restored-{job.rank}.json").write_text(text)
     if args.mistake == "late-init":
         nn.init.zeros_(net[0].weight)
     log = (args.out / f"batches-{os.getpid()}.txt").open("a", buffering=1)

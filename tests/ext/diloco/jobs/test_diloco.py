@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 from pathlib import Path
 
@@ -44,8 +45,7 @@ def batches(run: Run) -> list[list[int]]:
 
 def moments(run: Run, rank: int) -> list[list[float]]:
     """Return the state of Adam with which a rank has begun the last generation."""
-    found = torch.load(run.out / f"restored-{rank}.pt", "cpu")
-    return [tensor.flatten().tolist() for pair in found for tensor in pair]
+    return json.loads((run.out / f"restored-{rank}.json").read_text())
 
 
 def assert_each_sample_once(*runs: Run) -> None:

@@ -55,7 +55,6 @@ def test_a_lost_value_that_matters_ends_the_job(launcher, place, num_ranks, name
 COMPILED = """
 import torch, resilient
 from torch import nn
-from torch._dynamo.utils import counters
 
 class Net(nn.Linear):
     def forward(self, x):
@@ -89,7 +88,7 @@ def main(job):
             update()
             scheduler.step()
             optimizer.zero_grad()
-    assert counters["stats"]["unique_graphs"]
+    assert torch._dynamo.utils.counters["stats"]["unique_graphs"]
 
 main()
 """
