@@ -1,8 +1,8 @@
 """A script with DiLoCo, and the same training without `resilient`.
 
 Each rank appends a line for each batch to OUT/batches-PID.txt: GENERATION ROUND EPOCH SAMPLES. It
-saves the moments with which a generation begins to OUT/restored-RANK.json, and its last parameters to
-OUT/final-RANK.pt.
+saves the moments with which a generation begins to OUT/restored-RANK.json, and its last parameters
+to OUT/final-RANK.pt.
 """
 
 from __future__ import annotations
