@@ -298,8 +298,11 @@ def _parts_of_odd(tensor: Tensor) -> Iterable[Any]:
         return sparse.indices(), sparse.values()
     if hasattr(tensor, "__tensor_flatten__"):
         return [getattr(tensor, name) for name in tensor.__tensor_flatten__()[0]]
-    is_subclass = type(tensor) not in (Tensor, nn.Parameter)
-    return [tensor.as_subclass(Tensor), attributes_of(tensor)] if is_subclass else ()
+    if type(tensor) in (Tensor, nn.Parameter):
+        return ()
+    # A class with `__torch_dispatch__` may return another of its objects, and so on without end.
+    plain = tensor.as_subclass(Tensor)
+    return [plain if type(plain) is Tensor else None, attributes_of(tensor)]
 
 
 def _shown_state(value: Any) -> Any:
