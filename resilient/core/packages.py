@@ -200,18 +200,19 @@ class _CodeNames(NamedTuple):
 @functools.cache
 def _names_in(code: CodeType) -> _CodeNames:
     """Read the names of a function. `dis.get_instructions` is too slow for whole packages."""
-    found: dict[int, list[str]] = {_IMPORT_NAME: [], _STORE_ATTR: []}
-    operations, index = code.co_code[::2], 0
-    if any(operation in operations for operation in found):
+    operations, index, imported, assigned = code.co_code[::2], 0, [], set()
+    if _IMPORT_NAME in operations:  # this is rare, and its argument depends on Python's version
+        imported = [one.argval for one in dis.get_instructions(code) if one.opcode == _IMPORT_NAME]
+    if _STORE_ATTR in operations:
         for operation, byte in zip(operations, code.co_code[1::2], strict=True):
-            if operation in found:
-                found[operation].append(code.co_names[index | byte])
+            if operation == _STORE_ATTR:
+                assigned.add(code.co_names[index | byte])
             index = (index | byte) << 8 if operation == dis.EXTENDED_ARG else 0
     inner = [_names_in(part) for part in code.co_consts if type(part) is CodeType]
     return _CodeNames(
         frozenset(code.co_names).union(*(names.all for names in inner)),
-        (*found[_IMPORT_NAME], *(name for names in inner for name in names.imported)),
-        frozenset(found[_STORE_ATTR]).union(*(names.assigned for names in inner)),
+        (*imported, *(name for names in inner for name in names.imported)),
+        frozenset(assigned).union(*(names.assigned for names in inner)),
     )
 
 

@@ -12,6 +12,7 @@ import copy
 import gc
 import importlib
 import itertools
+import logging
 import os
 import sys
 import traceback
@@ -232,6 +233,8 @@ def main(out: str, *cases: str) -> None:
         return
     # From now on, each import of it fails. Otherwise torchrun would load our rendezvous backend.
     assert sys.modules.setdefault("resilient", None) is None
+    # Python 3.15 cannot format that error, which torch would log.
+    logging.getLogger("torch.distributed.elastic.rendezvous.registry").disabled = True
     gc.disable()  # imports create no garbage
     from torch.distributed.run import main as torchrun
 
