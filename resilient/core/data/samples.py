@@ -15,7 +15,6 @@ the limits of a `Hasher`, and leaves out only the directory and the flags. It ra
 from __future__ import annotations
 
 import math
-import os
 import weakref
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -155,7 +154,7 @@ def _of_column(column: Any, hasher: Hasher | None) -> int:
 
 
 def _of_whole(column: Any, rows: list[list[Any]], hasher: Hasher) -> int:
-    root = os.path.commonprefix([text for row in rows for text in row if _is_path(text)])  # noqa: RUF071
+    root = _common_start([text for row in rows for text in row if _is_path(text)])
     if hasattr(column, "cache_files"):
         if column.data.nbytes > _MAX_TABLE_BYTES:
             return 0
@@ -197,10 +196,15 @@ def _stable(value: Any, depth: int = _MAX_DEPTH) -> Iterator[Any]:
             yield from _stable(item, depth - 1)
 
 
+def _common_start(texts: Sequence[str]) -> str:
+    first, last = min(texts, default=""), max(texts, default="")
+    return next((first[:n] for n, letter in enumerate(first) if letter != last[n]), first)
+
+
 def _without_root(values: Sequence[Any]) -> list[Any]:
     """Return the values without the directory that all strings among them begin with."""
     texts = [value for value in values if type(value) is str]
-    start = os.path.commonprefix(texts).rfind("/") + 1  # noqa: RUF071  not all of them are paths
+    start = _common_start(texts).rfind("/") + 1  # not all of them are paths
     return [value[start:] if type(value) is str else value for value in values]
 
 
