@@ -56,7 +56,11 @@ from torch.distributed import distributed_c10d
 from resilient.core.patches import around, patch
 from resilient.core.torch_private import lazy_gloo, waits
 from resilient.core.torch_private.names import KEPT_BACK_ENDS
-from resilient.core.torch_private.process_groups import is_single_message, process_groups
+from resilient.core.torch_private.process_groups import (
+    backend_of,
+    is_single_message,
+    process_groups,
+)
 from resilient.errors import Interrupted
 
 _LOOP_THREAD_NAME = "gloo_tcp_loop"
@@ -123,11 +127,15 @@ class Aborted:
                 threading.Thread(target=self._send_byte, args=(group, peers), daemon=True).start()
 
     def _send_byte(self, group: Any, ranks: Sequence[int]) -> None:
+        # The group itself would call its hooks, and has no lock for them. The process would crash
+        # if the training thread removed the hook of the flight recorder meanwhile, as it leaves.
+        if (backend := backend_of(group, "cpu")) is None:
+            return
         byte, sent = torch.zeros(1, dtype=torch.uint8), self._provocations
         for rank in ranks:
             if rank != group.rank():
                 with suppress(RuntimeError):  # the group has noticed it already
-                    sent.append((group.send([byte], rank, 0), byte))
+                    sent.append((backend.send([byte], rank, 0), byte))
 
     def close(self) -> None:
         """Close the connections. Call this when all ranks have left the generation."""

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 import torch.distributed as dist
 
 from resilient.core.protocol import events as ev
@@ -221,6 +222,22 @@ def test_the_connections_are_found_quickly(two_ranks: list[Any]) -> None:
     before_s = time.thread_time()
     assert gloo.can_find_connections()
     assert time.thread_time() - before_s < 0.05
+
+
+@pytest.mark.skipif(not hasattr(dist.ProcessGroup, "register_pre_hook"), reason="needs torch 2.14")
+def test_a_provocation_calls_no_hook_of_a_group(tmp_path: Path) -> None:
+    """Another thread may remove a hook meanwhile, for which torch has no lock."""
+
+    def provoke(rank: int) -> tuple[int, int]:
+        calls, aborted = [], gloo.Aborted()
+        dist.group.WORLD.register_pre_hook(1, calls.append)
+        aborted.provoke()
+        num_calls = len(calls)
+        dist.recv(torch.ones(1, dtype=torch.uint8), 1 - rank)
+        dist.barrier()
+        return num_calls, len(calls)
+
+    assert run_ranks(tmp_path, 2, provoke) == [(0, 2)] * 2
 
 
 def test_the_sockets_of_the_user_are_left_alone() -> None:
