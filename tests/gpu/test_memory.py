@@ -9,7 +9,7 @@ import pytest
 
 from resilient.core.devices.nccl import COMMUNICATOR_BYTES
 from tests.gpu import IS_EMULATED
-from tests.gpu.conftest import needs_gpus
+from tests.gpu.conftest import IS_NEW, needs_gpus
 from tests.jobs.recovery.harness import Run
 from tests.support.forms import slow
 
@@ -30,10 +30,12 @@ def test_a_replica_is_replaced_without_a_second_copy_and_without_the_host(launch
     assert run.generations == 2, run.text()
     ours, plain = used(run), used(unbroken("plain", script=SCRIPT, num_ranks=2))
     assert ours["loss"] == plain["loss"] and ours["peak"] <= 1.05 * plain["peak"]
+    count = 4 if IS_NEW else 2  # the new back end also connects the groups that nobody uses
     for name, its in ("torchrun", plain), ("resilient-run", ours):
-        figure(f"context, libraries and two communicators, {name}", its["outside"] / 2**20, "MiB")
+        what = f"context, libraries and {count} communicators, {name}"
+        figure(what, its["outside"] / 2**20, "MiB")
     if IS_EMULATED:
-        assert ours["outside"] == plain["outside"] == 2 * COMMUNICATOR_BYTES
+        assert ours["outside"] == plain["outside"] == count * COMMUNICATOR_BYTES
         # A restart loads at least the first weights, and a recovery small tensors only.
         assert ours["states_through_host"] < 0.01 < 1 / 3 < plain["states_through_host"]
 

@@ -250,6 +250,16 @@ ncclResult_t create(ncclComm_t* created, std::string id, int size, int rank, ncc
   return ncclSuccess;
 }
 
+// Ends the kernels of a communicator. The reports of slow and failed aborts are about busy ones.
+void stop_kernels(ncclComm_t comm) {
+  bool is_busy = comm->num_done != comm->num_launched;
+  enum { ENDS, HANGS, CRASHES } outcome = decltype(outcome)(is_busy * setting("EMULATOR_ABORT_FAILS", 0));
+  std::this_thread::sleep_for(std::chrono::milliseconds(is_busy * setting("EMULATOR_ABORT_MS", 0)));
+  comm->is_aborted = true;
+  if (outcome == CRASHES) raise(SIGSEGV);
+  while (outcome == HANGS) pause();
+}
+
 std::string next_child_id(ncclComm_t parent, int color) {
   std::string path = parent->id + "/" + std::to_string(parent->num_children++) + "/";
   return "emulated-nccl-" + std::to_string(std::hash<std::string>()(path + std::to_string(color)));
@@ -317,19 +327,15 @@ ncclResult_t ncclCommDestroy(ncclComm_t comm) {
 }
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
   if (!comm) return ncclSuccess;
-  bool is_busy = comm->num_done != comm->num_launched;  // the reports are about such aborts
-  enum { ENDS, HANGS, CRASHES } outcome = decltype(outcome)(is_busy * setting("EMULATOR_ABORT_FAILS", 0));
-  std::this_thread::sleep_for(std::chrono::milliseconds(is_busy * setting("EMULATOR_ABORT_MS", 0)));
-  comm->is_aborted = true;
-  if (outcome == CRASHES) raise(SIGSEGV);
-  while (outcome == HANGS) pause();
+  stop_kernels(comm);
   return ncclCommDestroy(comm);
 }
 // This keeps the communicator, and ends only the kernels that have been launched so far.
 ncclResult_t ncclCommRevoke(ncclComm_t comm, int) {
   if (!comm) return ncclSuccess;
   NEEDS_VALID(comm);
-  comm->is_aborted = comm->is_revoked = true;
+  comm->is_revoked = true;
+  stop_kernels(comm);
   ncclResult_t result = ncclCommFinalize(comm);
   comm->is_aborted = false;
   return result;
