@@ -5,6 +5,7 @@ PYTHON ?= python3
 TORCH  ?= $(shell sed -n 's/^torch==//p' constraints.txt)
 # `make test TORCH=2.15.0` has environments of its own, with that release of torch.
 SUFFIX := $(if $(filter-out file,$(origin TORCH)),-torch-$(TORCH))
+AT_MOST_TORCH_2_15 := $(if $(filter 2.13.% 2.14.% 2.15.%,$(TORCH)),,TORCH=2.15.0)
 VENV := .venv$(SUFFIX)
 BIN  := $(VENV)/bin
 
@@ -103,12 +104,17 @@ test-torchtitan: titan-venv ## test torchtitan
 
 titan-venv: $(GPU_VENV)-titan/.titan gpu-venv
 
+# ms-swift 4.6.0 and DeepSpeed 0.18.4 need torch.jit.script, which torch 2.16 has removed.
+test-programs: ## test LLaMA-Factory, ms-swift, TRL and DeepSpeed 0.18, on torch 2.15 unless TORCH is older
+	+@$(EACH) $(AT_MOST_TORCH_2_15) test-releases
+
 # The plugin is that of a newer release, which this environment hides. DeepSpeed 0.18.4 cannot compile its Adam for CPUs with torch 2.14.
-test-programs: programs-venv ## test LLaMA-Factory, ms-swift and TRL, and DeepSpeed as they pin it
-	$(GPU_VENV)-programs/bin/python -m pytest -p no:huggingface_hub $(RECORD) --device cuda -m '$(BY_DAY) slow' \
+test-releases: $(GPU_VENV)-programs/.programs gpu-venv
+	$(<D)/bin/python -m pytest -p no:huggingface_hub $(RECORD) --device cuda -m '$(BY_DAY) slow' \
 	  -k 'not zero2-offload' tests/jobs/recovery/programs/test_releases.py tests/jobs/recovery/large/test_deepspeed.py
 
-programs-venv: $(GPU_VENV)-programs/.programs gpu-venv
+programs-venv:
+	+@$(if $(AT_MOST_TORCH_2_15),$(EACH) $(AT_MOST_TORCH_2_15) $@,$(EACH) $(GPU_VENV)-programs/.programs gpu-venv)
 
 test-vllm: $(GPU_VENV)/.vllm gpu-venv ## test TRL with the weight transfer of vLLM (three GPUs, or emulated ones)
 	PYTHONPATH=$(call SITE_OF,$(<D))/other-vllm $(PYTEST) --device cuda tests/jobs/recovery/inference/test_vllm.py
@@ -147,7 +153,7 @@ test-gpu-torchtitan: titan-venv
 
 # Torch 2.16 has only the new back end, and would ignore the variable.
 test-gpu-old-nccl: ## repeat the tests of NCCL with its old back end, on torch 2.15 unless TORCH is older
-	+@$(EACH) $(if $(filter 2.13.% 2.14.% 2.15.%,$(TORCH)),,TORCH=2.15.0) TORCH_DIST_USE_NCCL2=0 \
+	+@$(EACH) $(AT_MOST_TORCH_2_15) TORCH_DIST_USE_NCCL2=0 \
 	  GPU_REPORT=gpu-report-old-nccl OLD_NCCL_TESTS="$(OLD_NCCL_TESTS)" test-gpu-nccl
 
 test-gpu-nccl: GPU_TESTS := $(patsubst %,tests/gpu/test_%.py,aborted_collectives nccl node_test recoveries)
@@ -277,14 +283,13 @@ $(GPU_VENV)-titan/.titan: $(GPU_VENV)/.gpu
 	@$(INSTALL_LARGE) --no-deps torchtitan datasets -e .
 	@touch $@
 
-# This one has the releases that LLaMA-Factory pins. Two folders have what only ms-swift and the current TRL add to their paths.
+# This one has the releases that LLaMA-Factory pins. A folder has what only the current TRL adds to its path.
 # The programs come without the requirements of their web pages. They must start a torchrun with the Python of this environment.
 $(GPU_VENV)-programs/.programs: $(GPU_VENV)/.gpu tests/jobs/recovery/programs/requirements.txt
 	$(ABOVE_GPU_VENV)
 	@grep -E '^(torch|numpy|protobuf)==' $(<D)/constraints.txt >$(@D)/constraints.txt
 	@$(INSTALL_LARGE) -r tests/jobs/recovery/programs/requirements.txt
 	@$(INSTALL_LARGE) --no-deps llamafactory==0.9.5 ms-swift==4.6.0 torchaudio==2.11.1 -e .
-	@$(INSTALL_LARGE) --no-deps --target $(@D)/for-swift datasets==4.8.4
 	@$(INSTALL_LARGE) --no-deps --target $(@D)/for-trl $$(grep ^peft== constraints.txt)
 	@sed '1s|.*|#!$(abspath $(@D))/bin/python|' $(<D)/bin/torchrun >$(@D)/bin/torchrun && chmod +x $(@D)/bin/torchrun
 	@touch $@

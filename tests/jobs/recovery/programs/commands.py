@@ -85,6 +85,7 @@ class LlamaFactory(Program):
         (directory / "sft.yaml").write_text(json.dumps(settings))
         # OPTIM_TORCH would turn on expandable segments, which the emulator lacks.
         variables = node.variables() | {"FORCE_TORCHRUN": "1", "OPTIM_TORCH": "0"}
+        variables["DISABLE_VERSION_CHECK"] = "1"  # the datasets that it pins fails on Python 3.14
         return Command(["llamafactory-cli", "train", "sft.yaml"], variables)
 
 
@@ -100,9 +101,7 @@ class Swift(Program):
         }  # fmt: skip
         if self.is_sharded:
             settings |= {"tuner_type": "full", "deepspeed": "zero2"}
-        return Command(
-            ["swift", "sft", *as_options(settings)], node.variables(), packages="for-swift"
-        )
+        return Command(["swift", "sft", *as_options(settings)], node.variables())
 
 
 @dataclass(frozen=True)
