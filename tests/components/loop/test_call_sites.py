@@ -16,6 +16,7 @@ LOOPS = {
     "def step():\n    commit()\nfor _ in range(1):\n    step()\nwork()": False,
     "for _ in range(1):\n    with block():\n        commit()\nwork()": False,
     "for _ in range(1):\n    for _ in range(1):\n        commit()\nwork()": False,
+    "for _ in [x for x in [0]]:\n    with block():\n        work()\n    commit()\nwork()": False,
     "for _ in range(1):\n    for _ in range(1):\n        commit()\n    work()": True,
     "def f():\n    for _ in [0]:\n        commit()\nfor _ in [0]:\n    f()\n    work()": True,
     "for _ in range(1):\n    commit()\n    work()": True,

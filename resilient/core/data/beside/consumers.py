@@ -20,8 +20,8 @@ from resilient.core.imports import instruction_at
 Place = tuple[CodeType, int]
 """An instruction, by its offset."""
 
-_ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE")
-_JUMPS = ("JUMP_ABSOLUTE", "JUMP_FORWARD", "JUMP_BACKWARD")
+_ENDS = ("RETURN_VALUE", "RAISE_VARARGS", "RERAISE")
+_JUMPS = ("JUMP_FORWARD", "JUMP_BACKWARD")
 _NAMES_OF_A_MERE_LOOP = frozenset({"iter", "next", "StopIteration"})
 _WRAPPERS = (tuple, zip, map, filter, enumerate, itertools.islice)
 _MAX_WRAPPERS = 4
@@ -74,7 +74,7 @@ def _is_in_loop(code: CodeType, offset: int) -> bool:
     while todo and min(todo) >= first:
         seen.add(index := todo.pop())
         one = instructions[index]
-        if one.opcode in dis.hasjrel or one.opcode in dis.hasjabs:
+        if one.opcode in dis.hasjump:
             todo.add(indices[one.argval])
         if not one.opname.startswith(_ENDS + _JUMPS) and index + 1 < len(instructions):
             todo.add(index + 1)

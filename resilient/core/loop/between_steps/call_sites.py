@@ -19,7 +19,9 @@ from resilient.core.imports import OWN_DIRECTORY, instruction_at
 CallSite = tuple[tuple[CodeType, int], ...]
 """The code and the offset of the instruction in each frame of a call, innermost first."""
 
-_JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
+_JUMPS = frozenset(dis.hasjump)
+_LEAVING = ("JUMP", "RETURN_VALUE", "RAISE_VARARGS", "RERAISE")
+"""The instructions that the next one never follows."""
 
 
 def site_of(frame: FrameType | None) -> CallSite:
@@ -90,15 +92,22 @@ def _rests(site: CallSite) -> Iterator[_Rest]:
 def _rest_of(code: CodeType, offset: int) -> _Rest:
     lines = {at: line or 0 for start, end, line in code.co_lines() for at in range(start, end, 2)}
     is_in_loop = has_line_in_loop = has_line = False
-    later = [
-        instruction for instruction in dis.get_instructions(code) if instruction.offset > offset
-    ]
-    for before, instruction in zip([None, *later], later, strict=False):
-        # The handlers of exceptions may stand after the end of the function, and jump into a loop.
-        if instruction.opname == "PUSH_EXC_INFO" and before and before.opname.startswith("RETURN"):
-            break
+    for instruction in _instructions_after(code, offset):
         # A jump back to the head of a loop has the line of the head, or of the call.
         has_line |= lines.get(instruction.offset, 0) > lines.get(offset, 0)
         if instruction.opcode in _JUMPS and instruction.argval <= offset:
             is_in_loop, has_line_in_loop = True, has_line
     return _Rest(is_in_loop, has_line_in_loop, has_line)
+
+
+def _instructions_after(code: CodeType, offset: int) -> Iterator[dis.Instruction]:
+    """Yield the later instructions, except those that only an exception reaches. Its handlers
+    stand at the end of the function, and jump back into the loops from there."""
+    targets, is_reached = {0, instruction_at(code, offset)}, False
+    for instruction in dis.get_instructions(code):
+        if is_reached or instruction.offset in targets:
+            is_reached = not instruction.opname.startswith(_LEAVING)
+            if instruction.opcode in _JUMPS:
+                targets.add(instruction.argval)
+            if instruction.offset > offset:
+                yield instruction

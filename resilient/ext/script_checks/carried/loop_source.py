@@ -37,6 +37,7 @@ _EMPTY = re.compile(
 _RANDOM = re.compile(r"\b(rand\w*|normal_?|uniform_?|choices?|permutation|multinomial)\(")
 _REFERS = re.compile(
     r"[A-Z]\w*|\w*(parameters|modules|optimizer|wrap|compile|shard)\w*|list|to|sum|numel|len"
+    r"|pipeline"
 )
 _RANK = re.compile(r"rank|is_main|master")
 _WEIGHTS = frozenset(
