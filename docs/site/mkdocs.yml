@@ -17,6 +17,7 @@ nav:
   - Getting started:
       - Overview: index.md
       - start/quick-start.md
+      - start/unmodified.md
       - guide/script.md
       - start/program.md
       - start/check.md

@@ -41,6 +41,7 @@ from resilient_run.values import positive_time_s, time_s
 if TYPE_CHECKING:
     from resilient_run.ext.services.specs import InstanceSpec, ServiceFault
 
+MAX_RESTARTS_WITH_ARGUMENTS = 3
 LONG_TIMEOUT_S = 300
 """The default limit of a long check. It is half of the time for which other nodes wait."""
 
@@ -124,6 +125,12 @@ def _fault(text: str) -> str:
     from resilient_run.ext.inject.options import read_fault
 
     return read_fault(text)
+
+
+def _restart_arguments(text: str) -> tuple[str, ...]:
+    from resilient_run.core.restarts.arguments import read
+
+    return read(text)
 
 
 def _hang_timeout(text: str) -> float | str:
@@ -376,11 +383,14 @@ TABLE = {
            "continue without it.", default="yes"),
     Option("--min-world-size N", JOB, "Allow the job to continue on as few as N ranks. By default "
            "it needs all ranks, unless --nnodes MIN:MAX or --replace no allows fewer."),
-    Option("--max-restarts N", JOB, "How often a script without @resilient.train is restarted "
-           "after a failure. By default it is not, except once on a standby node if it fails "
-           "before training. With --checkpoint-dir, the limit also applies to the code after a "
-           "train function, where a killed or hanging rank always gets one restart.",
-           is_common=True),
+    Option("--max-restarts N", JOB, "How often in a row a script without @resilient.train is "
+           "restarted without making progress. By default it is not restarted, except once on a "
+           "standby node if it fails before training. With --checkpoint-dir, the limit also "
+           "applies to the code after a train function, where a killed or hanging rank always "
+           "gets one restart.", is_common=True),
+    Option("--restart-args TEXT", JOB, "Arguments that let a script without @resilient.train "
+           "resume, as in '--resume {newest:out/*.pt}'. With this option, --max-restarts is "
+           f"{MAX_RESTARTS_WITH_ARGUMENTS} by default.", read=_restart_arguments, is_common=True),
     Option("--slow-ranks {report,replace,off}", JOB, "What to do about slow ranks and slowdowns. "
            "With replace, a slow rank gets a new process, and a standby node takes over from a "
            "slow node or link. Without a standby node, a very slow device is excluded.",

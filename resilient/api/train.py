@@ -201,6 +201,11 @@ class _ScriptCall:
 
     def _describe(self) -> TrainingSpec:
         """Return the training that the script asks for, or raise ConfigError."""
+        if startup.read_settings().has_restart_arguments:
+            raise ConfigError(
+                "--restart-args is only for scripts without @resilient.train or --adapt. Remove "
+                "it, and pass --checkpoint-dir"
+            )
         options = self._options
         meshes = _meshes_of(options.parallel, options.mesh, options.data_axes)
         _check_options(options.exact, meshes, options.init_process_group)

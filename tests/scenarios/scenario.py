@@ -40,11 +40,12 @@ of each that is inside on these nodes (on all, if none is named).
                                  that incarnation, without it the one that is there
     exited w1 -11 at=train.py:7  it has crashed at this place; "raised": an exception has ended it
     exited w1 -11 abort          it has crashed while it aborted its collectives
+    exited w1 -9 ticks=700       an unmodified script has made this many optimizer steps
     asked w0 training=2          its script has come to this training
     config training=2:0:n1:n0    the number of this training, its returns, and its former nodes
     stepped w0 step=1 gb=60      its first step has left a state of this size
     hung w0 w1 stopped=w1        they stand still; w1 since the kernel has stopped it
-    waiting w0 w1                each has been in one wait for the learned time
+    waiting w0 w1                each has been in one wait for the learned time; it takes stopped=
     debugged w0                  it is in a debugger
     stopped w0                   a signal has stopped it in its preamble for the learned time
     ready w0 timeout=7200        the script has this timeout; "restored" takes it, too
@@ -531,6 +532,7 @@ def _exited(line: Line, state: JobState) -> ev.Event:
         in_section="section" in line.words,
         in_abort="abort" in line.words,
         finished_step=steps[0] - ("section" in line.words) if "step" in line.options else None,
+        optimizer_steps=line.number("ticks"),
         extras=extras(RehearsalExit(in_rehearsal="rehearsal" in line.words)),
     )
 
@@ -551,6 +553,11 @@ def _hung(line: Line, state: JobState) -> ev.Event:
     )
     step = line.number("step", 0)
     return ev.WorkersHung(_generation(line, state), workers, step, age_s=0.0, stopped=stopped)
+
+
+def _waiting(line: Line, state: JobState) -> ev.Event:
+    hung = _hung(line, state)
+    return ev.WorkersStill(hung.generation, hung.workers, hung.step, stopped=hung.stopped)
 
 
 def _update(line: Line, state: JobState) -> ev.Event:
@@ -644,9 +651,7 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
     "finished": _leaving(ev.WorkerFinished),
     "exited": _exited,
     "hung": _hung,
-    "waiting": lambda line, state: ev.WorkersStill(
-        _generation(line, state), tuple(map(parse_worker, line.words)), line.number("step", 0)
-    ),
+    "waiting": _waiting,
     "debugged": lambda line, state: ev.WorkersStill(
         _generation(line, state), (), debugged=(line.worker(),)
     ),

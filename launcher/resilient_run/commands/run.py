@@ -215,15 +215,18 @@ def parse(arguments: Sequence[str]) -> Options:
         SystemExit: the command line has --help or --help-all.
     """
     check_torch()
-    from resilient_run.options import read_values
+    from resilient_run.options import MAX_RESTARTS_WITH_ARGUMENTS, read_values
 
     parser = make_parser(shows_all="--help-all" in arguments)
     parser.set_defaults(nnodes=os.environ.get("PET_NNODES"))  # None means that it is missing
-    args, unknown = parser.parse_known_args(list(arguments))
+    parser.set_defaults(max_restarts=os.environ.get("PET_MAX_RESTARTS"))
+    args, unknown = parser.parse_known_args(_with_attached_value("--restart-args", arguments))
     if unknown:
         _refuse_unknown(unknown[0].partition("=")[0], parser._option_string_actions)
     if args.shutdown_timeout is None:
         args.shutdown_timeout = _default_grace_s()
+    if args.max_restarts is None:
+        args.max_restarts = MAX_RESTARTS_WITH_ARGUMENTS if args.restart_args else 0
     has_nnodes = bool(args.nnodes)
     read_values(args)
     if _is_under_slurm():
@@ -245,6 +248,15 @@ def parse(arguments: Sequence[str]) -> Options:
             f"{options.num_slots} workers, so that they do not overload the machine"
         )
     return options
+
+
+def _with_attached_value(option: str, arguments: Sequence[str]) -> list[str]:
+    """Join an option with its value, because argparse would take `--resume` for a further one."""
+    words = list(arguments)
+    if option in words[:-1]:
+        place = words.index(option)
+        words[place : place + 2] = [f"{option}={words[place + 1]}"]
+    return words
 
 
 def _make_options(args: argparse.Namespace) -> Options:
@@ -444,6 +456,7 @@ def _make_launch(args: argparse.Namespace) -> zygote.Launch:
         preload=(*args.preload, *_storage_modules(args.checkpoint_dir)),
         cores=affinity.cores_by_local_rank(mode, args.nproc_per_node) if mode else (),
         scratch=scratch.new_path(),
+        restart_arguments=args.restart_args or (),
     )
 
 

@@ -24,6 +24,7 @@ import traceback
 from concurrent import futures
 from contextlib import suppress
 from types import FrameType
+from typing import ClassVar
 
 import torch
 from torch.utils.data import DataLoader
@@ -59,10 +60,18 @@ _IDLE = (Activity.STARTING, Activity.WAITING, Activity.FINISHED)
 
 
 class Watcher:
-    """Watches the thread that creates it, until the process ends."""
+    """Watches the thread that creates it, until the process ends or creates another watcher.
 
-    def __init__(self, page: Page) -> None:
+    Args:
+        is_unmodified: the script trains outside of a train function.
+    """
+
+    _all: ClassVar[list[Watcher]] = []  # a pending call may still use the probe of an old one
+
+    def __init__(self, page: Page, *, is_unmodified: bool = False) -> None:
+        self._all.append(self)
         self._page, self._thread = page, threading.current_thread()
+        self._is_unmodified = is_unmodified
         self._interpreter = _InterpreterProbe()
         self._device, self._entered_unix_ns = torch.device("cpu"), 0
         self._num_waits = 0
@@ -81,10 +90,11 @@ class Watcher:
 
     def _run(self) -> None:
         progress_ns, looked_s = 0, time.monotonic()
-        while True:
+        idle = () if self._is_unmodified else _IDLE
+        while self._all[-1] is self:
             time.sleep(LOOK_EVERY_S)
             reading, now_s = self._page.read(), time.monotonic()
-            if reading.progress_ns != progress_ns or reading.activity in _IDLE:
+            if reading.progress_ns != progress_ns or reading.activity in idle:
                 self._waited_s = self._asked_at_s = 0.0
                 self._page.show(Sight(now_s))
             else:  # a pause of the whole process does not count, as in the detector
@@ -107,7 +117,7 @@ class Watcher:
         return Sight(
             now_s,
             waited_s=self._waited_s if is_clear or self._asked_at_s else 0.0,
-            timeout_s=timeouts.longest_s(),
+            timeout_s=0.0 if self._is_unmodified else timeouts.longest_s(),
             is_debugged=not _DEBUGGERS.isdisjoint(calls),
             place=place,
             is_in_vote=_VOTES in modules,

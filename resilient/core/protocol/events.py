@@ -304,7 +304,8 @@ class WorkersStill(Event, frozen=True):
         waiting: the ranks of the node, if each has been in one wait for the learned time.
         step, age_s: their lowest step, and the shortest of their waits.
         debugged: the workers that are in a debugger.
-        stopped: the workers that a signal has stopped in their preamble for the learned time.
+        stopped: the workers that a signal has stopped for the learned time, in their preamble or
+            in an unmodified script.
     """
 
     is_advice = True

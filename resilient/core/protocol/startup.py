@@ -35,6 +35,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         new_processes: no process calls the train function twice.
         adapts: the main module is the train function.
         program_runner: the module whose `run` then calls it, or "".
+        has_restart_arguments: the job has `--restart-args`.
         resizing_option: the option with which the number of ranks may change, or "".
         max_nodes, num_slots: the largest number of nodes, and the slots of this one. 0: not known.
         job_directory: the temporary directory of the job on this node. "": there is none.
@@ -46,6 +47,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     grace_s: float = 30.0
     new_processes: bool = False
     adapts: bool = False
+    has_restart_arguments: bool = False
     program_runner: str = ""
     resizing_option: str = ""
     max_nodes: int = 0

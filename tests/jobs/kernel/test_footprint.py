@@ -79,6 +79,8 @@ ON_DEMAND = (
     # for the files of earlier releases
     "resilient.core.state.moving.format_5",
     "resilient.migration",
+    # for `--restart-args`
+    "resilient_run.core.restarts",
     # for `num_workers`, and for `resilient status`
     "resilient.core.data.workers",
     "resilient_run.report.copies",

@@ -513,10 +513,37 @@ def test_many_steps_between_two_looks_count_as_their_mean() -> None:
 
 
 class TestUnmodified:
-    def test_without_an_explicit_timeout_nothing_is_watched(self) -> None:
-        bench = Bench(A, managed=False)
-        bench.set(A, ticks=5)
+    @staticmethod
+    def training(**limits) -> Bench:
+        bench = Bench(A, B, managed=False, **limits)
+        for ticks in range(1, 5):
+            bench.set(A, ticks=ticks)
+            bench.set(B, ticks=ticks)
+            bench.wait(0.1)
+        return bench
+
+    def test_work_and_the_wait_for_it_are_left_to_torch(self) -> None:
+        bench = self.training()
+        bench.waiting = (A,)
         assert bench.wait(2000.0) is None
+        assert not bench.stills and not bench.long_works
+
+    def test_ranks_that_all_wait_are_reported_after_the_learned_time(self) -> None:
+        bench = self.training()
+        assert not bench.stand_still(29.0)
+        assert bench.stand_still(2.0)
+        assert bench.stills[0][1].waiting == (A, B)
+
+    def test_a_stopped_rank_counts_as_waiting(self) -> None:
+        bench = self.training()
+        bench.waiting = (A,)
+        bench.set(B, is_stopped=True)
+        assert bench.wait(31.0) is None
+        ((_, still),) = bench.stills
+        assert (still.waiting, still.stopped) == ((A, B), (B,))
+
+    def test_the_detection_can_be_turned_off(self) -> None:
+        assert not self.training(is_off=True).stand_still(2000.0)
 
     def test_nothing_is_watched_before_the_first_tick(self) -> None:
         bench = Bench(A, managed=False, hang_timeout_s=5.0)

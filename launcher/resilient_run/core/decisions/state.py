@@ -195,6 +195,8 @@ class Durable(Struct, frozen=True, kw_only=True):
         managed: a worker has reached `@resilient.train`. So the script has a train function.
         can_have_spares: False if a spare has ended with NEEDS_RANK.
         num_restarts: number of restarts before any worker reached a train function.
+        num_free_restarts: those that were followed by progress, and so do not count.
+        last_optimizer_steps: those that an unmodified script has made before its last restart.
         usual_step_s: the measured time of a step, from which some limits are derived; None before
             it is known.
         footprint: the device and the size of a rank, from which these limits are derived, too.
@@ -236,6 +238,8 @@ class Durable(Struct, frozen=True, kw_only=True):
     managed: bool = False
     can_have_spares: bool = True
     num_restarts: int = 0
+    num_free_restarts: int = 0
+    last_optimizer_steps: int = 0
     usual_step_s: float | None = None
     footprint: Footprint = Footprint()
     script_timeout_s: float = 0.0
@@ -273,6 +277,7 @@ class GenerationState(Struct, frozen=True):
         stepped: it has committed a step.
         entry_s: the time from its plan to its first step.
         step: the newest step that it is known to have committed; 0 if there is none.
+        optimizer_steps: the most that an ended process of an unmodified script has made in it.
         is_step_known: one of its ranks has left it or has ended, and has told its last step.
         reported: the ranks that have told which step they have finished; see job/completion.py.
         complete_step: the lowest of these steps; None before the first report.
@@ -298,6 +303,7 @@ class GenerationState(Struct, frozen=True):
     stepped: bool = False
     entry_s: float = 0.0
     step: int = 0
+    optimizer_steps: int = 0
     is_step_known: bool = False
     reported: Ranks = 0
     complete_step: int | None = None

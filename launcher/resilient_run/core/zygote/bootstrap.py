@@ -170,7 +170,8 @@ def _count_optimizer_steps(handover: startup.Handover) -> None:
     from resilient.core.torch_private.gloo import keep_back_ends
 
     keep_back_ends(True)  # `@resilient.train` ends its process groups in another way
-    tick = Page(handover.page_fd).tick
+    page, pid = Page(handover.page_fd), os.getpid()
+    tick = page.tick
     has_stepped = False
 
     def hook(optimizer: Any, args: Any, kwargs: Any) -> None:
@@ -179,10 +180,22 @@ def _count_optimizer_steps(handover: startup.Handover) -> None:
         if not has_stepped:
             has_stepped = True
             first_step.look()
+            if startup.HANDOVER in os.environ and os.getpid() == pid:  # it has no train function
+                _watch_waits(page)
             if handover.local_rank == 0:
                 _report_imports(handover.socket_fd)
 
     register_optimizer_step_post_hook(hook)
+
+
+def _watch_waits(page: Page) -> None:
+    """Show the agent when an unmodified script waits for other ranks."""
+    import torch.distributed as dist
+
+    if dist.is_initialized() and dist.get_world_size() > 1:
+        from resilient.core.process.watcher import Watcher
+
+        Watcher(page, is_unmodified=True)
 
 
 def _report_imports(socket_fd: int) -> None:

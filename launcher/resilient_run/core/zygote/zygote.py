@@ -107,6 +107,7 @@ class Launch(msgspec.Struct, frozen=True):
         own_modules: the modules of this package that the options turn on in each worker.
         cores: those of each local rank for `--numa-binding`. It is empty without this option.
         scratch: path of the temporary directory of the job, or "" if there is none.
+        restart_arguments: the words of `--restart-args`.
     """
 
     kind: str
@@ -118,6 +119,7 @@ class Launch(msgspec.Struct, frozen=True):
     cores: tuple[tuple[int, ...], ...] = ()
     scratch: str = ""
     own_modules: tuple[str, ...] = ()
+    restart_arguments: tuple[str, ...] = ()
 
     @property
     def module(self) -> str:
@@ -128,11 +130,20 @@ class Launch(msgspec.Struct, frozen=True):
     def forks(self) -> bool:
         return self.start_method == "fork" and self.kind != "command"
 
+    def arguments_of_this_worker(self) -> list[str]:
+        """Return the arguments, with those that a restart adds."""
+        if not self.restart_arguments:
+            return list(self.arguments)
+        from resilient_run.core.restarts.arguments import of_this_worker
+
+        return [*self.arguments, *of_this_worker(self.restart_arguments)]
+
     def argv(self, local_rank: int | None) -> list[str]:
         """Return the target and the arguments of the worker with this local rank. A worker
         without one gets those of the first rank."""
         arguments = (
-            argument.replace(LOCAL_RANK_MACRO, str(local_rank or 0)) for argument in self.arguments
+            argument.replace(LOCAL_RANK_MACRO, str(local_rank or 0))
+            for argument in self.arguments_of_this_worker()
         )
         return [self.target, *arguments]
 
@@ -846,7 +857,7 @@ def start_interpreter(launch: Launch, handover: Handover) -> NoReturn:
 def command_of(launch: Launch) -> list[str]:
     """Return the command that runs the script in a fresh interpreter. See bootstrap.run_spawned."""
     head = [launch.python, "-u", "-c", _SPAWN_CODE]
-    return [*head, launch.kind, launch.target, *launch.arguments]
+    return [*head, launch.kind, launch.target, *launch.arguments_of_this_worker()]
 
 
 def _redirect(stream_fd: int, path: str) -> None:

@@ -27,11 +27,12 @@ def look() -> None:
     """Say the lines, if this is rank 0."""
     if os.environ.get("RANK") != "0":
         return
-    if startup.HANDOVER in os.environ:  # the train function removes it
+    # The train function removes the handover.
+    if startup.HANDOVER in os.environ and not startup.read_settings().has_restart_arguments:
         warn(
             "no train function",
             "an optimizer steps outside of a train function, so this job only restarts (see "
-            "--max-restarts), and --checkpoint-dir and --inject have no effect on these steps. For "
+            "--restart-args), and --checkpoint-dir and --inject have no effect on these steps. For "
             "the Trainer of Hugging Face or Lightning, add --adapt. Otherwise use @resilient.train",
         )
     state = getattr(sys.modules.get("accelerate.state"), "AcceleratorState", None)

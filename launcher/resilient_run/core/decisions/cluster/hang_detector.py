@@ -32,8 +32,8 @@ After a hang, this first step is the one that has hung. So the ranks with which 
 generations needed until their first commit, because a new process compiles the model again.
 
 For an unmodified script, progress means that it makes optimizer steps, which are counted as
-*ticks*. Such a script is only watched if the user gave a timeout, and only after the first tick.
-Before that, a long import looks like a hang.
+*ticks*. It is watched from its first tick on, because a long import looks like a hang. Torch
+enforces its timeouts itself, so without one of the user it only hangs if all ranks stand still.
 
 A worker that waits in a collective for another rank makes no progress either. So it is not reported
 while another rank, which is not ahead of it, does something with a longer limit and is still within
@@ -77,8 +77,7 @@ class Limits:
     """How long a worker may make no progress, in seconds.
 
     Attributes:
-        hang_timeout_s: the option of the user, which holds whatever the ranks do. Without it, an
-            unmodified script is not watched.
+        hang_timeout_s: the option of the user, which holds whatever the ranks do.
         first_step_timeout_s: the same for creating process groups, building the model, restoring
             and the first step.
         is_off: only the timeout of the script's process groups holds, as with torchrun.
@@ -328,7 +327,9 @@ class Detector:
         cases = [case for pulse in members if (case := self._case(pulse, now_s))]
         still = self._still(cases, debugged, self._stopped_in_preamble(pulses), now_s)
         hung = self._verdict(cases, now_s)
-        return Findings(hung, self._pace(), still, self._long_work(cases))
+        return Findings(
+            hung, self._pace(), still, self._long_work(cases) if self._managed else None
+        )
 
     def _stopped_in_preamble(self, pulses: list[Pulse]) -> tuple[Worker, ...]:
         """Return the workers that have been stopped in their preamble for the learned time."""
@@ -406,6 +407,8 @@ class Detector:
         """Return the time that this worker has made no progress, and its limit. Return None if the
         worker is not watched."""
         stall_s = self.observed_s - self._watched[pulse.worker].moved_at_s
+        if not self._managed:
+            return self._of_unmodified_script(pulse, stall_s, now_s)
         if (case := self._with_set_limit(pulse, stall_s)) is None:
             return None
         if self.limits.is_off:
@@ -413,6 +416,15 @@ class Detector:
         elif pulse.is_stopped and not self._closing:
             return case._replace(limit_s=min(case.limit_s, self.step_timeout_s))
         return case if case.limit_s < inf else self._with_timeout_of_script(pulse, stall_s, now_s)
+
+    def _of_unmodified_script(self, pulse: Pulse, stall_s: float, now_s: float) -> _Case | None:
+        if not pulse.ticks or self.limits.is_off:
+            return None
+        if self.limits.hang_timeout_s:
+            return _Case(pulse, stall_s, self.limits.hang_timeout_s, False)
+        is_seen = now_s - pulse.sight.looked_s < STALE_S
+        waited_s = stall_s if pulse.is_stopped else min(stall_s, pulse.sight.waited_s) * is_seen
+        return _Case(pulse, stall_s, inf, False, waited_s=waited_s, learned_s=self.step_timeout_s)
 
     def _with_timeout_of_script(self, pulse: Pulse, stall_s: float, now_s: float) -> _Case:
         """Return the case of a worker for which the user has set no limit."""
@@ -440,8 +452,6 @@ class Detector:
         """Return the case with the limit that holds whatever the worker does. It is infinite if the
         worker may run code of the script, and the user has set none."""
         hang_s = self.limits.hang_timeout_s
-        if not self._managed:
-            return _Case(pulse, stall_s, hang_s, False) if hang_s and pulse.ticks else None
         is_done = pulse.activity in (Activity.FINISHED, Activity.PERSISTING)
         if self._closing:
             return _Case(pulse, stall_s, self._first_step_s, False) if is_done else None
@@ -505,6 +515,8 @@ class Detector:
         if len(waiting) < len(cases):  # then the leader could draw no conclusion
             waiting = []
         workers = tuple(case.pulse.worker for case in waiting)
+        if not self._managed:
+            stopped += tuple(case.pulse.worker for case in waiting if case.pulse.is_stopped)
         before, reported_s = self._reported_still
         if (workers, debugged, stopped) == before and now_s < reported_s + REPEAT_S:
             return None

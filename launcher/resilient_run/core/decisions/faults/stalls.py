@@ -8,7 +8,10 @@ report or a new leader only delays the conclusion.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from resilient.core.protocol import events as ev
+from resilient.core.protocol.ranks import Ranks
 from resilient_run.core.decisions.draft import DecisionDraft
 
 VALID_S = 20.0
@@ -16,6 +19,24 @@ VALID_S = 20.0
 
 def note(draft: DecisionDraft, event: ev.WorkersStill) -> ev.WorkersHung | None:
     """Note a report. Return the hang if all ranks in the generation stand still."""
+    return _note(draft, event, draft.inside())
+
+
+def note_of_script(draft: DecisionDraft, event: ev.WorkersStill) -> ev.WorkersHung | None:
+    """Note a report about an unmodified script, whose stopped ranks count as waiting.
+
+    Somebody may have paused the whole script, as torchrun allows. So only a node with a rank that
+    is not stopped leads to the conclusion.
+    """
+    hung = _note(draft, event, draft.state.roster.alive)
+    stopped = tuple(worker for worker in event.waiting if worker in event.stopped)
+    running = tuple(worker for worker in event.waiting if worker not in stopped)
+    if hung is None or not running:
+        return None
+    return replace(hung, workers=stopped + running, stopped=stopped)
+
+
+def _note(draft: DecisionDraft, event: ev.WorkersStill, ranks: Ranks) -> ev.WorkersHung | None:
     if not draft.state.is_current(event.generation):
         return None
     if draft.bits(event.debugged):
@@ -25,7 +46,7 @@ def note(draft: DecisionDraft, event: ev.WorkersStill) -> ev.WorkersHung | None:
     if draft.now_s >= draft.state.generation.waiting_until_s:
         draft.set_generation(waiting=0, waiting_until_s=draft.now_s + VALID_S)
     draft.set_generation(waiting=draft.state.generation.waiting | draft.bits(event.waiting))
-    if draft.inside() & ~draft.state.generation.waiting:
+    if ranks & ~draft.state.generation.waiting:
         return None
     text = f"every rank has been in one wait for {event.age_s:.0f} s"
     return ev.WorkersHung(event.generation, event.waiting, event.step, event.age_s, text)

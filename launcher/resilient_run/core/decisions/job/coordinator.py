@@ -142,7 +142,7 @@ from resilient_run.core.decisions.job.orders import (
     staff,
     terminate_all,
 )
-from resilient_run.core.decisions.job.script import avoid_node, stop_script
+from resilient_run.core.decisions.job.script import avoid_node, note_optimizer_steps, stop_script
 from resilient_run.core.decisions.job.stop_requests import (
     handle_command,
     handle_requests,
@@ -830,6 +830,7 @@ def _note_exits(draft: DecisionDraft, events: Sequence[ev.WorkerExited]) -> list
             _lose_unranked(draft, event, known)
             continue
         members.append(event.worker)
+        note_optimizer_steps(draft, event)
         by_step.setdefault(event.finished_step, []).append(event.worker)
         draft.set_generation(is_step_known=True)
         if known.status is Status.RESTORED and _is_beyond_resume_point(draft, event.step):
@@ -899,6 +900,7 @@ def _exited_forming(draft: DecisionDraft, event: ev.WorkerExited) -> None:
     if draft.member(event.worker) is None:
         _lose_unranked(draft, event, known)
         return
+    note_optimizer_steps(draft, event)
     # An unmodified script may end its processes one after the other, so exit code 0 is no fault.
     if known.killed or (event.status == 0 and not draft.state.managed):
         draft.drop([event.worker])
@@ -1017,6 +1019,13 @@ def _hung_stopping(draft: DecisionDraft, event: ev.WorkersHung) -> None:
         kill_hung(draft, stopped, "stopped")
 
 
+def _still_forming(draft: DecisionDraft, event: ev.WorkersStill) -> None:
+    """Handle workers that stand still in their preamble, or in an unmodified script."""
+    late_workers.note_still(draft, event)
+    if not draft.state.managed and (hung := stalls.note_of_script(draft, event)) is not None:
+        _hung_forming(draft, hung)
+
+
 def _hung_forming(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     """Handle workers that hang before they reach the train function."""
     known = ((w, draft.state.worker(w)) for w in event.workers)
@@ -1027,6 +1036,8 @@ def _hung_forming(draft: DecisionDraft, event: ev.WorkersHung) -> None:
     draft.set(root_cause=root_cause(draft.state.recovery.faults))
     draft.do(ev.DumpStacks(tuple(living)))
     if not draft.state.managed:
+        # A stopped process would not react to the signal that ends the others.
+        draft.kill([worker for worker in living if worker in event.stopped], "stopped")
         stop_script(draft, "no progress during the hang timeout")
         return
     kill_late(draft, living, "hung before it reached the train function")
@@ -1094,7 +1105,7 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
     ev.WorkersHung: _row(
         _hung_forming, _hung,       _hung_stopping, _no,        _hung,        _hung_closed),
     ev.WorkersStill: _row(
-        late_workers.note_still, _still, _still,  late_workers.note_still, _still, _no),
+        _still_forming, _still,     _still,       late_workers.note_still, _still, _no),
     ev.CheckpointsInMemory: _always(_in_memory),
     ev.StacksRead: _always(_stacks_read),
     ev.NodesSilent: _always(_no),

@@ -2,6 +2,11 @@
 
 Such a script runs in the phase FORMING, because a script with a train function looks the same
 until it gets there. After a fault, all its processes end and start again, as with torchrun.
+
+`--max-restarts` should end a script that keeps failing, and not one that meets many faults in a
+long training. The job cannot see from where a script resumes. So an attempt counts as *progress* if
+it has trained for a while, and has not ended after about as many steps as the one before, as each
+attempt does that returns to the same checkpoint and meets the same error.
 """
 
 from __future__ import annotations
@@ -15,6 +20,11 @@ from resilient_run.core.decisions.job.orders import SIGTERM, kill_if_late, termi
 from resilient_run.core.decisions.members.scale_up import script_scale_up_due_s
 from resilient_run.core.decisions.members.standby import usable_nodes
 from resilient_run.core.decisions.state import JobState, RecoveryState, Roster
+
+PROGRESS_S = 600.0
+"""The time that an attempt must have spent in its steps to count as progress."""
+SAME_STEPS = 0.05
+"""Two attempts have ended at the same place if their steps differ by at most this fraction."""
 
 
 def stop_script(draft: DecisionDraft, reason: str, signum: int = SIGTERM) -> None:
@@ -40,6 +50,17 @@ def avoid_node(draft: DecisionDraft, node: str) -> None:
         draft.why(f"trying a standby node in place of node {node}")
 
 
+def note_optimizer_steps(draft: DecisionDraft, event: ev.WorkerExited) -> None:
+    if (event.optimizer_steps or 0) > draft.state.generation.optimizer_steps:
+        draft.set_generation(optimizer_steps=event.optimizer_steps)
+
+
+def _has_progressed(state: JobState) -> bool:
+    num_steps = state.generation.optimizer_steps
+    is_repetition = abs(num_steps - state.last_optimizer_steps) <= SAME_STEPS * num_steps
+    return num_steps * (state.usual_step_s or 0.0) >= PROGRESS_S and not is_repetition
+
+
 def advance_script(draft: DecisionDraft) -> None:
     """End the job when the script has ended. Restart it when nodes have come that it can use."""
     due_s = script_scale_up_due_s(draft.state)
@@ -59,13 +80,17 @@ def advance_stopping_script(draft: DecisionDraft) -> None:
     kill_if_late(draft)
     if draft.anyone:
         return
+    num_planned = draft.state.num_scale_ups + bool(draft.state.avoided_node)
+    if _has_progressed(draft.state):
+        draft.set(num_free_restarts=max(0, draft.state.num_restarts - num_planned))
     state = draft.state
-    max_restarts = state.config.max_restarts + state.num_scale_ups + bool(state.avoided_node)
+    max_restarts = state.config.max_restarts + num_planned + state.num_free_restarts
     moves = state.plan is not None and state.avoided_node in state.plan.nodes
     if state.drain is not None:
         close(draft, Outcome.SIGNALLED, state.drain.reason)
     elif state.num_restarts < max_restarts and (moves or not _cannot_import(state.root_cause)):
         number = state.num_restarts + 1
+        draft.set(last_optimizer_steps=state.generation.optimizer_steps)
         draft.set(num_restarts=number, plan=None, roster=Roster(), recovery=RecoveryState())
         draft.do(ev.OpenStore(number))
         draft.enter(Phase.FORMING)
@@ -92,6 +117,6 @@ def _why_script_ends(state: JobState) -> str:
     if cause is not None and cause.status is not None and cause.status > 0:
         return "the script is not restarted, because --max-restarts is 0"
     return (
-        "--max-restarts N would have restarted the script, and @resilient.train would have kept "
-        "the other ranks alive"
+        "--max-restarts N would have restarted the script, with the --restart-args that it needs "
+        "to resume, and @resilient.train would have kept the other ranks alive"
     )

@@ -1,0 +1,1 @@
+"""`--restart-args`, with which an unmodified script continues from its own checkpoints."""

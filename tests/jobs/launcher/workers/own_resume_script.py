@@ -1,0 +1,54 @@
+"""An unmodified DDP script that saves every five steps, and resumes with --resume.
+
+Each word of --faults is the fault of one attempt, as in `cut:10`. Rank 0 prints the last weights.
+"""
+
+import argparse
+import os
+import signal
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--resume")
+parser.add_argument("--file", default="step-{}.pt")
+parser.add_argument("--faults", nargs="*", default=[])
+args = parser.parse_args()
+faults = dict(enumerate(args.faults))
+fault = faults.get(int(os.environ["TORCHELASTIC_RESTART_COUNT"]))
+
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(0)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(3, 1))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
+first = 0
+if args.resume:
+    first, weights, moments = torch.load(args.resume)
+    model.load_state_dict(weights)
+    optimizer.load_state_dict(moments)
+os.write(1, f"rank {rank} begins at {first}\n".encode())
+for step in range(first + 1, 21):
+    optimizer.zero_grad()
+    model(torch.full((3,), step + rank / 2).sin()).square().sum().backward()
+    optimizer.step()
+    if rank == 0 and step % 5 == 0:
+        path = Path(args.file.format(step))
+        torch.save((step, model.state_dict(), optimizer.state_dict()), path)
+        if fault == f"cut:{step}":
+            os.truncate(path, path.stat().st_size // 2)
+            os.kill(os.getpid(), signal.SIGKILL)
+    if fault and step > 1 and fault.startswith(("stop", "work")):
+        time.sleep(0.05)  # the agent must see some steps, to learn their time
+    if rank == 1 and fault == f"kill:{step}":
+        os.kill(os.getpid(), signal.SIGKILL)
+    if rank == 1 and fault == f"stop:{step}":
+        os.kill(os.getpid(), signal.SIGSTOP)
+    if rank == 1 and fault == f"work:{step}":
+        time.sleep(45)
+if rank == 0:
+    print("weights", model.module.weight.tolist())
+dist.destroy_process_group()
