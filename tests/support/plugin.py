@@ -144,6 +144,10 @@ def frozen_heap() -> None:
     gc.freeze()
 
 
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # or Triton prints that its objects have leaked
+
+
 @pytest.fixture(scope="session", name="warm")
 def warm_server() -> Iterator[WarmServer]:
     server = WarmServer()

@@ -38,6 +38,12 @@ INTERLEAVED = (
 OVERFLOWS = "--initial-loss-scale=4194304 --hysteresis=1 --loss-scale-window=3"
 
 
+@pytest.fixture(autouse=True)
+def large_gpus(monkeypatch):
+    """Megatron creates dozens of groups, and the new back end of NCCL connects each of them."""
+    monkeypatch.setenv("EMULATOR_MEMORY_MIB", str(80 << 10))
+
+
 def saves_in(*outs: Path) -> list[int]:
     return [int(step) for out in outs for step in (out / "saves-0").read_text().split()]
 
