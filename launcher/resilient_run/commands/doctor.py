@@ -9,7 +9,6 @@ import os
 import shutil
 import sys
 from collections.abc import Sequence
-from concurrent import futures
 from contextlib import suppress
 
 import msgspec
@@ -98,7 +97,7 @@ def check_node(
     checks = judge(host) + gpu_checks(host.memory_bytes)
     if checkpoint_dir and is_fit(checks):
         checks += _storage_checks(checkpoint_dir)
-    with suppress(OSError, futures.TimeoutError):
+    with suppress(OSError):
         checks += Links().checks(in_thread(read_links).result(TIMEOUT_S), os.environ, 0.0)
     checks += [check for run in runs for check in run.result()]
     custom_checks.refuse_failed(checks)
@@ -114,7 +113,7 @@ def _storage_checks(directory: str) -> list[Check]:
     """Try the storage as a job does at its start. A directory that works has its check already."""
     try:
         in_thread(try_out, place_of(directory)).result(_STORAGE_TIMEOUT_S)
-    except (OSError, futures.TimeoutError) as error:
+    except OSError as error:
         reading = f"{directory}: {getattr(error, 'strerror', '') or 'it does not answer'}"
         why = "checkpoints cannot be written: repair this, or use another --checkpoint-dir"
         return [Check("storage", reading, HealthVerdict.EXCLUDE, why)]

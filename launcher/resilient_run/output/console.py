@@ -10,7 +10,6 @@ import os
 import sys
 from collections import deque
 from collections.abc import Mapping
-from concurrent import futures
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -460,7 +459,7 @@ def _summary_of(journal: JournalWriter) -> Summary:
         return summarize(read_journal(journal.path, journal.unwritten))
     try:
         return in_thread(lambda: History(journal.path, ends_here=True).read()).result(HISTORY_S)
-    except futures.TimeoutError:
+    except TimeoutError:
         missing = "the other journals, which took too long to read: run `resilient report`"
         return replace(summarize(read_journal(journal.path)), missing=(missing,))
 

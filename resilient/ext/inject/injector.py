@@ -1,6 +1,6 @@
 """Fault injection: a worker causes the faults of the option `--inject` in its own process.
 
-An *injection* is one such fault, see `ipc.injections`. Just before the worker causes it, it
+An *injection* is one such fault, see injections.py. Just before the worker causes it, it
 records this in its progress page. So the agent knows that the fault has happened, and does not
 request it again. The report knows when the fault began.
 """
@@ -43,7 +43,7 @@ class Injector:
         wait_abort: see `AgentClient`. Only `bad-link` needs it.
 
     Attributes:
-        points: the points of the program (see `ipc.injections.POINTS`) at which there may be a
+        points: the points of the program (see `injections.POINTS`) at which there may be a
             fault.
     """
 
@@ -62,7 +62,7 @@ class Injector:
         """Set the faults for a new generation.
 
         Args:
-            specs: `Start.injections`. The index of a fault is its bit in the page. An empty text
+            specs: those of `InjectStart`. The index of a fault is its bit in the page. An empty text
                 stands for a fault that has already happened.
         """
         self._rank, self._generation = rank, generation

@@ -98,7 +98,7 @@ def run_spawned() -> None:
     launch = Launch(kind, target, tuple(arguments), "spawn")
     handover = startup.take_handover()
     assert handover is not None
-    if not getattr(sys.flags, "safe_path", False):
+    if not sys.flags.safe_path:
         sys.path.insert(0, "")  # set_first_path replaces this entry
     _set_up_observation(handover)
     with contextlib.suppress(ImportError):  # the interpreter of PYTHON_EXEC may have no torch

@@ -74,7 +74,7 @@ DEFAULT_PRELOAD = (
 MAX_DATAGRAM_BYTES = 200_000
 _PR_SET_PDEATHSIG = 1
 _SPAWN_CODE = (
-    "import sys; getattr(sys.flags, 'safe_path', False) or sys.path.pop(0);"
+    "import sys; sys.flags.safe_path or sys.path.pop(0);"
     "from resilient_run.core.zygote.bootstrap import run_spawned; run_spawned()"
 )
 """The program of a worker that is started in a fresh interpreter."""
@@ -294,7 +294,7 @@ def first_path(launch: Launch) -> str:
 
 def set_first_path(launch: Launch) -> None:
     """Set the entry that Python puts first in sys.path for this script or module."""
-    if not getattr(sys.flags, "safe_path", False):
+    if not sys.flags.safe_path:
         sys.path[0] = first_path(launch)
 
 

@@ -15,7 +15,7 @@ class NodeTest(Struct, frozen=True):
     """A node test that has begun.
 
     Attributes:
-        number: see `events.RunNodeTest`.
+        number: see `RunNodeTest`.
         nodes: all that take part.
         began_s: when it was ordered.
         is_of_standby: the job trains meanwhile, so the links are tested without the devices.

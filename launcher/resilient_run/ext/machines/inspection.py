@@ -147,7 +147,7 @@ def _begin_test(draft: DecisionDraft, ring: Sequence[str], busy: Sequence[str] =
     """Order a node test, if one is possible. Return whether it has begun.
 
     Args:
-        busy: see `events.RunNodeTest`. If there are none, the job waits for the test.
+        busy: see `RunNodeTest`. If there are none, the job waits for the test.
     """
     state, config, last = draft.state, draft.state.config, draft.state[TestedNodes].test
     assert state.plan is not None

@@ -94,7 +94,7 @@ def readmit(
     """Let suspects and excluded nodes have ranks again, and give them workers.
 
     Args:
-        is_needed: see `events.JudgeNode`.
+        is_needed: see `JudgeNode`.
         forgives: False if the reason says nothing about their earlier faults.
     """
     acquit(draft, nodes, reason, is_needed=is_needed)
@@ -107,7 +107,7 @@ def readmit(
 def acquit(
     draft: DecisionDraft, nodes: Collection[str], reason: str, *, is_needed: bool = False
 ) -> None:
-    """End the trials and the exclusions of these nodes. For `is_needed`, see `events.JudgeNode`."""
+    """End the trials and the exclusions of these nodes. For `is_needed`, see `JudgeNode`."""
     end_trials(draft, map(draft.state[OpenTrials].suspects.get, nodes))
     lift_exclusions(draft, nodes)
     for node in sorted(nodes):

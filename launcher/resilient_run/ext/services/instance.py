@@ -219,7 +219,7 @@ class ServiceInstance:
                 await asyncio.sleep(2 * TICK_S)  # the end of its process makes a better message
                 self.give_up("refuses connections")
             pause_s = PROBE_S if self.is_ready and not self._askers else 2 * TICK_S
-            with suppress(asyncio.TimeoutError):
+            with suppress(TimeoutError):
                 await within(pause_s, self._is_asked.wait())
 
     def _pass_probe(self, askers: list[asyncio.Future[None]]) -> None:

@@ -44,7 +44,7 @@ class LastWrite(EndingPart, frozen=True):
         by_s: when the job gives up the write.
         publisher: the worker that writes the last step to disk; None if no write is under way.
         shard_writers: the workers that still write further shards of that step.
-        attempt: identifies the current attempt to write that step; see `events.Persist`.
+        attempt: identifies the current attempt to write that step; see `Persist`.
         problem: why the last attempt has failed; "" if none has.
         num_failures: the number of attempts that have failed.
         retry_s: no attempt begins before this time.

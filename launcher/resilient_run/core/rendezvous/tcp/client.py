@@ -218,7 +218,7 @@ class ServedRendezvous(StoreClient):
         try:
             await self._connect_and_read()
         except (TimeoutError, OSError, EOFError, WireError, HungUp) as error:
-            if not isinstance(error, asyncio.TimeoutError):  # a timeout has already set the text
+            if not isinstance(error, TimeoutError):  # a timeout has already set the text
                 self._last_problem = _describe(error)
             if self._instance is None:
                 await self._service_check.check_error(error, self._lookup.preferred)

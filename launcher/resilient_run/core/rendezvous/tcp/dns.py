@@ -57,7 +57,7 @@ class Lookup:
 
         Raises:
             OSError, UnicodeError: the host has no address.
-            asyncio.TimeoutError: the lookup takes longer than `bound_s`.
+            TimeoutError: the lookup takes longer than `bound_s`.
         """
         if as_address(self._host) is not None:
             return [self._host]

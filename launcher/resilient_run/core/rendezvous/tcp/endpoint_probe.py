@@ -75,7 +75,7 @@ class ServiceCheck:
             error: how the last connection has ended.
             address: the address of that connection. None: no connection was accepted yet.
         """
-        hung_up, is_silent = isinstance(error, HungUp), isinstance(error, asyncio.TimeoutError)
+        hung_up, is_silent = isinstance(error, HungUp), isinstance(error, TimeoutError)
         if (hung_up or is_silent) and address and await self._is_tcp_store(address):
             raise WrongService(
                 f"{_NOT_A_RENDEZVOUS}, but a TCPStore, perhaps of torchrun: use another port"

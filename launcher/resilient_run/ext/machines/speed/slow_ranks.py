@@ -205,7 +205,7 @@ class SlownessReport(AnalysisNews, frozen=True):
         text: one sentence for people.
         slowest: the process of the slowest of these ranks; None if they are normal again.
         exclude: a slot that the job should not use any more.
-        has_followed: see `events.WorkerSlow`.
+        has_followed: see `WorkerSlow`.
     """
 
     ranks: tuple[int, ...]

@@ -69,6 +69,8 @@ def training_data() -> object:
         return script_parts.Stream(numbers) if ARGS.stream else numbers
     import datasets
 
+    torch.multiprocessing.set_start_method("fork", force=True)  # `read` cannot be pickled
+
     def read(files: list[int]) -> Iterator[dict[str, torch.Tensor]]:
         """The files take turns in having a batch of four samples."""
         numbers = Numbers(num_samples, 0)  # outside, `datasets` would slowly hash each tensor
