@@ -62,7 +62,7 @@ class Injector:
         """Set the faults for a new generation.
 
         Args:
-            specs: those of `InjectStart`. The index of a fault is its bit in the page. An empty text
+            specs: see `InjectStart`. The index of a fault is its bit in the page. An empty text
                 stands for a fault that has already happened.
         """
         self._rank, self._generation = rank, generation
