@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import dataclasses
 import functools
-import inspect
 import os
 import re
 import sys
@@ -29,6 +28,7 @@ from resilient.core.process.training import TrainingSpec
 from resilient.core.protocol import startup
 from resilient.core.protocol.mesh.axes import MeshFunction, list_meshes
 from resilient.core.protocol.mesh.parallel import Parallel
+from resilient.core.signatures import signature_of
 from resilient.core.stderr import say_directly
 from resilient.core.torch_private.tensors import deterministic_kernels
 from resilient.errors import ConfigError
@@ -270,7 +270,7 @@ def _warn_if_not_called(fn: Callable[..., Any], calls: list[None]) -> None:
 
 def _arguments_of(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
     with suppress(TypeError):  # see `_check_arguments`
-        bound = inspect.signature(fn).bind(None, *args, **kwargs)
+        bound = signature_of(fn).bind(None, *args, **kwargs)
         bound.apply_defaults()  # a default may be a setting of the script, too
         return bound.arguments
     return {}
@@ -278,7 +278,7 @@ def _arguments_of(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dic
 
 def _check_arguments(fn: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     try:
-        inspect.signature(fn).bind(None, *args, **kwargs)
+        signature_of(fn).bind(None, *args, **kwargs)
     except TypeError as error:
         raise ConfigError(
             f"{fn.__name__}() cannot be called ({error}): its first parameter is the job, "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
@@ -11,6 +10,7 @@ from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampl
 
 from resilient.core.data import libraries
 from resilient.core.data.variables import parts_in
+from resilient.core.signatures import signature_of
 from resilient.core.state.objects.values import is_plain_object
 from resilient.core.state.objects.walk import attributes_of
 
@@ -29,7 +29,7 @@ def is_stream(dataset: Any) -> bool:
 def takes(function: Any, *arguments: Any) -> bool:
     """Return whether a function can be called with these arguments."""
     with suppress(TypeError, ValueError):
-        inspect.signature(function).bind(*arguments)
+        signature_of(function).bind(*arguments)
         return True
     return False
 

@@ -13,7 +13,6 @@ draw has used, and the attributes of the sampler that it has changed.
 from __future__ import annotations
 
 import contextlib
-import inspect
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -24,6 +23,7 @@ import torch.distributed as dist
 from torch.utils.data import BatchSampler, DistributedSampler, SequentialSampler
 
 from resilient.core.data.contents import checksum_of
+from resilient.core.signatures import signature_of
 from resilient.core.state.gather import broadcast, is_equal_on_all_ranks
 from resilient.core.state.objects.values import Converter, dump, fill, is_generator, load
 from resilient.core.state.small_state.rng import Generators, RandomState
@@ -293,7 +293,7 @@ class Shuffler:
     def _construct(self, part: Any, attributes: dict[str, Any], shard: tuple[int, int]) -> None:
         place = dict(zip(_place_of(part), shard, strict=True))
         for kind in type(part).__mro__:
-            names = list(inspect.signature(kind.__init__).parameters)[1:]  # type: ignore[misc]
+            names = list(signature_of(kind.__init__).parameters)[1:]  # type: ignore[misc]
             if place.keys() <= set(names) <= attributes.keys():
                 try:
                     kind.__init__(part, **{name: attributes[name] for name in names} | place)  # type: ignore[misc]

@@ -39,6 +39,7 @@ from typing import Any
 import numpy
 from torch import Tensor, nn
 
+from resilient.core.builtin_types import DICTS, FROZEN
 from resilient.core.packages import Globals, Packages
 from resilient.core.state.objects.scans import ValueScan, base_of, is_handled_elsewhere, is_opaque
 from resilient.core.state.objects.values import read_generator, write_generator
@@ -387,7 +388,7 @@ class HolderTable:
             return further  # a copy would keep the arrays alive
         if base is not None:
             self._num_uncopied -= base.__len__(value)
-            place.hold(_items_of, None if base in (tuple, frozenset) else _put_items)
+            place.hold(_items_of, None if base in FROZEN else _put_items)
         if kind not in CONTAINERS:
             place.hold(variables_of, _put_variable)
             further.append((kind.__name__, kind))
@@ -573,7 +574,10 @@ def _put_variable(owner: Any, name: str, value: Any) -> None:
 def _items_of(container: Any) -> Content:
     """Return the items of a container. The keys of a dict come before its values."""
     base = base_of(type(container))
-    items = (*base.__iter__(container), *(base.values(container) if issubclass(base, dict) else ()))
+    items = (
+        *base.__iter__(container),
+        *(base.values(container) if issubclass(base, DICTS) else ()),
+    )
     return {"": tuple(sorted(items, key=id)) if base is set else items}  # a set has no order
 
 

@@ -13,6 +13,7 @@ original object does.
 from __future__ import annotations
 
 import ctypes
+import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
 from functools import cache
@@ -23,6 +24,7 @@ import numpy
 import torch
 from torch.nn.parameter import is_lazy
 
+from resilient.core.builtin_types import FROZEN_DICTS, SENTINELS
 from resilient.core.torch_private import waits
 from resilient.core.torch_private.tensors import (
     is_dtensor,
@@ -44,6 +46,7 @@ Get = Callable[[str, str], torch.Tensor]
 
 _LIST, _TUPLE, _DICT, _ORDERED, _COUNTER, _DEFAULT, _SET, _FROZENSET, _DEQUE = range(9)
 _TENSOR, _ARRAY, _NUMPY, _BIG, _SIZE, _DTYPE, _DEVICE, _COMPLEX, _OWN_DEVICE = range(9, 18)
+_FROZEN_DICT, _SENTINEL = range(18, 20)
 
 _PLAIN = frozenset({type(None), bool, float, str, bytes})
 _PLAIN_INT = _PLAIN | {int}
@@ -255,6 +258,10 @@ def _pack_rare(value: Any, path: str, put: Put) -> Node:
     if kind is torch.device:
         is_own = value.type != "cpu" and value == _device_of_rank
         return [_OWN_DEVICE] if is_own else [_DEVICE, str(value)]
+    if kind in FROZEN_DICTS:
+        return _pack_items([_FROZEN_DICT], value, path, put)
+    if kind in SENTINELS and _sentinel(value.__module__, value.__name__) is value:
+        return [_SENTINEL, value.__module__, value.__name__]
     if kind is deque:
         items = [pack(item, f"{path}.{index}", put) for index, item in enumerate(value)]
         return [_DEQUE, value.maxlen, *items]
@@ -301,6 +308,13 @@ def unpack(node: Node, get: Get) -> Any:
         if _PLAIN_INT.issuperset(map(type, node)):
             return _TYPES[tag](node[1:])
         return _TYPES[tag]([unpack(item, get) for item in node[1:]])
+    if tag == _FROZEN_DICT:
+        items = _unpack_items({}, node, 1, get)
+        return FROZEN_DICTS[0](items) if FROZEN_DICTS else items
+    if tag == _SENTINEL:
+        if (found := _sentinel(node[1], node[2])) is None:
+            raise ConfigError(f"the saved state has the sentinel {node[2]}, which {node[1]} lacks")
+        return found
     if tag == _BIG:
         return int(node[1], 0)
     if tag == _COMPLEX:
@@ -316,6 +330,12 @@ def unpack(node: Node, get: Get) -> Any:
     if tag == _ARRAY:
         return numpy.frombuffer(node[3], dtype=node[1]).reshape(node[2]).copy()
     raise CheckpointCorrupt(f"the state holds an unknown tag {tag!r}")
+
+
+def _sentinel(module: str, name: str) -> Any:
+    """Return the sentinel in this global variable, or None. This imports nothing."""
+    found = getattr(sys.modules.get(module), "__dict__", {}).get(name)
+    return found if type(found) in SENTINELS else None
 
 
 _device_of_rank = torch.device("cpu")

@@ -126,6 +126,10 @@ SET_BACK = {
         "found = repr((order, seen, last)); order.move_to_end('a'); seen.add(2); last.pop()\n"
         "return found",
     ),
+    "a frozendict, or a tuple before Python 3.15": (
+        "import builtins; config = getattr(builtins, 'frozendict', lambda d: (d[0],))({0: [8]})",
+        "config[0][0] //= 2; return config[0][0]",
+    ),
     "a class as options": ("class CFG: size = 8", "CFG.size //= 2; return CFG.size"),
     "slots": (
         "@dataclasses.dataclass(slots=True)\nclass Options: size: int = 8\noptions = Options()",
@@ -194,6 +198,7 @@ STUCK = {  # the path that is named, the preamble and the train function
         "rows = [{'text': 'a'} for _ in range(5000)]",
         "for row in rows: row['text'] += '!'",
     ),
+    "config": ("import types; config = types.MappingProxyType({0: [8]})", "config[0][0] //= 2"),
     "seeds": ("seeds = itertools.count()", "next(seeds)"),
     "files": ("files = iter('abc')", "next(files)"),
     "numbers": ("numbers = (number for number in range(9)); next(numbers)", "next(numbers)"),

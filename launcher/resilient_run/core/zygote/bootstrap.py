@@ -361,7 +361,8 @@ def _new_main(path: str, loader: Any, spec: importlib.machinery.ModuleSpec | Non
     module.__builtins__ = sys.modules["builtins"]
     # This function runs in the globals of the old module, so they must stay alive.
     _replaced_main.append(sys.modules["__main__"])
-    sys.modules["__main__"] = module
+    # A child of `multiprocessing` gives the classes of the script the second name.
+    sys.modules["__main__"] = sys.modules["__mp_main__"] = module
     return module
 
 

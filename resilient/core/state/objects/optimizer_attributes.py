@@ -27,6 +27,7 @@ from torch import Tensor, UntypedStorage
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from resilient.core.builtin_types import DICTS, FROZEN
 from resilient.core.checks.suspicions import suspect
 from resilient.core.state.encoding import Node, Put, check_tensor, encode, pack
 from resilient.core.state.objects.optimizer_values import (
@@ -84,7 +85,7 @@ _WHOLE = ""  # the only key of an anchor that has no keys of its own, such as a 
 
 def _items_of(value: Any) -> Mapping[Any, Any]:
     """Return the items of a container or the attributes of an object, without torch's own."""
-    if isinstance(value, dict):
+    if isinstance(value, DICTS):
         return value
     if isinstance(value, CONTAINERS):
         return dict(enumerate(value))
@@ -100,7 +101,7 @@ def _items_of(value: Any) -> Mapping[Any, Any]:
 
 
 def _is_container(value: Any) -> bool:
-    return isinstance(value, (dict, list, set, deque)) or type(value) in (tuple, frozenset)
+    return isinstance(value, (dict, list, set, deque)) or type(value) in FROZEN
 
 
 def _is_dense(tensor: Tensor) -> bool:
@@ -188,7 +189,7 @@ def mutables_in(value: Any, path: str, known: KnownNames) -> Iterator[tuple[str,
         below = f"{path}.{known.label_of(key, index)[0]}"
         if is_open := _is_container(part) or _has_attributes(part):
             yield from mutables_in(part, below, known)
-        if (is_open and not isinstance(part, (tuple, frozenset))) or type(part) is numpy.ndarray:
+        if (is_open and not isinstance(part, FROZEN)) or type(part) is numpy.ndarray:
             yield below, part, value, key
 
 
@@ -196,7 +197,7 @@ def put_back(state: dict[Any, Any], path: str, known: KnownNames, made: Mapping[
     """Move the content of a restored state into the objects of the set-up, which are by path."""
     for below, new, parent, key in mutables_in(state, path, known):
         is_filled = below in made and fill(made[below], new) is not new
-        if is_filled and not isinstance(parent, tuple):
+        if is_filled and not isinstance(parent, FROZEN):
             is_indexed = isinstance(parent, (dict, list, deque))
             (setitem if is_indexed else object.__setattr__)(parent, key, made[below])
 
@@ -250,7 +251,7 @@ class OptimizerAttributes:
             path, value = todo.popleft()
             if type(value) in ATOMS or id(value) in known.names:
                 continue
-            if type(value) not in (tuple, frozenset) and not self._add(path, value, foreign):
+            if type(value) not in FROZEN and not self._add(path, value, foreign):
                 continue
             for index, (key, part) in enumerate(self.items_in(value, _items_of).items()):
                 below = f"{path}.{known.label_of(key, index)[0]}"

@@ -29,6 +29,7 @@ import numpy
 import torch
 from torch import Tensor, UntypedStorage
 
+from resilient.core.builtin_types import DICTS, FROZEN
 from resilient.core.state.encoding import Node, unpack
 from resilient.core.state.objects.values import is_plain_object
 from resilient.core.state.objects.walk import ATOMS, attributes_of
@@ -51,7 +52,7 @@ TAG = "\0optimizer value"
 MAX_DEPTH = 20
 """Values that are nested more deeply are taken for a cycle."""
 
-_MAPPINGS = frozenset({dict, OrderedDict, Counter, defaultdict})
+_MAPPINGS = frozenset({*DICTS, OrderedDict, Counter, defaultdict})
 _SEQUENCES = frozenset({list, tuple, set, frozenset, deque})
 
 GetTensor = Callable[[str, str, str], Tensor]
@@ -119,7 +120,7 @@ class ContainerWatch:
             self._views += dict.keys(container), dict.values(container)
         elif isinstance(container, (list, set, deque)):
             self._views.append(container)
-        elif not isinstance(container, (tuple, frozenset)):
+        elif not isinstance(container, FROZEN):
             self.is_blind |= hasattr(container, "__slots__")
             self.add(getattr(container, "__dict__", ()))
 
@@ -192,7 +193,7 @@ class ValueReader:
         return self._plain_object(value, path, parameter, depth + 1)
 
     def _plain_container(self, value: Any, path: str, parameter: str, depth: int) -> Any:
-        if not isinstance(value, dict):
+        if not isinstance(value, DICTS):
             numbered = enumerate(value)
             items = [self.plain(item, f"{path}.{i}", parameter, depth) for i, item in numbered]
             return _container_like(value, items)

@@ -30,6 +30,7 @@ from types import (
     BuiltinFunctionType,
     FunctionType,
     GeneratorType,
+    MappingProxyType,
     MethodType,
     ModuleType,
     SimpleNamespace,
@@ -41,6 +42,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from resilient.core.builtin_types import DICTS
 from resilient.core.state.fingerprint import checksum, digest_of, hash_of
 from resilient.core.state.objects.marks import without_repeats
 from resilient.core.state.objects.values import read_generator
@@ -169,7 +171,7 @@ class ValueScan:
         parts: list[Iterable[Any]] = []
         if base := base_of(kind):
             parts += map(base.__len__, alike), chain.from_iterable(map(base.__iter__, alike))
-        if issubclass(kind, dict):
+        if issubclass(kind, DICTS):
             parts.append(chain.from_iterable(map(base.values, alike)))
         if kind not in CONTAINERS:
             own = map(object.__getattribute__, alike, repeat("__dict__"))
@@ -319,6 +321,8 @@ def _shown_state(value: Any) -> Any:
             line = value.gi_frame and value.gi_frame.f_lasti if kind is GeneratorType else None
             left = repr(value) if kind is count else operator.length_hint(value)
             return left, line, gc.get_referents(value)
+        if kind is MappingProxyType:
+            return gc.get_referents(value)
         if kind is contextvars.ContextVar:
             return value.get(None)
         if issubclass(kind, threading.local):

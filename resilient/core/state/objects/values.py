@@ -31,6 +31,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from resilient.core.builtin_types import DICTS, FROZEN_DICTS
 from resilient.core.imports import is_script_module
 from resilient.core.state.encoding import (
     Node,
@@ -129,7 +130,7 @@ class Converter:
 
     def _parts_of(self, value: Any) -> dict[Any, Any]:
         parts = parts_of(value)
-        return self._aliases.name_keys(parts) if isinstance(value, dict) else parts
+        return self._aliases.name_keys(parts) if isinstance(value, DICTS) else parts
 
     def to_plain(self, value: Any, path: str) -> Any:
         """Return the value with a tagged dict in place of each object. Tensors are not copied.
@@ -193,7 +194,7 @@ class Converter:
             return deque(parts.values(), value.maxlen)
         if kind in (list, tuple):
             return kind(parts.values())
-        if kind in (dict, OrderedDict, Counter):
+        if kind in (*DICTS, OrderedDict, Counter):
             return kind(parts)
         if kind is defaultdict:
             return self._plain_defaultdict(value, parts, path, is_anchored=is_anchored)
@@ -222,6 +223,8 @@ class Converter:
                 return copy(value)
             items = [self.from_plain(item, f"{path}.{index}") for index, item in enumerate(value)]
             return deque(items, value.maxlen) if type(value) is deque else type(value)(items)
+        if type(value) in FROZEN_DICTS:
+            return type(value)(self.from_plain(dict(value), path))
         if not isinstance(value, dict):
             return value
         if _KIND not in value:
@@ -410,6 +413,8 @@ def num_bytes_in(value: Any, depth: int = 2 * USUAL_DEPTH) -> int:
         return int(value.nbytes)
     if isinstance(value, dict):
         value = dict.values(value)
+    elif type(value) in FROZEN_DICTS:
+        value = value.values()
     elif not isinstance(value, (list, tuple, deque)):
         return 0
     if not depth or ATOMS.issuperset(map(type, value)):
@@ -430,7 +435,7 @@ def charged_size(plain: Any) -> int:
         return charged_size(plain.get("value"))
     if type(plain) not in (*CONTAINERS, OrderedDict, Counter, defaultdict):
         return 0
-    parts = [*plain, *plain.values()] if isinstance(plain, dict) else plain
+    parts = [*plain, *plain.values()] if isinstance(plain, DICTS) else plain
     has_only_numbers = {int, float, bool}.issuperset(map(type, parts))
     inner = 0 if has_only_numbers else sum(map(charged_size, parts))
     return CONTAINER_SIZE + ELEMENT_SIZE * len(plain) + inner
@@ -448,7 +453,7 @@ def parts_of(value: Any) -> dict[Any, Any]:
     """Return the items of a container or the attributes of a plain object, in a new dict."""
     if isinstance(value, (list, tuple, deque)):
         return dict(enumerate(value))
-    if type(value) in (dict, OrderedDict, Counter, defaultdict):
+    if type(value) in _MAPPINGS:
         return dict(value)
     return attributes_of(value) if is_plain_object(value) else {}
 
@@ -502,7 +507,7 @@ step, and the encoder does not survive a failed allocation."""
 
 _ITEM_BYTES = 8
 _SEQUENCES = frozenset({list, tuple, deque, set, frozenset})
-_MAPPINGS = frozenset({dict, OrderedDict, Counter, defaultdict})
+_MAPPINGS = frozenset({*DICTS, OrderedDict, Counter, defaultdict})
 _NUMBERS = ATOMS - {str, bytes}
 
 

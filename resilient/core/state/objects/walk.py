@@ -38,6 +38,7 @@ from types import (
     BuiltinFunctionType,
     CodeType,
     FunctionType,
+    MappingProxyType,
     MemberDescriptorType,
     MethodType,
     ModuleType,
@@ -52,6 +53,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from resilient.core.builtin_types import DICTS, FROZEN_DICTS, SENTINELS
 from resilient.core.state.objects.aliases import storage_of
 from resilient.core.torch_private.tensors import (
     local_tensor,
@@ -63,7 +65,7 @@ from resilient.core.torch_private.tensors import (
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 """The usual constants. A container with only these types needs no loop in Python."""
 
-CONTAINERS = (dict, list, tuple, set, frozenset, deque)
+CONTAINERS = (dict, list, tuple, set, frozenset, deque, *FROZEN_DICTS)
 GENERATORS = (random.Random, numpy.random.Generator, numpy.random.RandomState, torch.Generator)
 CODE = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType, functools.partial)
 
@@ -81,6 +83,7 @@ ELEMENT_BYTES = 8
 _CONSTANTS = (
     *(type(None), str, bytes, range, numbers.Number, numpy.generic, Enum, PurePath),
     *(datetime.date, datetime.time, datetime.timedelta, numpy.dtype, torch.dtype, torch.device),
+    *SENTINELS,
 )
 _OF_A_PROCESS = (logging.Logger, logging.Handler, threading.Thread, Executor, Future)
 _FABRICS = ("lightning.fabric.fabric", "lightning_fabric.fabric")
@@ -122,7 +125,7 @@ def is_value(value: Any, max_bytes: float = math.inf) -> bool:
             num_bytes += ELEMENT_BYTES * base.__len__(part)
             if num_bytes <= max_bytes:
                 todo += base.__iter__(part)
-                todo += dict.values(part) if base is dict else ()
+                todo += base.values(part) if base in DICTS else ()
         else:
             return False
     return num_bytes <= max_bytes
@@ -231,6 +234,7 @@ class Classifier:
         if kind.__dictoffset__ or hasattr(kind, "__slots__") or kind is bytearray:
             return COPIED
         has_content = hasattr(kind, "__next__") or hasattr(kind, "__setitem__")
+        has_content |= kind is MappingProxyType
         return _HANDLE if is_of_platform(kind) and not has_content else UNREADABLE
 
     def is_foreign(self, value: Any) -> bool:
@@ -320,9 +324,10 @@ def parts_in(value: Any, *, is_complete: bool = False) -> Iterable[tuple[str | i
     found: list[tuple[str | int, Any]] = [*variables_of(value).items()]
     if ATOMS.issuperset(map(type, elements := elements_of(value))) and not is_complete:
         return found
-    if issubclass(kind, dict):  # the text of another key may name an address
-        items = enumerate(list(dict.items(value)))
-        return found + [(key if type(key) in (str, int) else i, part) for i, (key, part) in items]
+    for base in DICTS:
+        if issubclass(kind, base):  # the text of another key may name an address
+            items = enumerate(list(base.items(value)))
+            return found + [(k if type(k) in (str, int) else i, part) for i, (k, part) in items]
     return [*found, *enumerate(elements)]
 
 
@@ -331,12 +336,12 @@ def elements_of(value: Any) -> Any:
     kind = type(value)
     if kind in (list, tuple):
         return value
-    if issubclass(kind, dict):
-        return list(dict.values(value))
     if issubclass(kind, numpy.ndarray):
         return list(numpy.asarray(value).flat) if value.dtype == object else ()
     base = next((base for base in CONTAINERS if issubclass(kind, base)), None)
-    return () if base is None else list(base.__iter__(value))
+    if base is None:
+        return ()
+    return list(base.values(value) if base in DICTS else base.__iter__(value))
 
 
 def attributes_of(value: Any) -> dict[str, Any]:

@@ -17,6 +17,7 @@ from typing import Any
 import numpy
 from torch import Tensor
 
+from resilient.core.builtin_types import FROZEN
 from resilient.core.state.objects.scans import ValueScan, base_of, is_opaque
 from resilient.core.state.objects.walk import (
     CODE,
@@ -154,7 +155,7 @@ class Survey:
             self._settings.append(path)
         parts = dict(parts_in(holder, is_complete=True))
         parts.pop("_flags_cache", None)  # OmegaConf fills it when an option is read
-        is_open = not issubclass(kind, (*CODE, tuple, frozenset))
+        is_open = not issubclass(kind, (*CODE, *FROZEN))
         is_open = is_open and not path.endswith((".keywords", ".__kwdefaults__"))
         if is_open and not parts:
             self.contents[path] = kind.__qualname__

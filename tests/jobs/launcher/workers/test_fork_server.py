@@ -69,3 +69,22 @@ def test_a_script_without_a_guard_is_told_so(launch: Launcher) -> None:
     assert 'put this call under `if __name__ == "__main__":`' in run.stderr
     assert status == 2
     assert "gets" not in run.stdout
+
+
+OWN_CLASS = """
+import dataclasses, torch
+
+@dataclasses.dataclass
+class Batch:
+    values: list
+
+if __name__ == "__main__":
+    (batch,) = torch.utils.data.DataLoader([1, 2], 2, num_workers=1, collate_fn=Batch)
+    assert batch == Batch([1, 2])
+"""
+
+
+def test_a_data_worker_returns_an_object_of_the_script(launch: Launcher) -> None:
+    launch.script(OWN_CLASS)
+    run = launch("script.py")
+    assert run.wait() == 0, run.stderr
