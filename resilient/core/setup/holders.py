@@ -446,6 +446,7 @@ class HolderTable:
         further = packages.used_by(code)
         if issubclass(kind, type):  # `__init__` may have a list as a default
             parts |= {name: part for name, part in vars(code).items() if type(part) is FunctionType}
+            parts.pop("__annotate_func__", None)  # its closure has the internals of the class
             further += [(base.__name__, base) for base in code.__bases__]
         return _named(place.path, parts) + further
 

@@ -130,6 +130,10 @@ SET_BACK = {
         "import builtins; config = getattr(builtins, 'frozendict', lambda d: (d[0],))({0: [8]})",
         "config[0][0] //= 2; return config[0][0]",
     ),
+    "annotations of unknown names": (
+        "@dataclasses.dataclass\nclass Options: size: Unknown = 8\noptions = Options(); count = 1",
+        "global count; count += 1; options.size //= 2; return options.size, count",
+    ),
     "a class as options": ("class CFG: size = 8", "CFG.size //= 2; return CFG.size"),
     "slots": (
         "@dataclasses.dataclass(slots=True)\nclass Options: size: int = 8\noptions = Options()",
