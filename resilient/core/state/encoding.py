@@ -308,6 +308,10 @@ def unpack(node: Node, get: Get) -> Any:
         if _PLAIN_INT.issuperset(map(type, node)):
             return _TYPES[tag](node[1:])
         return _TYPES[tag]([unpack(item, get) for item in node[1:]])
+    return _unpack_rare(tag, node, get)
+
+
+def _unpack_rare(tag: Any, node: list[Any], get: Get) -> Any:
     if tag == _FROZEN_DICT:
         items = _unpack_items({}, node, 1, get)
         return FROZEN_DICTS[0](items) if FROZEN_DICTS else items

@@ -233,6 +233,9 @@ class Converter:
                 for key, item in value.items()
             }
             return fill(value, parts)
+        return self._from_tagged(value, path)
+
+    def _from_tagged(self, value: dict[str, Any], path: str) -> Any:
         name, saved = value[_KIND], self.from_plain(value.get("value"), path)
         if name == "anchored":
             there = self._anchors.get(value["anchor"], {}).get(path)

@@ -65,7 +65,7 @@ from resilient.core.torch_private.tensors import (
 ATOMS = frozenset({type(None), bool, int, float, str, bytes})
 """The usual constants. A container with only these types needs no loop in Python."""
 
-CONTAINERS = (dict, list, tuple, set, frozenset, deque, *FROZEN_DICTS)
+CONTAINERS: tuple[Any, ...] = (dict, list, tuple, set, frozenset, deque, *FROZEN_DICTS)
 GENERATORS = (random.Random, numpy.random.Generator, numpy.random.RandomState, torch.Generator)
 CODE = (type, ModuleType, FunctionType, BuiltinFunctionType, MethodType, functools.partial)
 
@@ -80,7 +80,7 @@ PLATFORM = sys.stdlib_module_names | {"numpy", "torch"}
 ELEMENT_BYTES = 8
 """The size with which each element of a container counts in `is_value`."""
 
-_CONSTANTS = (
+_CONSTANTS: tuple[type, ...] = (
     *(type(None), str, bytes, range, numbers.Number, numpy.generic, Enum, PurePath),
     *(datetime.date, datetime.time, datetime.timedelta, numpy.dtype, torch.dtype, torch.device),
     *SENTINELS,
