@@ -390,7 +390,7 @@ TABLE = {
            "gets one restart.", is_common=True),
     Option("--restart-args TEXT", JOB, "Arguments that let a script without @resilient.train "
            "resume, as in '--resume {newest:out/*.pt}'. With this option, --max-restarts is "
-           f"{MAX_RESTARTS_WITH_ARGUMENTS} by default.", read=_restart_arguments, is_common=True),
+           f"{MAX_RESTARTS_WITH_ARGUMENTS} by default.", read=_restart_arguments),
     Option("--slow-ranks {report,replace,off}", JOB, "What to do about slow ranks and slowdowns. "
            "With replace, a slow rank gets a new process, and a standby node takes over from a "
            "slow node or link. Without a standby node, a very slow device is excluded.",
@@ -604,7 +604,8 @@ def job_spec(args: Namespace) -> dict[str, str]:
         if option.scope == JOB_EXCEPT_PATH and value:
             spec[option.name] = value if "://" in value else "a directory"
         elif option.scope == JOB and value not in (None, ""):
-            spec[option.name] = describe_steps(value) if option.read is _steps else _shown(value)
+            show: Any = {_steps: describe_steps, _restart_arguments: shlex.join}
+            spec[option.name] = show.get(option.read, _shown)(value)
     return spec
 
 

@@ -223,7 +223,7 @@ def test_one_node_meets_nobody(parse: Any) -> None:
 
 
 BASE = f"{C10D} --checkpoint-dir ck --checkpoint-every 2 --log-dir logs"
-BASE += " --rdzv-conf join_timeout=5 --service gen=true --service-port gen=2"
+BASE += " --rdzv-conf join_timeout=5 --service gen=true --service-port gen=2 --max-restarts 1"
 OTHER_VALUES = {
     "N": "2", "STEPS": "2", "SECONDS": "7", "TIME": "7", "--spares": "0", "--node-rank": "1",
     "--nnodes": "2:3", "--rdzv-backend": "static", "--rdzv-endpoint": "127.0.0.2",
