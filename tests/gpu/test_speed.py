@@ -193,7 +193,10 @@ def measure(
         if name == DEFAULTS:
             span, recovery = settle_and_kill(job, out, random.Random(f"{SEED} {out.name}"))
         run = job.wait(WAIT_S)
-        assert (run.code, run.generations) == (0, 1 + (name == DEFAULTS)), run.text()
+        # A kill between a rank's vote and its record takes a further generation, to go back.
+        num_returns = run.stderr.count("so the job goes further back")
+        assert run.code == 0 and num_returns <= (name == DEFAULTS), run.text()
+        assert run.generations == 1 + (name == DEFAULTS) + num_returns, run.text()
     starts, facts = starts_in(out), json.loads((out / "facts.json").read_text())
     span = span or starts[NUM_WARM_STEPS:]
     check_variant(name, span[0], span[-1], facts)

@@ -94,8 +94,8 @@ def train(model, optimizer, batches: Iterable, device: torch.device, generation:
 def run_managed(job: resilient.Job) -> None:
     model, optimizer = build(job.device)
     loader = job.loader(SAMPLES, batch_size=1)
-    job.protect(model=model, optimizer=optimizer, loader=loader)
     job.mark_handled("counts")
+    job.protect(model=model, optimizer=optimizer, loader=loader)
     for _ in job.epochs(1):
         train(model, optimizer, enumerate(loader, loader.num_done), job.device, job.generation)
         return
