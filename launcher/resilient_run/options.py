@@ -3,7 +3,7 @@
 The parser, the help, the checks of the values, the comparison between nodes and the page of
 options all come from `TABLE`. To add an option, add a row and an attribute of the same name in
 `Options`, or in `AgentOptions` if the kernel needs it. An extension is imported here only if one of
-its options is given.
+its options is given. Torch is imported only by the functions that need it, so the help is fast.
 """
 
 from __future__ import annotations
@@ -19,10 +19,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple
-
-from torch.distributed.argparse_util import env
-from torch.distributed.elastic.multiprocessing import Std
-from torch.distributed.run import determine_local_world_size, parse_min_max_nnodes
 
 from resilient import __version__
 from resilient.core import extensions
@@ -153,6 +149,8 @@ def _steps_or_time(text: str) -> int | timedelta:
 
 def _node_range(text: str) -> str:
     """Return "MIN:MAX", also for a single number."""
+    from torch.distributed.run import parse_min_max_nnodes
+
     low, high = parse_min_max_nnodes(text)
     if not 1 <= low <= high:
         raise ValueError("must be MIN:MAX with 1 <= MIN <= MAX")
@@ -171,6 +169,8 @@ def _num_slots(text: str) -> int:
 
 def count_devices(kind: str) -> int:
     """Ask torch in another process. Torch may initialise CUDA, and then a process cannot fork."""
+    from torch.distributed.run import determine_local_world_size
+
     read_fd, write_fd = os.pipe()
     parent_pid = os.getpid()
     pid = os.fork()
@@ -205,6 +205,12 @@ def _steps(text: str) -> StepSpans:
     if len(runs) < len(found) or any(first > last for first, last in runs):
         raise ValueError("must be steps and ranges of steps, as 7,20-24")
     return joined_steps(runs)
+
+
+def _streams(text: str) -> Any:
+    from torch.distributed.elastic.multiprocessing import Std
+
+    return Std.from_str(text)
 
 
 def _local_ranks(text: str) -> set[int]:
@@ -268,6 +274,8 @@ class Option(NamedTuple):
     def add_to(self, parser: ArgumentParser) -> None:
         """Add the option as torchrun would: also with underscores, and as a PET_ variable. If the
         parser has the option already, adjust it to this row."""
+        from torch.distributed.argparse_util import env
+
         names, value = sorted({self.name, f"--{self.attribute}"}), self.usage.partition(" ")[2]
         if of_torchrun := parser._option_string_actions.get(self.name):
             if value in ("TIME", "DIR") or self.name in ("--nnodes", "--nproc-per-node"):
@@ -506,9 +514,9 @@ TABLE = {
            "which the report is made.", read=values.path, is_common=True),
     Option("--redirects STREAMS", NODE, "Write stdout (1), stderr (2) or both (3) to files instead "
            "of the console. 0:1,1:2 chooses by local rank. The short form is -r.",
-           default="0", read=Std.from_str),
+           default="0", read=_streams),
     Option("--tee STREAMS", NODE, "Write these streams to files and to the console. The short form "
-           "is -t.", default="0", read=Std.from_str),
+           "is -t.", default="0", read=_streams),
     Option("--local-ranks-filter RANKS", NODE, "Show only these local ranks on the console, such "
            "as 0,1.", read=_local_ranks),
     Option("--duplicate-stdout-filters TEXTS", NODE, "Copy the stdout lines with these texts to a "

@@ -214,9 +214,12 @@ def parse(arguments: Sequence[str]) -> Options:
         ConfigError: the command line, the environment or the script has a mistake.
         SystemExit: the command line has --help or --help-all.
     """
-    check_torch()
-    from resilient_run.options import MAX_RESTARTS_WITH_ARGUMENTS, read_values
+    from resilient_run.options import MAX_RESTARTS_WITH_ARGUMENTS, help_text, read_values
 
+    if arguments and arguments[0] in ("-h", "--help", "--help-all"):  # the parser imports torch
+        print(help_text(shows_all="--help-all" in arguments), end="")
+        sys.exit(0)
+    check_torch()
     parser = make_parser(shows_all="--help-all" in arguments)
     parser.set_defaults(nnodes=os.environ.get("PET_NNODES"))  # None means that it is missing
     parser.set_defaults(max_restarts=os.environ.get("PET_MAX_RESTARTS"))

@@ -5,8 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-
-from torch.distributed.elastic.multiprocessing import LogsSpecs
+from typing import TYPE_CHECKING
 
 from resilient.core.protocol.model import Config
 from resilient_run.core.decisions.cluster.hang_detector import Limits
@@ -14,6 +13,9 @@ from resilient_run.core.decisions.cluster.node_state import NodeConfig
 from resilient_run.core.network.names import NodeName
 from resilient_run.core.rendezvous_options import RendezvousOptions
 from resilient_run.core.zygote.zygote import Launch
+
+if TYPE_CHECKING:
+    from torch.distributed.elastic.multiprocessing import LogsSpecs
 
 
 @dataclass(frozen=True)

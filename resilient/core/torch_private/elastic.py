@@ -1,12 +1,12 @@
-"""Private parts of torchrun: the functions behind some options."""
+"""Private parts of torchrun: the functions behind some options.
+
+Each function imports its part of torch, because `resilient-run --help` needs none of them.
+"""
 
 from __future__ import annotations
 
 import inspect
 from typing import Any
-
-from torch.distributed.elastic.rendezvous import utils
-from torch.distributed.run import _get_logs_specs_class
 
 from resilient.core.torch_private.names import NUMA_BINDING
 
@@ -17,6 +17,8 @@ def parse_rendezvous_config(text: str) -> dict[str, str]:
     Raises:
         ValueError: the value is not a list of KEY=VALUE pairs.
     """
+    from torch.distributed.elastic.rendezvous import utils
+
     return utils._parse_rendezvous_config(text)
 
 
@@ -26,6 +28,8 @@ def logs_specs_class(name: str | None) -> Any:
     Raises:
         ValueError: no installed package has a class with this name.
     """
+    from torch.distributed.run import _get_logs_specs_class
+
     return _get_logs_specs_class(name)
 
 

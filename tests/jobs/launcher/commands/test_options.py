@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -36,6 +38,14 @@ def test_help_shows_the_common_options_and_help_all_shows_all(
     assert len(common) < 15 and {"--adapt", "--max-restarts", "--hang-timeout"} <= set(common)
     assert shown_by("-h") == shown_by("--help")
     assert shown_by("--help-all") == NAMES
+
+
+def test_the_help_does_not_wait_for_the_import_of_torch() -> None:
+    command = [sys.executable, "-X", "importtime", "-m", "resilient_run", "--help"]
+    done = subprocess.run(command, capture_output=True, text=True, check=True)
+    imported = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert "--nproc-per-node" in done.stdout
+    assert "resilient_run.options" in imported and "torch" not in imported
 
 
 def test_the_option_of_a_deleted_extension_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
