@@ -44,6 +44,8 @@ _WRAPPERS = {
     FunctionType: "__wrapped__", functools.partial: "func", functools.partialmethod: "func",
     staticmethod: "__func__", classmethod: "__func__", property: "fget",
 }  # fmt: skip
+CODE_KINDS = frozenset({type, *_WRAPPERS})
+"""The types of all values for which `Packages.code_behind` may find something."""
 _MAX_WRAPPERS = 20
 _IMPORT_NAME, _STORE_ATTR = dis.opmap["IMPORT_NAME"], dis.opmap["STORE_ATTR"]
 
@@ -180,9 +182,10 @@ def namespace_of(owner: Any) -> Mapping[str, Any]:
 
 
 def _module_of(code: Any) -> str:
-    if issubclass(type(code), (ModuleType, Globals)):
-        return str(namespace_of(code).get("__name__"))
-    return str(code.__globals__.get("__name__") if type(code) is FunctionType else code.__module__)
+    if type(code) is FunctionType:
+        return str(code.__globals__.get("__name__"))
+    is_module = issubclass(type(code), (ModuleType, Globals))
+    return str(namespace_of(code).get("__name__") if is_module else code.__module__)
 
 
 def _package_of(code: Any) -> str:

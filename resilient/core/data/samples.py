@@ -168,7 +168,11 @@ def _is_path(value: Any) -> bool:
 
 def _rows(column: Any) -> list[Any]:
     """Return some entries of a column."""
-    places = list(range(0, len(column), 1 + len(column) // NUM_ROWS))
+    stride = 1 + len(column) // NUM_ROWS
+    if type(column) is Tensor and not column.is_meta:  # what `_stable` would read, all at once
+        rows = column.detach()[::stride].unsqueeze(1).flatten(1)
+        return list(rows[:, :: 1 + rows.shape[1] // _NUM_ITEMS].tolist())
+    places = list(range(0, len(column), stride))
     if not places or not _is_table(column):
         return [column[place] for place in places]
     if hasattr(column, "iloc"):
@@ -193,7 +197,10 @@ def _stable(value: Any, depth: int = _MAX_DEPTH) -> Iterator[Any]:
         yield int(value)
     elif isinstance(value, (dict, list, tuple)) and depth:
         for item in islice(dict.values(value) if isinstance(value, dict) else value, _NUM_ITEMS):
-            yield from _stable(item, depth - 1)
+            if type(item) is float:  # most items are, and each recovery reads thousands
+                yield item > 0, math.frexp(item)[1]
+            else:
+                yield from _stable(item, depth - 1)
 
 
 def _common_start(texts: Sequence[str]) -> str:

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 import torch.utils.deterministic
 
-from resilient.core.packages import Packages, namespace_of
+from resilient.core.packages import CODE_KINDS, Packages, namespace_of
 from resilient.core.setup.holders import MISSING, Content, Holder
 from resilient.core.torch_private.tensors import all_global_hooks
 
@@ -75,6 +75,7 @@ def of_libraries(packages: Packages) -> Holder:
             f"{owner.__name__}.{name}": value if code is None else code
             for owner, assigned in places.values()
             for name, value in list(namespace_of(owner).items())
+            if type(value) in CODE_KINDS or name in assigned
             if (code := packages.code_behind(value)) is not None or name in assigned
         }
 

@@ -377,6 +377,8 @@ def _each_once(data: bytes, keys: Sequence[tuple[int, ...]], group: Any) -> list
         data: the bytes of this rank.
         keys: for each rank, the length and the digest of its bytes.
     """
+    if len(set(keys)) == 1:  # this is usual
+        return [data] * len(keys)
     found: dict[tuple[int, ...], bytes] = {}
     for rank, key in enumerate(keys):
         if key in found:

@@ -95,3 +95,11 @@ def test_a_set_up_that_shuffles_a_surviving_data_set_once_more_is_noticed():
     set_up(Files(range(100))).load_state_dict(state)
     with pytest.raises(ConfigError, match="data has other samples"):
         set_up(survivor).load_state_dict(state)
+
+
+@pytest.mark.parametrize("shape", [(5,), (300,), (200, 3), (70, 9, 5), (4, 0)])
+def test_a_tensor_has_the_checksum_of_its_rows(shape):
+    """Checkpoints have this checksum, so the fast way for tensors must not change it."""
+    column = 100 * torch.randn(shape, generator=torch.Generator().manual_seed(0))
+    for one in column, column.long(), column.transpose(1 % column.ndim, -1):
+        assert samples.checksum_of_samples(one) == samples.checksum_of_samples(list(one))

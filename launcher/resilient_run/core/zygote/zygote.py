@@ -452,6 +452,8 @@ class _Zygote:
         with without_threads():
             for name in (*DEFAULT_PRELOAD, *self.launch.own_modules):
                 importlib.import_module(name)
+            # The first use of a backend searches all installed packages, in each new worker.
+            importlib.import_module("torch.distributed").BackendConfig("gloo")
             sources.provider().watch(self.launch.module)
             forkable.close_nvml()
             for name in self.launch.preload:

@@ -65,6 +65,10 @@ class GlobalVariables:
         self._of_process = [*generators, os.environ, sys.argv, sys.path, sys.modules]
         self.left_out: list[Any] = []
         self._roots: list[tuple[str, Any, frozenset[str]]] = []  # a scope has its first names
+        # This looks into all modules, which takes long in a new fork. A spare has the time now.
+        (_, home), *_ = self._packages.roots(function, arguments)
+        found = _variables_in(home).items()
+        self._known_own = {(k, id(one)) for k, one in found if not is_container_of_library(k, one)}
 
     def take_left_out(self) -> list[Any]:
         """Return the objects that a survey must not enter, and forget those of this call."""
@@ -85,7 +89,11 @@ class GlobalVariables:
             seen.add(id(value))
             found = _variables_in(value).items()
             own = (
-                name for name, value in found if path or not is_container_of_library(name, value)
+                name
+                for name, value in found
+                if path
+                or (name, id(value)) in self._known_own
+                or not is_container_of_library(name, value)
             )
             self._roots.append((path, value, frozenset(own)))
             yield self._read(*self._roots[-1])
