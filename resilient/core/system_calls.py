@@ -1,12 +1,14 @@
-"""The system calls of Linux that some builds of Python lack.
+"""The system calls of Linux that Python or some of its builds lack.
 
-Python has them only if it was compiled with new headers. The builds of conda use old ones.
+Python has most of them only if it was compiled with new headers. The builds of conda use old ones.
 """
 
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
+from collections.abc import Sequence
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _MFD_CLOEXEC = 1
@@ -25,6 +27,18 @@ def pidfd_open(pid: int) -> int:
 
 def pidfd_send_signal(pidfd: int, signum: int) -> None:
     _call(_PIDFD_SEND_SIGNAL, pidfd, signum, 0, 0)
+
+
+def process_vm_readv(pid: int, ranges: Sequence[tuple[int, int, int]]) -> None:
+    """Copy memory of another process into this one. A range has our address, theirs and a size."""
+    vectors = ctypes.c_size_t * (2 * len(ranges))
+    mine, theirs = (
+        vectors(*(word for one in ranges for word in (one[side], one[2]))) for side in (0, 1)
+    )
+    count, flags = ctypes.c_ulong(len(ranges)), ctypes.c_ulong(0)
+    num_bytes = _checked(_libc.process_vm_readv(pid, mine, count, theirs, count, flags))
+    if num_bytes != sum(size for *_, size in ranges):
+        raise OSError(errno.EFAULT, os.strerror(errno.EFAULT))
 
 
 def _call(*numbers: int) -> int:

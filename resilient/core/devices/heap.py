@@ -75,7 +75,7 @@ def has_room(further_bytes: int | None) -> bool:
 
 
 def return_freed_memory() -> None:
-    """Give the kept memory to the kernel, because the training is over.
+    """Give the kept memory to the kernel, because the training in this process is over.
 
     The end of Python needs some: it writes to the pages that a worker shares with the zygote.
     """

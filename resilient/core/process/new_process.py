@@ -30,6 +30,7 @@ from typing import Any
 
 import msgspec
 
+from resilient.core.devices import heap
 from resilient.core.loop.context import ProcessContext
 from resilient.core.process.agent_client import AgentClient
 from resilient.core.process.extension import Successor, WorkerExtension
@@ -98,6 +99,7 @@ def start_again(
                 parts = context.protected.parts(trusts_orphans=with_all)
                 parts = [part for part in parts if part.manifest.step <= last_step]
                 holder = context.protected.image_holder
+                heap.return_freed_memory()  # the image gets these pages, and needs no further ones
                 image_fd, image = holder.write(ImageKind.CONTINUATION, parts, progress)
                 files.callback(os.close, image_fd)
             log = context.protected.records

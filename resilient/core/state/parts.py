@@ -38,13 +38,23 @@ _SCOPES: dict[Kind, Scope] = {
 """The scope of a tensor that has no entry yet. Such a buffer was created after `job.protect`. It
 may belong to the place of its rank, as a cache for the local attention heads does."""
 
+Hashes = Mapping[str, bytes]
+"""Some results of `WriteWatch.hashes`."""
+
 
 class Part(NamedTuple):
-    """Some state of one rank at one step. `tensors` has the local tensor of each entry."""
+    """Some state of one rank at one step.
+
+    Attributes:
+        tensors: the local tensor of each entry.
+        hashes: those that some of the tensors had at their commit. A restore takes them over, so
+            it need not read these tensors for new ones.
+    """
 
     manifest: Manifest
     metadata: Metadata
     tensors: Tensors
+    hashes: Hashes = {}  # noqa: RUF012
 
     def snapshot(self) -> StateSnapshot:
         """Return the form in which the protected objects take this state. Nothing is copied."""
@@ -60,10 +70,11 @@ class Part(NamedTuple):
         def some(by_name: Mapping[str, Any]) -> dict[str, Any]:
             return {name: value for name, value in by_name.items() if is_wanted(name)}
 
-        manifest, old, tensors = self
+        manifest, old, tensors, hashes = self
         objects, optimizers = some(old.objects), some(old.optimizers)
         metadata = Metadata(objects, optimizers, old.record, some(old.fields), some(old.made_as))
-        return Part(replace(manifest, entries=some(manifest.entries)), metadata, some(tensors))
+        manifest = replace(manifest, entries=some(manifest.entries))
+        return Part(manifest, metadata, some(tensors), some(hashes))
 
     def of_component(self) -> Part:
         """Return only the tensors and the values of the component that the placement names."""
@@ -81,6 +92,10 @@ class Part(NamedTuple):
             replace(manifest, entries=manifest.entries | other.manifest.entries),
             Metadata(objects, optimizers, own.record, own.fields | more.fields, made_as),
             self.tensors | other.tensors,
+            {
+                **{k: one for k, one in self.hashes.items() if k not in other.tensors},
+                **other.hashes,
+            },
         )
 
 

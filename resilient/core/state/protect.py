@@ -196,7 +196,8 @@ class Protected:
         registry, restoration = resumption.load(registry, place, options, predecessor, confirm)
 
         self.live.known_writes.learn(late=any(rank.late_writes for rank in self.context.options))
-        self.live.adopt(registry, restoration.placements, resume_point.step)
+        hashes = {} if resume_point.may_lack_objects else restoration.hashes
+        self.live.adopt(registry, restoration.placements, resume_point.step, hashes)
         if not self.live.keeps_copy:
             self._hook_into(registry)
         for extension in extensions:

@@ -72,6 +72,11 @@ class _WatchedTensor(NamedTuple):
     start: int
     end: int
 
+    @property
+    def has_plain_hash(self) -> bool:
+        """Whether the checksum is a hash of the elements in row-major order."""
+        return self.is_hashed and not self.order and self.end > self.start
+
 
 class _ReadingPlan:
     """Says how to read any tensors with certain names and forms. It has no tensor and no address.
@@ -121,9 +126,13 @@ class _ReadingPlan:
         return self._spans[objects]
 
     def read(
-        self, tensors: Sequence[Tensor], addresses: Sequence[int], num_threads: int
+        self,
+        tensors: Sequence[Tensor],
+        addresses: Sequence[int],
+        num_threads: int,
+        hashes: Mapping[str, bytes] | None,
     ) -> dict[torch.device, Tensor]:
-        """Return the bytes of all checksums of each device, in new memory."""
+        """Return the bytes of all checksums of each device, in new memory; see `WriteWatch`."""
         found = {
             device: torch.zeros(size, dtype=torch.uint8, device=device)
             for device, size in self._sizes.items()
@@ -133,24 +142,37 @@ class _ReadingPlan:
         for index, place in self._singles:
             pieces = _checksum_of(tensors[index].detach(), place.order, place.is_hashed)
             torch.cat(pieces, out=found[place.device][place.start : place.end])
-        if self._hashed.size:
-            self._hash(addresses, found[_HOST].numpy(), num_threads)
+        unknown = self._hashed
+        if hashes and unknown.size:
+            unknown = self._take_hashes(hashes, found[_HOST].numpy().data)
+        if unknown.size:
+            self._hash(unknown, addresses, found[_HOST].numpy(), num_threads)
         return found
 
-    def _hash(self, addresses: Sequence[int], result: Any, num_threads: int) -> None:
+    def _take_hashes(self, hashes: Mapping[str, bytes], result: memoryview) -> Any:
+        """Put these hashes into the result, and return the other columns of `_hashed`."""
+        starts = set()
+        for name, place in self.places.items():
+            if name in hashes and place.has_plain_hash:
+                result[place.start : place.end] = hashes[name]
+                starts.add(place.start)
+        return self._hashed[:, [start not in starts for start in self._hashed[2].tolist()]]
+
+    @staticmethod
+    def _hash(hashed: Any, addresses: Sequence[int], result: Any, num_threads: int) -> None:
         def hash_some(columns: Any) -> None:
             indices, sizes, starts = columns
             hashes = hashes_at(list(map(addresses.__getitem__, indices.tolist())), sizes.tolist())
             positions = starts[:, None] + numpy.arange(_HASH_BYTES)
             result[positions.ravel()] = numpy.frombuffer(hashes, numpy.uint8)
 
-        ends = self._hashed[1].cumsum()
+        ends = hashed[1].cumsum()
         if num_threads == 1 or ends[-1] < _MIN_SHARED_BYTES:
-            hash_some(self._hashed)
+            hash_some(hashed)
             return
         cuts = ends.searchsorted(ends[-1] * numpy.arange(1, num_threads) // num_threads, "right")
         with ThreadPoolExecutor(num_threads) as pool:
-            list(pool.map(hash_some, numpy.split(self._hashed, cuts, axis=1)))
+            list(pool.map(hash_some, numpy.split(hashed, cuts, axis=1)))
 
 
 _plans: dict[object, _ReadingPlan] = {}
@@ -171,6 +193,7 @@ class WriteWatch:
         like: read each tensor in the same way as this watch has done.
         may_use_cores: hash a large state in several threads, because other ranks wait for it.
             Otherwise a first reading has as many threads as torch.
+        hashes: what `hashes` has returned for tensors with the same values. These are not read.
     """
 
     def __init__(
@@ -179,6 +202,7 @@ class WriteWatch:
         like: WriteWatch | None = None,
         *,
         may_use_cores: bool = False,
+        hashes: Mapping[str, bytes] | None = None,
     ) -> None:
         num_threads = 1 if like else torch.get_num_threads()
         num_threads = len(os.sched_getaffinity(0)) if may_use_cores else num_threads
@@ -190,7 +214,7 @@ class WriteWatch:
                 if len(_plans) >= _MAX_PLANS:
                     _plans.clear()
                 plan = _plans[key] = _ReadingPlan(tensors, model)
-            self.on_devices = plan.read(parts, addresses, min(num_threads, _MAX_THREADS))
+            self.on_devices = plan.read(parts, addresses, min(num_threads, _MAX_THREADS), hashes)
         self.plan: _ReadingPlan = plan
         self._places = plan.places
         self._sums = dict(self.on_devices)
@@ -250,6 +274,17 @@ class WriteWatch:
             self._to_host.wait()
         data = {device: self._sums[device].numpy().tobytes() for device in devices}
         return {name: data[device][start:end] for name, (*_, device, start, end) in places.items()}
+
+    def hashes(self, names: Iterable[str]) -> dict[str, bytes]:
+        """Return those checksums of these tensors that the watch of a copy can take over.
+
+        The sums of a device are left out. They are larger, and it computes them again faster than
+        they could travel.
+        """
+        places = self._places
+        return self.checksums(
+            name for name in names if name in places and places[name].has_plain_hash
+        )
 
     def digests(self, without: tuple[str, ...] = ()) -> list[Tensor]:
         """Return some bytes on each device, which replicas have in common. This does not wait.

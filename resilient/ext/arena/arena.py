@@ -123,17 +123,25 @@ class _Content(NamedTuple):
         copied = set(tensors).difference(*(device.checksums for device in description.devices))
         tensors |= {name: tensors[name].clone() for name in copied}
         manifest = msgspec.structs.replace(description.manifest, step=self.step)
-        return closed_part(Part(manifest, self.metadata, tensors))
+        hashes = {
+            name: checksum
+            for device in description.devices
+            if self.blocks[device.sums].device == HOST
+            for name, checksum in self._checksums_on(device).items()
+            if name in tensors and tensors[name].is_contiguous()
+        }
+        return closed_part(Part(manifest, self.metadata, tensors, hashes))
+
+    def _checksums_on(self, device: _OnDevice) -> dict[str, bytes]:
+        stored = _flat(self.blocks[device.sums], torch.uint8).to(HOST, copy=True).numpy().tobytes()
+        return {name: stored[start:end] for name, (start, end) in device.checksums.items()}
 
     def is_intact(self) -> bool:
         """Return whether all tensors have the checksums of this seal. This reads them once."""
         for device in self.description.devices:
-            sums = _flat(self.blocks[device.sums], torch.uint8)
-            stored = sums.to(HOST, copy=True).numpy().tobytes()
             tensors = {name: self.tensor(name) for name in device.checksums.keys() - {_ALL_COPIES}}
             tensors[_ALL_COPIES] = _flat(self.blocks[device.copies], torch.uint8)
-            expected = {name: stored[start:end] for name, (start, end) in device.checksums.items()}
-            if WriteWatch(tensors).checksums() != expected:
+            if WriteWatch(tensors).checksums() != self._checksums_on(device):
                 return False
         return True
 

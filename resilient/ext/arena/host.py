@@ -34,6 +34,8 @@ import torch
 from torch import UntypedStorage
 
 from resilient.core.host_memory import free_memory_bytes
+from resilient.core.protocol.node_memory import huge_pages
+from resilient.core.protocol.node_memory.huge_pages import HUGE_PAGE_BYTES
 from resilient.core.state.copies import pinning
 from resilient.core.stderr import say_directly
 from resilient.core.system_calls import memfd_create
@@ -43,11 +45,11 @@ from resilient.notices import warn
 
 HOST = torch.device("cpu")
 
-_HUGE_PAGE_BYTES = _CHUNK_BYTES = 2 << 20
+_CHUNK_BYTES = 2 << 20
 _ACCESS, _ANONYMOUS = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
 # Constants of Linux that Python lacks.
 _PROT_NONE, _MAP_FIXED, _MREMAP_TO_FIXED = 0, 0x10, 3
-_MADV_POPULATE_READ, _MADV_POPULATE_WRITE, _MADV_COLLAPSE = 22, 23, 25
+_MADV_POPULATE_READ, _MADV_POPULATE_WRITE = 22, 23
 _USERFAULTFD = {"x86_64": 323, "aarch64": 282}.get(os.uname().machine, -1)
 _UFFD_USER_MODE_ONLY = 1
 _UFFDIO_API, _UFFDIO_REGISTER, _UFFDIO_WRITEPROTECT = 0xC018AA3F, 0xC020AA00, 0xC018AA06
@@ -101,7 +103,8 @@ class HostBlock(Block):
         with _forks.lock, ExitStack() as undo:
             new = _map_file(fd, position, len(pages))
             undo.callback(_libc.munmap, new.start, len(new))
-            _allocate(fd, position, new)
+            # A lack of memory would later be SIGBUS.
+            huge_pages.provide_mapped(fd, position, new.start, len(new))
             _replace(pages, new)
             self.shared = pages
             undo.pop_all()
@@ -120,7 +123,7 @@ def block_beside(node: NodeArenas, after: int, storage: UntypedStorage) -> HostB
         after: a position from which on the arena is empty.
     """
     address = storage.data_ptr()
-    start = rounded_up(after, _HUGE_PAGE_BYTES) + address % _HUGE_PAGE_BYTES
+    start = rounded_up(after, HUGE_PAGE_BYTES) + address % HUGE_PAGE_BYTES
     block = HostBlock(node, Span(start, storage.nbytes(), mmap.PAGESIZE, False), address)
     block.own()
     return block
@@ -186,9 +189,9 @@ def _give_back(pages: range, allocation: UntypedStorage) -> None:
 
 def _map_file(fd: int, position: int, num_bytes: int) -> range:
     """Return new addresses for a part of a file. They can get huge pages, and no child has them."""
-    size = num_bytes + _HUGE_PAGE_BYTES
+    size = num_bytes + HUGE_PAGE_BYTES
     first = _checked(_libc.mmap(None, size, _PROT_NONE, _ANONYMOUS, -1, 0))
-    start = first + (position - first) % _HUGE_PAGE_BYTES
+    start = first + (position - first) % HUGE_PAGE_BYTES
     pages = range(start, start + num_bytes)
     try:
         _map_at(pages, _ACCESS, mmap.MAP_SHARED, fd, position)
@@ -199,18 +202,6 @@ def _map_file(fd: int, position: int, num_bytes: int) -> range:
     _libc.munmap(first, start - first)
     _libc.munmap(pages.stop, first + size - pages.stop)
     return pages
-
-
-def _allocate(fd: int, position: int, pages: range) -> None:
-    """Give a mapped part of a file its memory now, because a lack of it would later be SIGBUS."""
-    # Huge pages make a step, the end of a process and the next mapping faster. Linux 6.1 gives one
-    # for each small page, whatever its settings are. Older kernels refuse, without harm.
-    os.posix_fallocate(fd, position + len(pages) - 1, 1)
-    first, size = -position % _HUGE_PAGE_BYTES, _HUGE_PAGE_BYTES
-    for offset in range(first, len(pages) - size + 1, size):
-        os.posix_fallocate(fd, position + offset, 1)
-        _libc.madvise(pages.start + offset, size, _MADV_COLLAPSE)
-    os.posix_fallocate(fd, position, len(pages))
 
 
 def _replace(pages: range, new: range) -> None:

@@ -6,6 +6,7 @@ import os
 import resource
 from itertools import product
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -16,14 +17,16 @@ import torch.nn.functional as F
 from msgspec.structs import replace
 from torch import nn
 
+from resilient.core import system_calls
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.page import Page
+from resilient.core.state import watch
 from resilient.core.state.committed_step.replicas import Replicas
 from resilient.core.state.committed_step.resumption import Resumption
 from resilient.core.state.encoding import encode
 from resilient.core.state.manifest import Metadata
+from resilient.core.state.moving import direct, restore, transfer
 from resilient.core.state.moving import reshard_plan as core_reshard
-from resilient.core.state.moving import transfer
 from resilient.core.state.moving.restore import Restoration
 from resilient.core.state.moving.routes import Route
 from resilient.core.state.moving.transfer import Link, copy_parts
@@ -80,6 +83,7 @@ def _bits(tensor: torch.Tensor) -> bytes:
 def every_kind_of_tensor(rank: int, world_size: int, directory: Path) -> None:
     """Two holders, five receivers, pieces of 100 kB: each tensor arrives bit by bit."""
     core_reshard.PIECE_BYTES, transfer.ALONE_BYTES = 100_000, 10_000
+    transfer.MIN_READ_BYTES = transfer.READ_BYTES = 50_000
     senders, receivers = [1, 4], [0, 2, 3, 5, 6]
     routes = {0: Route(senders, receivers)}
     tensors = _odd_tensors()
@@ -346,8 +350,11 @@ def other_model_at_a_joiner(rank: int, world_size: int, directory: Path) -> None
         raise AssertionError("a model of another shape was accepted")
 
 
-def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
-    """Ranks 0 and 1 send half of the state each, and nobody makes another pass over it."""
+def a_survivor_only_sends(
+    rank: int, world_size: int, directory: Path, *, may_read: bool = True
+) -> None:
+    """Ranks 0 and 1 give half of the state each. Torch makes no other pass over it, and the watch
+    reads it only to look for writes of the script: in its set-up, and before its batches."""
 
     def enter(protected: Protected, model: nn.Module, resume_point: ResumePoint) -> dict:
         objects = {"model": model, "optimizer": torch.optim.AdamW(model.parameters())}
@@ -370,7 +377,8 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
         protected, model = Protected(), nn.Linear(512, 512, bias=False)
     moved, carry_out = [], transfer.carry_out
     transfer.carry_out = lambda *args: moved.append(carry_out(*args))
-    with Passes(model.weight.nbytes) as passes:
+    hashing = patch.object(watch, "hashes_at", wraps=watch.hashes_at)
+    with Passes(model.weight.nbytes) as passes, hashing as hashes_at:
         enter(protected, model, ResumePoint.in_memory(5, (0, 1)))
         protected.replay.expect_repetition(is_unknown=False)
         protected.replay.watch_writes()
@@ -378,12 +386,47 @@ def a_survivor_only_sends(rank: int, world_size: int, directory: Path) -> None:
         protected.replay.begin_batches()
     assert [_bits(its) for its in protected.live.tensors().values()] == expected
     ((sent, received, copied),) = (its[:3] for its in moved)
-    wanted = (0, 3, 0) if rank == 2 else (1.5, 0, 0)
+    wanted = (0, 0, 0) if may_read else (0, 3, 0) if rank == 2 else (1.5, 0, 0)  # through gloo
     shares = [its / model.weight.nbytes for its in (sent, received, copied)]
     assert shares == pytest.approx(wanted, abs=0.07)
     # The watch reads with xxhash, so torch sees only its checksums, and the step counter.
     assert passes.num_read < 0.05 and passes.num_written < 0.01
     assert passes.num_allocated == pytest.approx(2 * (rank == 2), abs=0.05)
+    num_hashed = sum(sum(call.args[1]) for call in hashes_at.call_args_list)
+    assert num_hashed / (3 * model.weight.nbytes) == pytest.approx(2 - (rank == 2), abs=0.01)
+
+
+def gloo_serves_if_the_kernel_refuses(rank: int, world_size: int, directory: Path) -> None:
+    with patch.object(system_calls, "process_vm_readv", side_effect=PermissionError):
+        a_survivor_only_sends(rank, world_size, directory, may_read=False)
+
+
+def gloo_serves_another_container(rank: int, world_size: int, directory: Path) -> None:
+    """The process id of each sender belongs to the receiver, which has other values there."""
+    pids: list[Any] = [None] * world_size
+    dist.all_gather_object(pids, os.getpid())
+    with patch.object(direct, "os", SimpleNamespace(getpid=lambda: pids[2], readlink=os.readlink)):
+        a_survivor_only_sends(rank, world_size, directory, may_read=False)
+
+
+def a_wrong_transfer_is_noticed(rank: int, world_size: int, directory: Path) -> None:
+    """The receiver compares its tensors with the checksums that the sender took at the commit."""
+    protected = Protected()
+    objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
+    _step(objects, protected, 1, world_size)
+    protected.state_copies()
+    protected = Protected() if rank else protected
+
+    def with_wrong_weight(*args: Any) -> dict:
+        for part in (received := copy_parts(*args)).values():
+            part.tensors["model.a.weight"][0, 0] += 1
+        return received
+
+    with patch.object(restore, "copy_parts", with_wrong_weight):
+        objects, group = _build(), dist.group.WORLD
+        place = {"rank": rank, "world_size": world_size, "group": group, "handled": ["generators"]}
+        protected.protect(objects, resume_point=ResumePoint.in_memory(1, (0,)), **place)
+    assert protected.live.committed.written() == ({"model.a.weight"} if rank else set())
 
 
 def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
@@ -433,7 +476,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
 def a_source_dies_in_the_middle(rank: int, world_size: int, directory: Path) -> None:
     """The receiver's call raises, it holds nothing, and can be given the state afterwards."""
     protected = Protected()
-    big = nn.Linear(6000, 6000)
+    big, transfer.READ_BYTES = nn.Linear(6000, 6000), 1 << 20
     group = dist.new_group([0, 1])
     objects = {"model": big}
     if rank == 0:

@@ -33,6 +33,7 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from resilient.core.protocol.model import LABEL_WORDS, StateCopy
+from resilient.core.protocol.node_memory import huge_pages
 from resilient.core.protocol.node_memory.files import TABLE_BYTES, RegionFiles, has_file_limit
 from resilient.core.protocol.node_memory.ledger import LOOSE_SLOTS, MAX_SLOTS, NUM_WORDS, Ledger
 from resilient.core.protocol.setbacks import CopyInterval
@@ -257,7 +258,7 @@ class NodeMemory(RegionFiles):
         """
         fd, offset = self.place_of(slot)
         with self._growing(slot, num_bytes):
-            os.posix_fallocate(fd, offset, num_bytes)
+            huge_pages.provide(fd, offset, num_bytes)
         return mmap.mmap(fd, num_bytes, offset=offset)
 
     @contextmanager
@@ -270,10 +271,10 @@ class NodeMemory(RegionFiles):
             self.ledger.set_taken(slot, before_bytes)
             raise
 
-    def read(self, slot: int, num_bytes: int) -> mmap.mmap:
+    def read(self, slot: int, num_bytes: int) -> memoryview:
         """Map a checkpoint. What this process writes to the map stays in this process."""
         fd, offset = self.place_of(slot)
-        return mmap.mmap(fd, num_bytes, access=mmap.ACCESS_COPY, offset=offset)
+        return huge_pages.map_file(fd, offset, num_bytes, mmap.MAP_PRIVATE)
 
     def read_into(self, slot: int, start: int, buffer: memoryview) -> None:
         """Fill a buffer from a slot. Raise OSError if the slot is too short."""

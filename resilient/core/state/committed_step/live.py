@@ -36,7 +36,7 @@ from resilient.core.state.objects.optimizers import DeviceNumbers, undivided_val
 from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.objects.shard import derived_checksums
 from resilient.core.state.owners import object_of
-from resilient.core.state.parts import Part, as_part, in_component
+from resilient.core.state.parts import Hashes, Part, as_part, in_component
 from resilient.core.state.small_state.open_record import TAIL, OpenRecord, OpenSnapshot
 from resilient.core.state.small_state.rank_state import RankSnapshot, RankState, is_comparison_due
 from resilient.core.state.small_state.record import num_sections_in, with_digest
@@ -110,9 +110,17 @@ class LiveState:
         self._entries: Mapping[str, Entry] = {}
 
     def adopt(
-        self, registry: ProtectedObjects, placements: tuple[Placement, ...], step: int
+        self,
+        registry: ProtectedObjects,
+        placements: tuple[Placement, ...],
+        step: int,
+        hashes: Hashes,
     ) -> None:
-        """Begin to keep the objects, which now have the state of the resume point."""
+        """Begin to keep the objects, which now have the state of the resume point.
+
+        Args:
+            hashes: see `Part`. The next look then also shows whether the restore was faithful.
+        """
         self.registry, self.placements, self.num_commits = registry, placements, 0
         self._open, self.withheld_step = None, -1
         self._late_writes = LateWrites(registry, self.known_writes)
@@ -120,7 +128,9 @@ class LiveState:
         registry.begin_scales()
         if registry.parameters and not registry.hooked:
             self.known_writes.learn(early=PARAMETERS)  # no hook shows the steps
-        self._record(step, self.rank_state.read_restored())
+        # If such a look has failed before, a hook of the script may write while it is restored.
+        hashes = {} if self.known_writes.before_batches else hashes
+        self._record(step, self.rank_state.read_restored(), hashes)
 
     def release(self) -> None:
         """Forget the objects, but keep the committed step."""
@@ -470,22 +480,32 @@ class LiveState:
         state_dicts = self.registry.state_dict_names() if has_disk else {}
         self._names = Manifest(aliases=self.registry.aliases, state_dicts=state_dicts)
 
-    def _record(self, step: int, of_rank: RankSnapshot) -> CommittedState:
+    def _record(
+        self, step: int, of_rank: RankSnapshot, hashes: Hashes | None = None
+    ) -> CommittedState:
         """Record the current state as that of a step, and return it. See `read`."""
         assert self.registry is not None
-        self.committed = self.read(step, of_rank)
+        self.committed = self.read(step, of_rank, hashes=hashes)
         self._num_stepped, self._scalers_seen = 0, _scaler_marks(self.registry)
         if self._context.page is not None:
             shards = [placement.shard for placement in self.placements]
             self._context.page.set_shards(shards, self.placement.num_shards)
         return self.committed
 
-    def read(self, step: int, of_rank: RankSnapshot, *, is_apart: bool = False) -> CommittedState:
+    def read(
+        self,
+        step: int,
+        of_rank: RankSnapshot,
+        *,
+        is_apart: bool = False,
+        hashes: Hashes | None = None,
+    ) -> CommittedState:
         """Return the current state as that of a step.
 
         Args:
             of_rank: the result of `RankState.commit`.
             is_apart: the state of the last commit must stay valid, so its memory is not used.
+            hashes: see `WriteWatch`.
         """
         registry = self.registry
         assert registry is not None
@@ -510,7 +530,7 @@ class LiveState:
         if numbers:
             record = OpenRecord(structs.replace(record.draft, numbers=numbers), record.verdict)
         snapshot.record = record
-        return CommittedState(snapshot)
+        return CommittedState(snapshot, WriteWatch(parameters | states, hashes=hashes))
 
     def _all_states(self, registry: ProtectedObjects) -> Tensors:
         """Return the state that the optimizers have read last, and update the entries."""

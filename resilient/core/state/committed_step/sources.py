@@ -37,7 +37,9 @@ class OwnPart:
         return list(self._states())
 
     def open(self, label: StateCopy) -> Part:
-        return self._live.part_of(self._states()[label].snapshot, label.shard)
+        state = self._states()[label]
+        part = self._live.part_of(state.snapshot, label.shard)
+        return part._replace(hashes=state.watch.hashes(part.tensors))
 
     def look(self) -> None:
         """Give up each state that has not the bits of its commit. The script may have run."""

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from resilient.core.host_memory import is_in_memory
+from resilient.core.protocol.node_memory import huge_pages
 from resilient.core.protocol.node_memory.images import ImageKind, NodeMemory
 from resilient.core.protocol.node_memory.loose import Claim, LooseImages
 from resilient.core.state.copies.part_files import PartImage, read_image
@@ -25,6 +26,7 @@ from resilient.core.state.small_state.record import num_sections_in
 from resilient.core.system_calls import memfd_create
 
 _ON_DISK = "/var/tmp"  # many systems keep /tmp in memory
+_PROVIDED_BYTES = 64 << 20  # between two signs of progress
 
 
 class HeldImage(NamedTuple):
@@ -44,7 +46,7 @@ class HeldImage(NamedTuple):
         if not self.places:
             return []
         length = self.places[-1][1]
-        data = memoryview(mmap.mmap(fd, length, access=mmap.ACCESS_COPY, offset=self.start))
+        data = huge_pages.map_file(fd, self.start, length, mmap.MAP_PRIVATE)
         return [read_image(data[start:end])[0] for start, end in self.places]
 
 
@@ -84,7 +86,7 @@ class ImageHolder:
         if (store := self._store) is not None:
             with suppress(OSError):  # `ulimit -f` or the kernel may refuse what the budget allows
                 if claim := store.reserve(num_bytes):
-                    place = _write(claim.fd, claim.start, images, progress)
+                    place = _write(claim.fd, claim.start, images, progress, is_memfd=True)
                     _publish(store, claim, kind, parts[-1])
                     return claim.fd, place
         directory = self._directory_for(kind, num_bytes)
@@ -107,10 +109,19 @@ class ImageHolder:
 
 
 def _write(
-    fd: int, start: int, images: Sequence[PartImage], progress: Callable[[], None]
+    fd: int,
+    start: int,
+    images: Sequence[PartImage],
+    progress: Callable[[], None],
+    *,
+    is_memfd: bool = False,
 ) -> HeldImage:
     """Write images from this offset on. Close the descriptor if this fails."""
     try:
+        num_bytes = sum(image.padded_bytes for image in images) if is_memfd else 0
+        for offset in range(0, num_bytes, _PROVIDED_BYTES):
+            huge_pages.provide(fd, start + offset, min(num_bytes - offset, _PROVIDED_BYTES))
+            progress()
         with open(fd, "r+b", closefd=False) as file:
             file.seek(start)
             places = [image.write(file, progress) for image in images]

@@ -75,7 +75,7 @@ class SlotContent(NamedTuple):
 
 def read_slot(memory: NodeMemory, slot: int, num_bytes: int) -> SlotContent:
     """Return the content of a slot without copying it. It is valid until the slot is written."""
-    part, attachment = read_image(memoryview(memory.read(slot, num_bytes)))
+    part, attachment = read_image(memory.read(slot, num_bytes))
     return SlotContent(part, *decode(attachment, tuple[bytes | None, int]))
 
 
@@ -404,6 +404,7 @@ class MemoryCheckpoints:
         task = self._role.tasks[label.shard]
         slots = task.own if request is None else task.disk
         self.copier.join(slots)
+        part = part._replace(hashes=watch.hashes(part.tensors) if watch else {})
         image = PartImage(part, encode([request, time.monotonic_ns()]))
         step, num_bytes = part.manifest.step, image.num_bytes
         fitting = self._slots.find(label.shard, num_bytes, is_for_disk=request is not None)

@@ -38,9 +38,11 @@ from resilient.core.protocol.wire import FROZEN
 from resilient.core.state.boxes import Box, cut, shape_of, size_of, within
 from resilient.core.state.copies.file_names import manifest_name, metadata_name, tensors_name
 from resilient.core.state.encoding import decode, dtype_of, encode
+from resilient.core.state.fingerprint import is_in_host_memory, views_at
 from resilient.core.state.manifest import Entry, Manifest, Metadata, Placement, Scope
-from resilient.core.state.parts import Part
+from resilient.core.state.parts import Hashes, Part
 from resilient.core.state.snapshot import StateSnapshot, Tensors, narrow
+from resilient.core.state.watch import addresses_of
 from resilient.core.torch_private.tensors import local_tensor
 from resilient.errors import CheckpointCorrupt
 
@@ -159,17 +161,31 @@ def unwrap(file: bytes) -> bytes:
 def chunks_of(pieces: Sequence[Piece]) -> Iterator[memoryview]:
     """Yield the bytes of a file. Each chunk is valid until the next one.
 
-    The tensors may have any strides and any device. They need host memory for one chunk only.
+    The tensors may have any strides and any device. They need host memory for one chunk only,
+    and none if they already have these bytes there.
     """
-    memory = torch.empty(_CHUNK_BYTES, dtype=torch.uint8, device="cpu")
+    memory = None
     for piece in pieces:
         if isinstance(piece, bytes):
             yield memoryview(piece)
             continue
+        if _has_plain_bytes(piece):
+            (data,) = views_at(addresses_of([piece]), [piece.nbytes])
+            yield from (data[at : at + _CHUNK_BYTES] for at in range(0, len(data), _CHUNK_BYTES))
+            continue
+        if memory is None:
+            memory = torch.empty(_CHUNK_BYTES, dtype=torch.uint8, device="cpu")
         for box in cut(tuple((0, size) for size in piece.shape), _CHUNK_BYTES // piece.itemsize):
             chunk = memory[: size_of(box) * piece.itemsize]
             chunk.view(piece.dtype).view(shape_of(box)).copy_(narrow(piece, box))
             yield chunk.numpy().data
+
+
+def _has_plain_bytes(tensor: Tensor) -> bool:
+    """Return whether the host memory at the address of a tensor has its bytes in a file."""
+    if not is_in_host_memory(tensor) or tensor.is_conj() or tensor.is_neg():
+        return False
+    return tensor.is_contiguous() and 0 < tensor.nbytes <= tensor.untyped_storage().nbytes()
 
 
 def decode_manifest(data: bytes) -> Manifest:
@@ -201,6 +217,7 @@ class _ImageTable(msgspec.Struct, frozen=True, array_like=True):
     shard: int
     files: dict[str, tuple[int, int]]
     attachment: bytes
+    hashes: Hashes
 
 
 class PartImage:
@@ -223,7 +240,8 @@ class PartImage:
             self.files[name] = self._add(files[name])
             if FROZEN in name:
                 self.frozen = FrozenPrefix(part.manifest.frozen_id, self.num_bytes)
-        table = encode(_ImageTable(part.manifest.placement.shard, self.files, attachment))
+        shard = part.manifest.placement.shard
+        table = encode(_ImageTable(shard, self.files, attachment, part.hashes))
         self._add([table + len(table).to_bytes(LENGTH_BYTES, "little")])
 
     @property
@@ -280,7 +298,7 @@ def read_image(data: memoryview) -> tuple[Part, bytes]:
             views[tensor.name].append((tensor, view))
             start += tensor.num_bytes
     tensors: Tensors = {name: _local(manifest.entries[name], view) for name, view in views.items()}
-    return Part(manifest, metadata, tensors), table.attachment
+    return Part(manifest, metadata, tensors, table.hashes), table.attachment
 
 
 def _local(entry: Entry, views: Sequence[tuple[StoredBox, Tensor]]) -> Tensor:

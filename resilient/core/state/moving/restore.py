@@ -49,7 +49,7 @@ from resilient.core.state.moving.transfer import Link, Memory, copy_parts, new_m
 from resilient.core.state.objects.optimizers import OTHER_ORDER
 from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.owners import Owners, heirs_of, object_of, only, without
-from resilient.core.state.parts import Part, as_part
+from resilient.core.state.parts import Hashes, Part, as_part
 from resilient.core.state.small_state.rank_state import RankState
 from resilient.core.state.small_state.record import num_sections_in, record_of, without_generators
 from resilient.core.state.snapshot import StateSnapshot, on_device
@@ -168,6 +168,7 @@ class Restoration:
         options: the options of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
         reads_orphan: a shard is the orphan of a dead rank, after `load`.
+        hashes: those that the restored tensors had at their commit, after `load`.
         had_no_replicas: the state comes from a single rank or from a mesh, after `describe`. So it
             does not show whether the ranks of a job without a mesh stay equal.
 
@@ -207,6 +208,7 @@ class Restoration:
         self._old = Placement()  # of any old part, after `load`
         self.options: list[RankOptions] = []
         self.had_no_replicas = self.reads_memory = self.reads_orphan = False
+        self.hashes: Hashes = {}
         self._reports: list[_Report] = []  # by rank
         self._had = array("i")  # the `Holdings.shard` of each rank
         self._held: list[Group] = []  # the copies of all ranks
@@ -453,6 +455,9 @@ class Restoration:
         snapshot = self._load(part, may_lack=is_start or not step)
         if self._division is StateDivision.BY_RANK and not self._has_groups:
             self._spread(part.manifest.placement, parts, note)
+        # Another division or a framework may give a tensor other values on purpose.
+        if self.is_divided_alike and not self._registry.shards:
+            self.hashes = part.hashes
         return snapshot
 
     def _name_lost_modules(self, part: Part, note: Callable[[str], None]) -> None:

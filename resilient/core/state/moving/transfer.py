@@ -9,6 +9,8 @@ waits for the oldest one first. So the oldest unfinished message has always been
 its ranks, and there is no deadlock, however few messages fit into the memory. Small boxes for the
 same rank share a message. Large boxes are sent directly from the old tensor, and received directly
 into the new one, if they are contiguous there. On GPUs, they go from device to device.
+
+Within a node, `copy_parts` lets the receiver read host memory by itself; see direct.py.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import accumulate, compress, groupby
 from typing import Any, NamedTuple
 
 import torch
@@ -25,7 +28,7 @@ from resilient.core.state.boxes import Box, Even, cut, size_of, within
 from resilient.core.state.encoding import decode, dtype_of, encode
 from resilient.core.state.gather import group_of
 from resilient.core.state.manifest import Entry, Manifest, Metadata, Scope
-from resilient.core.state.moving import reshard_plan
+from resilient.core.state.moving import direct, reshard_plan
 from resilient.core.state.moving.reshard_plan import (
     Grid,
     Holders,
@@ -34,7 +37,7 @@ from resilient.core.state.moving.reshard_plan import (
     Transfer,
 )
 from resilient.core.state.moving.routes import Route
-from resilient.core.state.parts import Part
+from resilient.core.state.parts import Hashes, Part
 from resilient.core.state.snapshot import Tensors, local_of, narrow
 from resilient.core.state.tensor_memory import is_own_memory, take_over
 from resilient.core.torch_private import gloo
@@ -45,6 +48,8 @@ BUDGET_BYTES = 64 << 20
 """The largest size of all messages in flight on a rank, which is also the additional memory."""
 
 ALONE_BYTES = 256 << 10  # larger boxes get their own message, without a copy if possible
+MIN_READ_BYTES = 1 << 20  # for less, a shared message is faster than the three of direct.py
+READ_BYTES = 256 << 20  # after about this much, the ranks show progress, and notice an abort
 _ALIGNMENT = 16  # of boxes that share a message: the largest itemsize
 
 Memory = Callable[[str, Entry], Tensor]
@@ -116,14 +121,14 @@ def copy_parts(
         if rank not in senders and rank not in receivers:
             continue
         if rank == senders[0]:
-            manifest, metadata, _ = parts[shard]
-            _send_bytes(encode([manifest, metadata]), [*senders[1:], *receivers], link.host)
+            manifest, metadata, _, hashes = parts[shard]
+            _send_bytes(encode([manifest, metadata, hashes]), [*senders[1:], *receivers], link.host)
         else:
             description = _receive_bytes(senders[0], link.host)
-            manifest, metadata = decode(description, tuple[Manifest, Metadata])
+            manifest, metadata, hashes = decode(description, tuple[Manifest, Metadata, Hashes])
         if rank in receivers:
             tensors = {name: memory(name, entry) for name, entry in manifest.entries.items()}
-            received[shard] = Part(manifest, metadata, tensors)
+            received[shard] = Part(manifest, metadata, tensors, hashes)
         own = (received if rank in receivers else parts)[shard].tensors
         of_all, of_first, wanting = (
             Holders([ranks]) for ranks in (senders, senders[:1], receivers)
@@ -139,11 +144,47 @@ def copy_parts(
             elif name in own:
                 held[label] = own[name]
     where = {sender: [sender] for senders, _ in routes.values() for sender in senders}
-    plan = reshard_plan.plan(
-        old, new, reshard_plan.World(nodes or [0] * link.host.size(), where), rank
-    )
-    carry_out(plan, Boxes(old, new, {rank: held}, targets, rank), link)
+    nodes = nodes or [0] * link.host.size()
+    plan = reshard_plan.plan(old, new, reshard_plan.World(nodes, where), rank)
+    boxes = Boxes(old, new, {rank: held}, targets, rank)
+    carry_out(_read_within_node(plan, boxes, link, nodes), boxes, link)
     return received
+
+
+def _read_within_node(
+    plan: ReshardPlan, boxes: Boxes, link: Link, nodes: Sequence[int]
+) -> ReshardPlan:
+    """Move what a rank can read from another one of its node, and return the rest of the plan."""
+    if link.device is not None:
+        return plan
+    rank, done = link.rank, set[tuple[int, ...]]()
+    by_pair: dict[tuple[int, int], list[Transfer]] = {}
+    for transfer in plan.sends:
+        by_pair.setdefault((rank, transfer.peer), []).append(transfer)
+    for transfer in plan.receives:
+        by_pair.setdefault((transfer.peer, rank), []).append(transfer)
+
+    def size(transfer: Transfer) -> int:
+        return size_of(transfer.box) * boxes.dtype(transfer.name).itemsize
+
+    # Any common order prevents a deadlock. In this one, different pairs work at the same time.
+    for sender, receiver in sorted(by_pair, key=lambda pair: (pair[1] - pair[0], pair)):
+        transfers, is_send = by_pair[sender, receiver], sender == rank
+        ends = list(accumulate(map(size, transfers)))
+        if nodes[sender] != nodes[receiver] or ends[-1] < MIN_READ_BYTES:
+            continue
+        move = direct.offer if is_send else direct.take
+        for _, pairs in groupby(zip(ends, transfers, strict=True), lambda p: p[0] // READ_BYTES):
+            some = [transfer for _, transfer in pairs]
+            tensors = [_bytes_of(transfer, is_send, boxes, "cpu") for transfer in some]
+            are_read = move(tensors, some[0].peer, link.host)
+            done.update(transfer.order for transfer in compress(some, are_read))
+            link.progress()
+    sends, receives = (
+        [one for one in transfers if one.order not in done]
+        for transfers in (plan.sends, plan.receives)
+    )
+    return plan._replace(sends=sends, receives=receives)
 
 
 def _send_bytes(data: bytes, ranks: Sequence[int], backend: Any) -> None:
@@ -395,7 +436,8 @@ class _LocalWork:
 def _post(message: _Message, boxes: Boxes, link: Link) -> tuple[Any, Tensor | None]:
     """Start a message. Return its work object, and the copy of its boxes if it needs one."""
     backend, kind = (link.host, "cpu") if link.device is None else (link.device, "cuda")
-    data, staged = _direct(message, boxes, kind), None
+    first, *others = message.parts
+    data, staged = None if others else _bytes_of(first, message.is_send, boxes, kind), None
     if data is None:
         data = staged = torch.empty(message.num_bytes, dtype=torch.uint8, device=kind)
         if message.is_send:
@@ -405,16 +447,16 @@ def _post(message: _Message, boxes: Boxes, link: Link) -> tuple[Any, Tensor | No
     return (backend.send if message.is_send else backend.recv)([data], message.peer, 0), staged
 
 
-def _direct(message: _Message, boxes: Boxes, kind: str) -> Tensor | None:
-    """Return the memory of the only box in a message as bytes. None: the message needs a copy.
+def _bytes_of(
+    part: Transfer | _BoxInMessage, is_send: bool, boxes: Boxes, kind: str
+) -> Tensor | None:
+    """Return the memory of a box as bytes. None: the box needs a copy.
 
     Args:
-        kind: the type of the device on which the message must be.
+        kind: the type of the device on which the bytes must be.
     """
-    if len(message.parts) > 1:
-        return None
-    ((name, box, held, *_),) = message.parts
-    tensor = boxes.source(name, box, held) if message.is_send else boxes.target(name, box)
+    name, box = part.name, part.box
+    tensor = boxes.source(name, box, part.held) if is_send else boxes.target(name, box)
     is_plain = tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
     if not is_plain or tensor.device.type != kind or tensor.dtype != boxes.dtype(name):
         return None

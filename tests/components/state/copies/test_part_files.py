@@ -121,7 +121,7 @@ def test_a_memory_checkpoint_has_the_bytes_of_the_files_on_disk(tmp_path) -> Non
             protected = Protected(memory_checkpoints=checkpoints)
             disk.train(protected, disk.begin(protected, BEGINNING), 1, 4, tmp_path, every=4)
         (checkpoint,) = memory.checkpoints()
-        slot = memory.read(checkpoint.slot, checkpoint.num_bytes)[:]
+        slot = bytes(memory.read(checkpoint.slot, checkpoint.num_bytes))
     files = [path.read_bytes() for path in step_dir(tmp_path, 4).rglob("shard-*")]
     assert len(files) == 3 and all(data in slot for data in files)
-    assert len(slot) - sum(map(len, files)) < 1000
+    assert len(slot) - sum(map(len, files)) < 2000  # the table, with the checksums
