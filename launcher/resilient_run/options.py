@@ -473,9 +473,14 @@ TABLE = {
            "state in host memory, to which the job returns if no rank has the latest step. 0 "
            "disables them. By default the interval follows from their cost and from "
            "--time-between-faults.", minimum=0),
-    Option("--time-between-faults TIME", JOB, "The expected time between faults that return the "
-           "job to a memory checkpoint. By default it starts from a published failure rate, and "
-           "adapts to the job's own faults.", read=positive_time_s),
+    Option("--commits {auto,all,sparse}", JOB, "Which steps the job can continue from. With all, "
+           "a fault usually repeats no step. With sparse, the steps between two memory "
+           "checkpoints cost almost nothing, and a fault repeats them. With auto, the job "
+           "commits all steps if this costs less than 1 % or less than sparse commits.",
+           default="auto"),
+    Option("--time-between-faults TIME", JOB, "The expected time between faults, from which "
+           "--commits and the intervals of the checkpoints follow. By default it starts from a "
+           "published failure rate, and adapts to the job's own faults.", read=positive_time_s),
   ),
   "Timeouts": (
     Option("--hang-timeout TIME", JOB, "How long a rank may make no progress before it is "

@@ -181,8 +181,13 @@ class Loop(Protocol):
     def rewind(self) -> None:
         """Undo what the framework has done to the per-rank state since it was restored."""
 
-    def commit(self) -> None:
-        """See `Job.commit`."""
+    def commit(self, *, is_needed: bool = True) -> None:
+        """See `Job.commit`.
+
+        Args:
+            is_needed: False lets a job with sparse commits only count the step. Pass it on all
+                ranks if no section follows, and if the training ends only with `end_epoch`.
+        """
 
     def check_finite(self) -> None:
         """Leave the generation if the state has NaN. Unlike `verify`, this works in a step."""

@@ -196,8 +196,8 @@ class FrameworkLoop:
     def rewind(self) -> None:
         self._replay.rewind_small_state()
 
-    def commit(self) -> None:
-        self._call.commit()
+    def commit(self, *, is_needed: bool = True) -> None:
+        self._call.commit(may_count=not is_needed)
 
     def check_finite(self) -> None:
         self._steps.check_state()

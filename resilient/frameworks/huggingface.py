@@ -444,14 +444,17 @@ class HuggingFaceAdapter(TrainerCallback):
         after each epoch."""
         job, trainer = self._job, self._trainer
         is_due = not self._continues or bool(self._loader.num_done)
+        control = trainer.control
+        has_section = control.should_log or control.should_evaluate or control.should_save
         if job.is_step_made:
             self._state.last = grad_norm, learning_rate
-            job.commit()
+            is_last = control.should_training_stop or control.should_epoch_stop
+            job.commit(is_needed=has_section or is_last)
         grad_norm, learning_rate = self._state.last
-        control, is_epoch_end = trainer.control, job.is_after_batches
+        is_epoch_end = job.is_after_batches
         if control.should_save or control.should_training_stop:
             job.verify()
-        if control.should_log or control.should_evaluate or control.should_save:
+        if has_section:
             section = job.begin_section(
                 "logging, evaluation and saving",
                 may_write=control.should_evaluate or control.should_save,

@@ -120,7 +120,7 @@ def of_lightning(package: str) -> Names:
         "_remove_checkpoint _save_checkpoint",
         f"{root}/loggers/csv_logs": "_save_dir",
         f"{root}/loops/fit_loop": "_data_fetcher",
-        f"{root}/loops/training_epoch_loop": "_results",
+        f"{root}/loops/training_epoch_loop": "_results _should_check_val_fx",
         f"{root}/strategies/ddp": "_setup_model _timeout",
         f"{root}/strategies/deepspeed": "_setup_model_and_optimizer",
     }

@@ -74,6 +74,8 @@ def pytest_configure(config: pytest.Config) -> None:
     for name in [name for name in os.environ if name.startswith("SLURM_")]:
         del os.environ[name]  # the tests may run under srun, but their jobs are no steps of it
     os.environ.pop("RESILIENT_RDZV_SECRET", None)
+    # By default, measured times decide from which step a job continues. A test must know this step.
+    os.environ.setdefault("PET_COMMITS", "all")
     os.environ[MARK] = uuid.uuid4().hex
     # A background job of a shell ignores SIGINT, and its children would inherit this setting.
     signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -190,7 +190,7 @@ NO_PATCHES = {
     *("steps.py: self._context.step", "steps.py: context.step"),
     "steps.py: torch.save.__module__",
     *("by_value.py: pickler.reducer_override", "vllm_server.py: self._client.group_port"),
-    *("stopping.py: steps.votes.flag", "huggingface.py: self._loader.to_device"),
+    "huggingface.py: self._loader.to_device",
     *("protect.py: self.context.verdict", "disk_trigger.py: self._steps.votes.request"),
     "averaging.py: reducer.check",
     "agent.py: starter.fork(order, None).listener",

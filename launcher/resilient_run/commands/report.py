@@ -206,7 +206,7 @@ def _copies_lines(found: JobCopies) -> list[str]:
         return [f"the copies are not known: no answer from node {found.silent[0]}{more}"]
     steps = ", ".join(f"{place} {step}" for place, step in found.copies.items())
     lines = [f"  if {fault}: {text}" for fault, text in found.setbacks.items()]
-    lines += filter(None, (found.disk_interval, found.interval, found.shortage))
+    lines += filter(None, (found.disk_interval, found.interval, found.commits, found.shortage))
     return [f"latest step in each copy: {steps or 'none'}", *lines] if steps or lines else []
 
 

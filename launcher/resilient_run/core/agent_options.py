@@ -54,6 +54,7 @@ class AgentOptions:
     rendezvous: RendezvousOptions = field(default_factory=RendezvousOptions)
     master_port: int = 0
     memory_checkpoint_every: int | None = None
+    commits: str = "auto"
     signals_to_handle: str = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"
     signals: tuple[int, ...] = field(default=(15, 2, 1, 3))
     virtual_local_rank: bool = False

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from resilient.core.protocol.model import Plan, SourceName, StateCopy
 from resilient.core.protocol.setbacks import CopyInterval, disk_interval_s
 from resilient_run.report import features
-from resilient_run.report.text import counted, short_time
+from resilient_run.report.text import commits_text, counted, short_time
 
 
 class NodeCopies(Struct, frozen=True):
@@ -61,6 +61,7 @@ class JobCopies(Struct, frozen=True):
         interval: a text with the interval that the ranks have chosen, and its reasons; or "".
         shortage: the line of the first node that lacks memory, with the number of others, or "".
         disk_interval: a text that says when the job writes checkpoints to disk, or "".
+        commits: a text that says which steps the ranks commit, or "".
     """
 
     copies: dict[str, int] = {}
@@ -69,6 +70,7 @@ class JobCopies(Struct, frozen=True):
     interval: str = ""
     shortage: str = ""
     disk_interval: str = ""
+    commits: str = ""
 
 
 class _Held(NamedTuple):
@@ -102,10 +104,13 @@ def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopie
     if len(live) < plan.world_size or _step_left(live) < 0:  # the job starts, or recovers
         return JobCopies(copies)
     first = known[plan.runs[0].node]
+    interval = first.interval
+    is_sparse = interval is not None and interval.is_sparse
     return JobCopies(
         copies,
-        _setbacks(plan, live, arenas, memory, stored),
-        interval=_interval_text(plan, first.interval),
+        _setbacks(plan, live, arenas, memory, stored, is_sparse=is_sparse),
+        interval=_interval_text(plan, interval),
+        commits=commits_text(interval) if interval and interval.commit_s else "",
         shortage=_shortage_text(known),
         disk_interval=_disk_text(plan, first),
     )
@@ -120,11 +125,12 @@ def _shortage_text(nodes: Mapping[str, NodeCopies]) -> str:
 
 
 def _interval_text(plan: Plan, interval: CopyInterval | None) -> str:
-    if interval is None:
+    if interval is None or not interval.between_s:
         return ""
-    setbacks = plan.resume_point.setbacks
+    point = plan.resume_point
+    setbacks = point.faults if interval.is_sparse else point.setbacks
     origin = f"from a published rate and {counted(len(setbacks.steps), 'recent setback')}"
-    copy, step, between = map(short_time, interval[1:])
+    copy, step, between = map(short_time, (interval.copy_s, interval.step_s, interval.between_s))
     return (
         f"a memory checkpoint every {interval.num_steps} steps: it costs {copy}, a step takes "
         f"{step}, and a fault is expected to need it every {between} "
@@ -154,14 +160,23 @@ def _in(nodes: Mapping[str, NodeCopies], source: SourceName) -> list[_Held]:
 
 
 def _setbacks(
-    plan: Plan, live: list[_Held], arenas: list[_Held], memory: list[_Held], stored: dict[str, int]
+    plan: Plan,
+    live: list[_Held],
+    arenas: list[_Held],
+    memory: list[_Held],
+    stored: dict[str, int],
+    *,
+    is_sparse: bool,
 ) -> dict[str, str]:
     step, setbacks = max(held_copy.label.step for held_copy in live), {}
     # The labels of the living ranks do not name their sharding, which is that of the generation.
     current = (held for held in arenas if held.label.generation == plan.generation)
     sealed = [held._replace(label=replace(held.label, sharding_id=0)) for held in current]
     for fault, place, victim in _faults(plan):
-        if max(_step_left(held, victim) for held in (live, [*sealed, *live])) >= 0:
+        if (
+            not is_sparse
+            and max(_step_left(held, victim) for held in (live, [*sealed, *live])) >= 0
+        ):
             setbacks[fault] = "no step is lost, except from optimizer.step() to the end of a step"
         else:
             setbacks[fault] = _setback(step, {place: _step_left(memory, victim), **stored})

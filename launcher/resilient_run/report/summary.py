@@ -60,6 +60,7 @@ from resilient.core.protocol.model import (
     stop_reason,
 )
 from resilient.core.protocol.ranks import from_ranks, from_spans
+from resilient.core.protocol.setbacks import CopyInterval
 from resilient.core.protocol.steps import StepSpans, describe_steps, has_steps, joined_steps
 from resilient_run.core.decisions.faults import hangs
 from resilient_run.core.decisions.faults.verdict import root_cause
@@ -249,6 +250,7 @@ class Summary:
         meshes: of the generations that have a mesh, in their order.
         health: the findings of the health checks and the excluded nodes, without repetitions.
         warnings: the text of each kind of warning that a process has given, in their order.
+        sparse_commits: the reasons for the newest choice of sparse commits, if there was one.
         services: the calls of `job.wait` on all ranks, by name.
         skips: the steps whose batches this start of the job leaves out, with the reasons.
         updates: the newest revision of each update.
@@ -288,6 +290,7 @@ class Summary:
     bucket_step: int | None = None
     health: tuple[str, ...] = ()
     warnings: dict[str, str] = field(default_factory=dict)
+    sparse_commits: CopyInterval | None = None
     services: dict[str, features.services.ServiceUse] = field(default_factory=dict)
     skips: tuple[features.nan.SkipSteps, ...] = ()
     updates: tuple[features.updates.Update, ...] = ()
@@ -424,6 +427,7 @@ class Summarizer:
         self.bucket_step: int | None = None
         self.health: dict[str, None] = {}  # in order, each once
         self.warnings: dict[str, str] = {}  # by kind
+        self.sparse_commits: CopyInterval | None = None
         self.services: dict[str, dict[str, features.services.ServiceUse]] = {}  # by name and source
         self.skips: list[features.nan.SkipSteps] = []
         self.updates: dict[int, features.updates.Update] = {}  # by token
@@ -502,6 +506,8 @@ class Summarizer:
             return
         if isinstance(event, ev.Warned):
             self.warnings.setdefault(event.kind, event.text)
+        elif isinstance(event, ev.CommitsChosen) and event.interval.is_sparse:
+            self.sparse_commits = event.interval
         was_running = self.phase == Phase.RUNNING.value
         if record.phase is not None:
             self.last_s, self.phase = now_s, record.phase.value
@@ -1039,6 +1045,7 @@ class Summarizer:
             bucket_step=reader.bucket_step,
             health=tuple(reader.health),
             warnings=dict(reader.warnings),
+            sparse_commits=reader.sparse_commits,
             services={
                 name: features.services.ServiceUse.of_all(uses.values())
                 for name, uses in sorted(self.services.items())

@@ -12,6 +12,7 @@ import signal
 from collections.abc import Sequence
 
 from resilient.core.protocol.model import ErrorInfo, Fault, FaultKind, Harm, Outcome, stop_reason
+from resilient.core.protocol.setbacks import CopyInterval
 from resilient.core.protocol.steps import describe_steps, joined_steps
 from resilient.core.stderr import printable
 from resilient_run.report import features
@@ -107,6 +108,8 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     lines += [f"missing: {text}" for text in summary.missing]
     incidents = incidents_of(summary)
     lines += _incident_lines(summary, incidents)
+    if summary.sparse_commits and any(stop.num_redone for stop in summary.standstills):
+        lines.append(commits_text(summary.sparse_commits))
     lines += _machine_lines(machines_of(summary, incidents))
     lines += _pace_lines(summary, incidents)
     lines += _verification_lines(summary)
@@ -130,6 +133,19 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     elif summary.outcome is Outcome.DRAINED and not summary.journal.header.config.persists:
         lines.append("no step was saved, because the job has no --checkpoint-dir")
     return lines
+
+
+def commits_text(interval: CopyInterval) -> str:
+    """Say which steps the ranks commit, and what a commit costs."""
+    cost = f"a commit takes {short_time(interval.commit_s)} of a step of "
+    cost += short_time(interval.step_s)
+    if not interval.is_sparse:
+        return f"each step is committed: {cost}"
+    between = short_time(interval.num_steps * interval.step_s)
+    return (
+        f"sparse commits: {cost}, so a fault returns to a memory checkpoint instead, which is made "
+        f"every {between} (--commits)"
+    )
 
 
 def _warning_lines(summary: Summary) -> list[str]:

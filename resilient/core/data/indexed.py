@@ -176,7 +176,8 @@ class _Pass:
             for place, microbatch in enumerate(microbatches)
         ]
         is_ragged = dealer.cuts and not self.is_even and any(map(self._is_ragged, rounds))
-        return GlobalBatch(microbatches, unit, is_last, seed, runs, sizes, is_ragged), requests
+        batch = GlobalBatch(microbatches, unit, is_last, seed, runs, sizes, is_ragged)
+        return batch._replace(num_left=self.num_steps - step - 1), requests
 
     def _is_ragged(self, index: int) -> bool:
         return len({len(self.shard(shard)[index]) for shard in range(self.dealer.num_shards)}) > 1

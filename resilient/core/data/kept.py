@@ -340,6 +340,8 @@ class KeptLoader(StandIn, BaseLoader):
         size = num_left if is_last else self._accumulate
         microbatches = tuple(Microbatch(index, index, index + 1) for index in range(size))
         batch = GlobalBatch(microbatches, self._context.replica[1], self.is_at_end, 0)
+        if self._is_even and num_left > 0:
+            batch = batch._replace(num_left=(num_left - 1) // self._accumulate)
         self._hooks.begin_step(batch)
         return batch
 

@@ -61,6 +61,7 @@ class GlobalBatch(NamedTuple):
         may_be_weighted: the weights would differ on another number of ranks, which the job has or
             may get.
         assumes_mean: they do so, although the script has not said what its loss is.
+        num_left: the number of further global batches in the epoch, if all ranks know it.
     """
 
     microbatches: tuple[Microbatch, ...]
@@ -72,6 +73,7 @@ class GlobalBatch(NamedTuple):
     is_ragged: bool = False
     may_be_weighted: bool = False
     assumes_mean: bool = False
+    num_left: int | None = None
 
     def with_weight(self, weight: float, num_samples: float) -> GlobalBatch:
         """Return this step with the same weight for all microbatches of this rank."""

@@ -416,7 +416,7 @@ class BatchHooks:
         self.has_tail &= steps.is_after_batches
         if not steps.strategy.ends_with_update:
             steps.strategy.before_request(is_at_end=self.loader.is_at_end)
-        steps.end_step()
+        steps.end_step(may_count=True)
         if self in steps.pending and steps.is_after_batches:
             raise ConfigError(
                 "the script reads a protected loader after another one has ended. An epoch ends "
@@ -436,7 +436,7 @@ class BatchHooks:
         if self.passes.has_leader and not self.passes.is_at_head:
             steps.check_in_evaluation()
         elif not steps.pending or steps.is_made:
-            steps.end_step()
+            steps.end_step(may_count=True)
             self._links.at_first_request()
             steps.go_on()
 
@@ -480,7 +480,7 @@ class BatchHooks:
                     "because their padding differs: combine the data in one dataset"
                 )
             if not self.passes.is_beside:
-                self.announce_step(is_last=batch.is_last)
+                self.announce_step(is_last=batch.is_last, num_left=batch.num_left)
 
     def _check_writes(self) -> None:
         """Refuse to train on data that is known to lack a change from before the fault.
@@ -497,10 +497,11 @@ class BatchHooks:
                 )
         self.writes.suspect_missing()
 
-    def announce_step(self, *, is_last: bool) -> None:
-        """Let the step in progress own the newest batch. is_last: of the loader."""
+    def announce_step(self, *, is_last: bool, num_left: int | None = None) -> None:
+        """Let the step in progress own the newest batch. The arguments are those of the batch."""
         is_last = is_last or self._epochs.has_made(self._steps.step + 1)
-        self._steps.begin_step(self, ends_epoch=is_last and self.loader in self._epochs.all_loaders)
+        ends_epoch = is_last and self.loader in self._epochs.all_loaders
+        self._steps.begin_step(self, ends_epoch=ends_epoch, num_left=num_left)
 
     def begin_microbatch(self, batch: GlobalBatch, index: int) -> None:
         if self.passes.is_beside:

@@ -83,6 +83,7 @@ class TrainCall:
         self.epochs = epochs.Epochs(context, generation_context, steps, self.extensions)
         self.monitors = Monitors(context, generation_context, steps)
         self.stopping = Stopping(context, generation_context, steps, self.epochs, self.extensions)
+        steps.sparse.wishes.append(self.stopping.is_wanted)
         self.local_gradients = GradientObservers(
             lambda: not steps.is_in_section and not is_capturing(device)
         )
@@ -285,9 +286,9 @@ class TrainCall:
 
     # ------------------------------------------------------------ in the loop
 
-    def commit(self, *, has_tail: bool = False) -> None:
+    def commit(self, *, has_tail: bool = False, may_count: bool = False) -> None:
         always = self.steps.is_protected and not self.steps.optimizers
-        self.steps.end_step(always=always, has_tail=has_tail)
+        self.steps.end_step(always=always, has_tail=has_tail, may_count=may_count)
         self.steps.go_on()
 
     def skip(self, *, has_tail: bool = False) -> None:

@@ -12,6 +12,8 @@ All other ways out begin with `settle`: a copy (`RankContext.settle`), a section
 or a comparison (`Steps.check_state`), and an end of the loop. The script itself may save weights
 whose update the gate has withheld. But its rank has not finished this step then, so the job repeats
 it.
+
+A step that is only counted (sparse.py) is provisional in the same way, but cannot be taken back.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ import torch
 
 from resilient.core import imports
 from resilient.core.devices import nccl
+from resilient.core.devices.commit_clock import CommitClock
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.devices.streams import side_streams
 from resilient.core.loop.between_steps.body import LoopBody
@@ -56,14 +59,33 @@ class Commits:
         self._context, self._generation_context = context, generation_context
         self._protected, self._body, self._lines = context.protected, body, lines
         self._is_provisional = False  # `_confirm` has not followed the newest commit
+        self._live, self._clock = context.protected.live, CommitClock(device)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the newest step was only counted."""
+        return self._live.is_behind
 
     def commit_provisionally(self, step: int) -> None:
         """Record the current state as that of this step. `end_commit` must follow."""
+        if was_behind := self.is_behind:
+            self.settle()  # no gate has protected the step
         is_gated = self.votes.verdict is not None
         self._settle_if_known()
         with self.votes.committing(is_gated=is_gated), side_streams.reading():
+            is_timed = not was_behind and self._clock.begin()
             self._protected.commit(step)
             self._context.step, self._is_provisional = step, True
+        if is_timed:
+            self._clock.end()
+            self._protected.memory.note_commit_time(self._clock.commit_s)
+        self._context.page.commit_provisionally()
+
+    def count(self, step: int) -> None:
+        """End this step without recording its state. `end_commit` must follow."""
+        self.votes.pass_step()
+        self._protected.pass_step()
+        self._context.step, self._is_provisional = step, True
         self._context.page.commit_provisionally()
 
     def end_commit(self) -> None:

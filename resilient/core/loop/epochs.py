@@ -423,6 +423,9 @@ class Epochs(Replicated, StepHooks):
     def before_commit(self) -> None:
         self.check_untrained()
 
+    def needs_commit(self, step: int) -> bool:
+        return self.has_made(step + 1)  # a copy of it precedes the code after the batches
+
     def _skip_saves(self) -> None:
         """Keep the code that runs again from saving the newer model, until `close`."""
         repeated_saves.skip(until=self._skipped_saves)

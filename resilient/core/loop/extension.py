@@ -59,8 +59,17 @@ class StepHooks:
     def before_commit(self) -> None:
         """All ranks come here when a step is made."""
 
+    def needs_commit(self, step: int) -> bool:
+        """Return whether a job with sparse commits must commit the step that is made. All ranks
+        must give the same answer.
+
+        Args:
+            step: the number of steps, with this one.
+        """
+        return False
+
     def after_commit(self) -> None:
-        """A step is committed. This hook must not run collectives."""
+        """A step is committed, or only counted. This hook must not run collectives."""
 
     def between_steps(self) -> None:
         """All ranks come here before each step, ahead of the due tasks and checkpoints."""
@@ -305,6 +314,7 @@ class StepListeners:
         self.before_vote = _overridden(hooks.before_vote for hooks in each)
         self.before_optimizer = _overridden(hooks.before_optimizer for hooks in each)
         self.before_commit = _overridden(hooks.before_commit for hooks in each)
+        self.needs_commit = _overridden(hooks.needs_commit for hooks in each)
         self.after_commit = _overridden(hooks.after_commit for hooks in each)
         self.between_steps = _overridden(hooks.between_steps for hooks in each)
 

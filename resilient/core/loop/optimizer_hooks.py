@@ -101,11 +101,15 @@ class OptimizerHooks(StepStrategy):
                 hooks.after_body()
         steps.notice_local_step()
         may_pause = not self.has_prepared and not steps.is_after_batches
+        is_behind = self._live.is_behind  # so a pause waits for the next commit
         if may_pause and steps.commits.is_asked_to_pause:
-            if self._client.is_unfit or not steps.votes.are_on_device:
+            if self._client.is_unfit or not (steps.votes.are_on_device or is_behind):
                 steps.commits.pause()
             steps.check()
         self.has_prepared = True
+        if is_behind:  # the update can spoil no committed step, so it need not wait for a verdict
+            steps.vote_for_step(optimizer, is_gated=True)
+            return
         self._gate.detach()  # an error may have ended the last update
         is_usual = steps.phase is StepPhase.STEPPING and self._device.type == "cuda"
         is_gated = is_usual and has_gate(optimizer) and self._live.may_gate

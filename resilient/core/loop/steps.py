@@ -35,7 +35,8 @@ If the generation is aborted, a call first commits the step that is made, and th
 first step and of a held step, and one after a collective on GPUs.
 
 A `StepStrategy` decides when a step is made. The usual one is in optimizer_hooks.py. On a GPU, a
-commit can be provisional, which commits.py explains.
+commit can be provisional, which commits.py explains. A job with short steps commits only some of
+them, which sparse.py explains.
 
 `TRANSITIONS` lists all changes of the phase. Nothing outside of this file sets the phase.
 """
@@ -43,6 +44,7 @@ commit can be provisional, which commits.py explains.
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -71,6 +73,7 @@ from resilient.core.loop.extension import (
 )
 from resilient.core.loop.metrics import LineQueue
 from resilient.core.loop.sections import AFTER_BATCHES, Section, Sections
+from resilient.core.loop.sparse import SparseCommits
 from resilient.core.loop.votes import ABORT_WAIT_S
 from resilient.core.patches import around, patch
 from resilient.core.protocol import events as ev
@@ -95,7 +98,7 @@ class StepPhase(enum.Enum):
         BEFORE_BATCHES: between `for epoch` and the loop over the batches.
         LAST_STEP: the loop has the last batch of an epoch.
         HELD: after the batches of an epoch. The last step is made, but not committed.
-        AMENDING: after the batches of an epoch. The last step is committed.
+        AMENDING: after the batches of an epoch. The last step is committed or counted.
         ENDED: the call of the train function is over.
     """
 
@@ -130,7 +133,7 @@ TRANSITIONS: dict[StepPhase, dict[StepPhase, str]] = {
     },
     StepPhase.HELD: {StepPhase.STEPPING: "the epoch ends, and the step is committed"},
     StepPhase.AMENDING: {
-        StepPhase.STEPPING: "the epoch ends, and the section changes the step",
+        StepPhase.STEPPING: "the epoch ends, and the section changes or commits the step",
         StepPhase.LAST_STEP: "the script makes the step within which the loader has ended",
     },
     StepPhase.ENDED: {},
@@ -186,6 +189,7 @@ class Steps:
         self.body = LoopBody(context.page, context.protected.records)
         self.commits = Commits(context, generation_context, device, self.body, self.lines)
         self.votes = self.commits.votes
+        self.sparse = SparseCommits(context, generation_context, device, self.commits)
         self.sections = Sections(context, self.votes, extensions, self._after_section)
         self.connections = ConnectionWatch()
         self._context, self._generation_context = context, generation_context
@@ -195,6 +199,7 @@ class Steps:
         self._live = self._protected.live
         self._replicas = self._protected.replicas
         self._num_further_batches = 0  # in the step in progress
+        self._num_left = math.inf  # the fewest global batches that one of its loaders has left
         self._has_left_out = False  # the script has not trained on a batch of this epoch
         self._may_miss_meeting = False  # so other ranks may get their last batch in another step
         self._is_late = False  # the loader of this epoch has ended within a step
@@ -210,7 +215,7 @@ class Steps:
 
     @property
     def step(self) -> int:
-        """The number of steps that are committed or held."""
+        """The number of steps that are committed, counted or held."""
         is_early = not self.is_protected and self.phase is not StepPhase.ENDED
         if is_early or self.phase is StepPhase.BUILDING:
             return self._generation_context.resume_point.step
@@ -428,6 +433,7 @@ class Steps:
             self._after_batches.leave()
         self.gradients.detach()
         self.votes.close()
+        self.sparse.end_guards()
         self.strategy.close()
         self.clock.close()
         self._undo.close()
@@ -438,8 +444,14 @@ class Steps:
 
     # ------------------------------------------------------------ in a step
 
-    def begin_step(self, source: object, *, ends_epoch: bool) -> None:
-        """Note that the loop receives a protected batch now."""
+    def begin_step(self, source: object, *, ends_epoch: bool, num_left: int | None = None) -> None:
+        """Note that the loop receives a protected batch now.
+
+        Args:
+            num_left: see `GlobalBatch.num_left`.
+        """
+        if num_left is not None:
+            self._num_left = min(self._num_left, num_left)
         self.pending.add(source)
         self.num_batches += 1
         self.strategy.begin_batch()
@@ -495,7 +507,8 @@ class Steps:
         self.leave_with(None)
         for hook in self.hooks.before_vote:
             hook()
-        self.votes.before_optimizer(is_gated=is_gated, may_pause=may_pause)
+        if self.sparse.has_vote():
+            self.votes.before_optimizer(is_gated=is_gated, may_pause=may_pause)
         for before_optimizer in self.hooks.before_optimizer:
             before_optimizer(optimizer)
 
@@ -506,12 +519,16 @@ class Steps:
 
     # ------------------------------------------------------------ the end of a step
 
-    def end_step(self, *, always: bool = False, has_tail: bool = False) -> None:
+    def end_step(
+        self, *, always: bool = False, has_tail: bool = False, may_count: bool = False
+    ) -> None:
         """Commit the step in progress if it is made, or hold it if it is the last one of an epoch.
 
         Args:
             always: the step counts as made, even if no optimizer has stepped.
             has_tail: the body of the loop goes on after this call.
+            may_count: a job with sparse commits need not commit it, because the caller will not
+                end the training without `end_epoch`.
 
         Raises:
             Interrupted: the generation was aborted.
@@ -520,9 +537,9 @@ class Steps:
             self.body.end()
             if has_tail:  # a fault may come before this call returns
                 self.body.go_on(self.step + (always or self.is_made))
-        self._end_step(always=always)
+        self._end_step(always=always, may_count=may_count)
 
-    def _end_step(self, *, always: bool = False) -> None:
+    def _end_step(self, *, always: bool = False, may_count: bool = False) -> None:
         self.begin_call()
         if self._may_reopen and (always or self.is_made):
             self.reopen()
@@ -531,8 +548,21 @@ class Steps:
                 self._hold()
             else:
                 self._close_step()
-                self._commit()
+                step = self._context.step + 1
+                if may_count and self._may_count(step):
+                    self.sparse.count(step)
+                    self._after_step()
+                else:
+                    self._commit(step)
         self.check()
+
+    def _may_count(self, step: int) -> bool:
+        # A copy of the last step but one precedes the code after the batches.
+        is_near_end = self._num_left <= 1 + self._num_further_batches
+        is_usual = bool(self.optimizers) and self.strategy.ends_with_update
+        if is_near_end or not is_usual or self._replicas.must_compare:
+            return False
+        return self.sparse.may_count(step, self.hooks.needs_commit)
 
     def _close_step(self) -> None:
         """End the work on the batch."""
@@ -546,18 +576,22 @@ class Steps:
         self.pending.clear()
         self.clock.commit(self._context.step + 1)
 
-    def _commit(self) -> None:
+    def _commit(self, step: int) -> None:
         """Make the closed step a part of the state that survives a fault."""
-        step, is_held = self._context.step + 1, self.phase is StepPhase.HELD
+        ends_epoch = self.phase in (StepPhase.HELD, StepPhase.AMENDING)
         is_initial = self._generation_context.resume_point.kind is ResumeKind.INITIAL
         is_first = step == 1 or (is_initial and not self.has_committed)
-        if (is_first or self._replicas.must_compare) and not is_held:
+        if (is_first or self._replicas.must_compare) and not ends_epoch:
             self.settle()
             self.compare_ranks()
+        self.sparse.end_guards()
         self.commits.commit_provisionally(step)
-        if is_held:
+        if ends_epoch:
             self._move(StepPhase.STEPPING)
-        self._num_further_batches = 0
+        self._after_step()
+
+    def _after_step(self) -> None:
+        self._num_further_batches, self._num_left = 0, math.inf
         self.strategy.after_commit()
         self.connections.update()
         self.commits.end_commit()
@@ -632,7 +666,7 @@ class Steps:
         a part of code that runs again if the job continues from the committed step."""
         if self.phase is not StepPhase.STEPPING or self.sections.is_running:
             return False
-        if self.is_made or self.pending:
+        if self.is_made or self.pending or self.commits.is_behind:
             return self.is_made
         return self.has_loaders or (self.has_committed and self.body.follows(self.step, site))
 
@@ -713,10 +747,11 @@ class Steps:
                 "Call optimizer.step() after the last batch, too",
             )
         self._is_late = self._has_left_out = False
+        self._num_left = math.inf
         section, self._context.client.is_interruptible = self._after_batches, False
         assert section is not None
         self.check()
-        is_held = self.phase is StepPhase.HELD
+        is_open = self.phase is StepPhase.HELD or self.commits.is_behind
         has_flag = not self.votes.wait_for_all(flag=flag)
         self._may_miss_meeting = False
         self.compare_ranks()
@@ -724,9 +759,9 @@ class Steps:
         advance(has_flag)
         self._after_batches = None
         self.body.end()
-        if is_held:
+        if is_open:
             section.leave()
-            self._commit()
+            self._commit(self.step)
         else:
             section.end(keeps_random=True)
             self._move(StepPhase.STEPPING)

@@ -70,7 +70,7 @@ class Votes:
 
     Attributes:
         verdict: the newest verdict that this rank needs, until the host has found it good.
-        flag: returns whether this rank raises its flag in the vote before the optimizer.
+        flags: each returns whether this rank raises its flag in the vote before the optimizer.
         was_flagged: some rank has done so in the step before the newest such vote. All ranks have
             read that verdict, so they agree.
         request: is called before each such vote. It learns whether the one before had a request,
@@ -89,7 +89,7 @@ class Votes:
         before_step_vote: Callable[[], None],
     ) -> None:
         self.verdict: Verdict | None = None
-        self.flag: Callable[[], bool] | None = None
+        self.flags: list[Callable[[], bool]] = []
         self.was_flagged = False
         self.request: Callable[[bool], bool] | None = None
         self.cause_of_abort: ConfigError | None = None
@@ -112,7 +112,7 @@ class Votes:
         self._unread.clear()
         self._on_host.close()
         self._on_device = self.verdict = None  # they have memory on the GPU
-        self.request = None
+        self.request, self.flags = None, []
         nccl.coverage.reset()
 
     # ------------------------------------------------------------ the two votes of a step
@@ -138,10 +138,14 @@ class Votes:
                     client.abort(self._generation)
                     self._context.check(self._generation)
             else:
-                own = _FLAG * bool(self.flag and self.flag()) + _REQUEST * requests
-                is_read = self.flag is not None or self.request is not None
+                own = _FLAG * any(flag() for flag in self.flags) + _REQUEST * requests
+                is_read = bool(self.flags) or self.request is not None
                 self._flags = self._vote(VotePlace.OPTIMIZER, is_gated, own if is_read else None)
             self._has_voted_in_step = True
+
+    def pass_step(self) -> None:
+        """End a step without a commit. A later vote confirms its remaining collectives."""
+        self._has_voted_in_step = False
 
     @contextmanager
     def committing(self, *, is_gated: bool = False) -> Iterator[None]:

@@ -72,6 +72,7 @@ def new_state(page: Page, training: TrainingSpec, client: AgentClient | None = N
             checkpoints = MemoryCheckpoints(
                 memory, every, say, client.is_aborting, persists=settings.persists
             )
+            checkpoints.schedule.set_commits(settings.commits, settings.grace_s)
         except OSError as error:  # a security policy may hide the files of the agent
             if training.parallel is not None and training.parallel.copy_every != 0:
                 warn(

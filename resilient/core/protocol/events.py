@@ -32,6 +32,7 @@ from resilient.core.protocol.model import (
     workers_by_node,
 )
 from resilient.core.protocol.ranks import Spans, check_spans
+from resilient.core.protocol.setbacks import CopyInterval
 
 # ---------------------------------------------------------------- events
 
@@ -152,6 +153,15 @@ class WorkerStepped(Event, FromWorker, frozen=True):
     generation: int
     step: int
     state_bytes: int = 0
+
+
+class CommitsChosen(Event, FromWorker, frozen=True):
+    """The ranks have changed to sparse commits, or back. Each generation begins without them. Only
+    rank 0 reports this, and it is only written to the journal."""
+
+    worker: Worker
+    generation: int
+    interval: CopyInterval
 
 
 class SizeFixed(Event, FromWorker, frozen=True):

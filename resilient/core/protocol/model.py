@@ -452,6 +452,7 @@ class ResumePoint(Struct, frozen=True):
             branch that the job has given up.
         precautions: for the steps after this one.
         setbacks: those up to this return, from which the ranks choose the interval of their copies.
+        faults: the same for all faults, from which the ranks choose how often they commit.
         unreported: old ranks that may not have finished this step. Their records must show it.
     """
 
@@ -468,6 +469,7 @@ class ResumePoint(Struct, frozen=True):
     precautions: Precautions = Precautions()
     setbacks: Setbacks = Setbacks()
     unreported: Spans = ()
+    faults: Setbacks = Setbacks()
     extras: installed.Extras = ()
 
     def __post_init__(self) -> None:

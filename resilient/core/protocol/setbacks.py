@@ -4,6 +4,9 @@ A *setback* is a fault after which the job repeats steps from a memory checkpoin
 replica or an arena covers is none. The leader counts the setbacks in each plan, so a new leader
 knows them. The ranks choose their interval from them, and `resilient plan` uses the same functions.
 
+A job with *sparse commits* commits only the steps that something needs, such as a copy. Then each
+fault is a setback, so the copies come more often. `sparse_commits_pay` chooses between the modes.
+
 The interval of the checkpoints on disk follows from the same rule, within bounds.
 """
 
@@ -25,6 +28,12 @@ fault in an evaluation. This is an assumption."""
 
 FREE_SHARE = 0.001
 """The share of the time that the copies may always take."""
+
+SPARSE_SHARE = 0.005
+"""The same for a job with sparse commits."""
+
+FREE_COMMIT_SHARE = 0.01
+"""A job commits each step if this takes less than this share of the time."""
 
 MIN_INTERVAL = 4
 """A copy disturbs three steps, and its cost shows only in a comparison with a fourth one."""
@@ -73,12 +82,20 @@ class Setbacks(Struct, frozen=True):
 
 
 class CopyInterval(NamedTuple):
-    """An interval that the ranks have chosen, with its reasons; see `steps_between_copies`."""
+    """An interval that the ranks have chosen, with its reasons; see `steps_between_copies`.
+
+    Attributes:
+        between_s: 0 if the user has chosen the interval.
+        commit_s: the time that a commit adds to a step, or 0 if it is not known.
+        is_sparse: the job has sparse commits.
+    """
 
     num_steps: int
     copy_s: float
     step_s: float
     between_s: float
+    commit_s: float = 0.0
+    is_sparse: bool = False
 
 
 def expected_between_s(mttf_s: float, *, has_replicas: bool) -> float:
@@ -101,19 +118,29 @@ def best_interval(mttf_s: float, save_s: float) -> float:
     return math.sqrt(2 * save_s * mttf_s) * (1 + math.sqrt(ratio) / 3 + ratio / 9) - save_s
 
 
-def steps_between_copies(copy_s: float, step_s: float, between_s: float) -> int:
-    """Return the best interval in steps, or a shorter one if that costs only FREE_SHARE.
+def steps_between_copies(
+    copy_s: float, step_s: float, between_s: float, share: float = FREE_SHARE
+) -> int:
+    """Return the best interval in steps, or a shorter one if that costs only this share.
 
     Args:
         copy_s: the time that one memory checkpoint adds to the steps.
         step_s: the time of a step.
         between_s: the mean time between two setbacks.
     """
-    return max(math.ceil(_worthwhile_s(copy_s, between_s) / step_s), MIN_INTERVAL)
+    return max(math.ceil(_worthwhile_s(copy_s, between_s, share) / step_s), MIN_INTERVAL)
 
 
-def _worthwhile_s(cost_s: float, between_s: float) -> float:
-    return min(cost_s / FREE_SHARE, best_interval(between_s, cost_s))
+def _worthwhile_s(cost_s: float, between_s: float, share: float = FREE_SHARE) -> float:
+    return min(cost_s / share, best_interval(between_s, cost_s))
+
+
+def sparse_commits_pay(interval: CopyInterval, between_faults_s: float) -> bool:
+    """Return whether a commit in each step would cost more than FREE_COMMIT_SHARE, and also more
+    than the copies at this interval together with the steps that the faults then repeat."""
+    interval_s = interval.num_steps * interval.step_s
+    share = interval.copy_s / interval_s + interval_s / 2 / between_faults_s
+    return interval.commit_s / interval.step_s > max(share, FREE_COMMIT_SHARE)
 
 
 def disk_interval_s(cost_s: float, world_size: int, between_s: float = 0.0) -> float:

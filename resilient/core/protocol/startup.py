@@ -29,6 +29,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         job_number: a script may run several jobs in one process. This counts them from 1.
         persists: memory checkpoints are also written elsewhere while the job trains.
         memory_every: the steps between two memory checkpoints. None: the worker chooses them.
+        commits: the value of `--commits`.
         metrics_directory: the directory for the values of `job.log`.
         grace_s: the value of `--shutdown-timeout`.
         interrupt_timeout_s, kill_timeout_s: see `Config`.
@@ -43,6 +44,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
 
     memory_path: str = ""
     memory_every: int | None = None
+    commits: str = "all"
     metrics_directory: str = ""
     grace_s: float = 30.0
     new_processes: bool = False

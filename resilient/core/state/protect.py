@@ -270,6 +270,11 @@ class Protected:
         self.replicas.check_mesh(snapshot)
         self.extensions.recorded()
 
+    def pass_step(self) -> None:
+        """End a step without a commit. Until the next one, only checkpoints have the state."""
+        self._before_step()  # a gradient scaler may have skipped the optimizer step
+        self.live.pass_step()
+
     def settle(self) -> bool:
         """Wait for the newest verdict, and confirm the step that depends on it, or take it back.
 

@@ -170,6 +170,9 @@ class Anomalies(CallExtension):
         self._steps.leave_with(wrong and replace(wrong, was_skipped=self._skipping.is_skipped))
         self._scanned_step = step + 1
 
+    def needs_commit(self, step: int) -> bool:
+        return self._watch is not None
+
     def after_commit(self) -> None:
         self._begin_step()
 

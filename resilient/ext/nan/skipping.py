@@ -108,5 +108,9 @@ class Skipping(CallExtension):
         if self.is_skipped and not self._steps.strategy.has_prepared:
             self._skipped.rewind_buffers()
 
+    def needs_commit(self, step: int) -> bool:
+        """A skipped step returns to the buffers of the commit before."""
+        return step in self._skipped
+
     def close(self) -> None:
         self._patches.close()

@@ -81,6 +81,10 @@ class Services(CallExtension):
         for versions in self._attached:
             versions.take_if_due(self._call.context, self._call.steps)
 
+    def needs_commit(self, step: int) -> bool:
+        """The services keep the answers of only a few steps, and get the weights of each one."""
+        return bool(self._attached or self.orders.services)
+
     def after_commit(self) -> None:
         if self.orders.services:
             self.orders.note_commit()

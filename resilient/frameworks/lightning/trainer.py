@@ -404,10 +404,12 @@ class LightningAdapter:
 
     def end_step(self, data_fetcher: Any) -> None:
         """Replaces `on_advance_end` of that loop, which validates."""
-        state = self._state
+        state, trainer = self._state, self._trainer
         if self._job.is_step_made:
             state.is_step_open = True
-            self._job.commit()
+            is_timed = trainer.val_check_batch is None  # each rank would read its own clock
+            loop = trainer.fit_loop.epoch_loop
+            self._job.commit(is_needed=not is_timed and loop._should_check_val_fx(data_fetcher))
         try:
             self._end_step(data_fetcher)
             state.is_step_open = False

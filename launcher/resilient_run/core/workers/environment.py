@@ -100,6 +100,7 @@ def settings(options: AgentOptions, run_directory: str, memory_fd: int) -> start
     return startup.WorkerSettings(
         memory_path=f"/proc/{os.getpid()}/fd/{memory_fd}",
         memory_every=options.memory_checkpoint_every,
+        commits=options.commits,
         metrics_directory=os.path.abspath(os.path.join(run_directory, METRICS_FOLDER)),
         grace_s=options.config.grace_s,
         new_processes=options.new_processes or options.adapt,

@@ -379,7 +379,7 @@ class WorkerPool:
             case ev.WorkerJoined(has_device=True):
                 self._see(message)
                 table.footprint = table.footprint.with_device(True)
-            case ev.WorkerJoined() | ev.SizeFixed():
+            case ev.WorkerJoined() | ev.SizeFixed() | ev.CommitsChosen():
                 self._see(message)
             case ev.WorkerRestored():
                 self.memory.rank_pages.restored(process.worker)

@@ -66,13 +66,27 @@ class Monitors(StepHooks):
         self._compared_step = max(1, generation_context.resume_point.step)
         self._seen_version = -1, 0  # the step and its sections at the last `_compare_small_state`
 
+    def needs_commit(self, step: int) -> bool:
+        """Return whether `between_steps` will have work to do."""
+        return (
+            self.schedule is not None
+            or self._memory.is_due(step)
+            or self.durable.may_write(step)
+            or is_comparison_due(step)
+            or step <= self._replicas.suspect_step
+            or step == self.needed_step
+            or any(self._steps.sections.recurring.due(step))
+        )
+
     def after_commit(self) -> None:
         self._memory.keep_budget()
         if self.schedule is None:
-            self._memory.note_commit()
+            self._memory.note_step(self._context.step)
         self.name_changes()
 
     def between_steps(self) -> None:
+        if self._live.is_behind:
+            return
         self.run_tasks()
         self._compare_small_state()
         if self.schedule is not None:
@@ -87,7 +101,7 @@ class Monitors(StepHooks):
     def before_last_step(self) -> None:
         """The next step is committed only after the code that follows the batches. Without a copy,
         a stop during an evaluation would lose all steps since the newest checkpoint."""
-        if self.schedule is None:
+        if self.schedule is None and not self._live.is_behind:
             self._copy_committed_step()
 
     def after_batches(self) -> None:

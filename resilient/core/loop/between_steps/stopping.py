@@ -14,7 +14,10 @@ from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.epochs import AlreadyReturned, Epochs
 from resilient.core.loop.extension import CallExtensions, StepHooks
 from resilient.core.loop.steps import Steps
-from resilient.core.state.gather import distinct_words, maxima, reduce_words
+from resilient.core.state.gather import distinct_words, group_of, maxima, reduce_words
+
+_SAME_STEP_S, _POLL_S = 2.0, 0.01
+"""How long a rank that has called `job.stop` waits for the others to end the same step."""
 
 
 class Stopping(StepHooks):
@@ -32,7 +35,7 @@ class Stopping(StepHooks):
         epochs: Epochs,
         extensions: CallExtensions,
     ) -> None:
-        self.must_stop = False
+        self.must_stop = self._has_asked_others = False
         self._context, self._generation_context = context, generation_context
         self._steps, self._epochs, self._extensions = steps, epochs, extensions
         self._stop_place: object = None  # the value of `_place_in_loop` at the newest `stop`
@@ -76,6 +79,30 @@ class Stopping(StepHooks):
         if (1,) in (distinct_words(own, None) if self._generation_context.has_peers else {own}):
             raise AlreadyReturned
 
+    def is_wanted(self) -> bool:
+        """Return whether this rank will stop at the next committed step."""
+        return self.must_stop or self._context.client.deferred_exit is not None
+
+    def needs_commit(self, step: int) -> bool:
+        """Return whether all ranks have called `stop` in this step.
+
+        A rank that stops alone cannot commit alone, and the others may be in their next step
+        already. So it trains on, until the flag in its vote has reached them.
+        """
+        if not self.must_stop or self._has_asked_others:
+            return False
+        self._has_asked_others, place = True, self._generation_context
+        if not place.has_peers:
+            return True
+        store, key = group_of(None).get_group_store(), f"resilient/stop/{place.generation}/{step}"
+        answer, deadline_s = f"{key}/answer", time.monotonic() + _SAME_STEP_S
+        if store.add(key, 1) == place.world_size:
+            store.compare_set(answer, "", "all")
+        while not store.check([answer]) and time.monotonic() < deadline_s:
+            self._context.client.wait_abort(place.generation, _POLL_S)
+            self._steps.check()
+        return bool(store.compare_set(answer, "", "some") == b"all")
+
     def after_body(self) -> None:
         self.stop_if_due()
 
@@ -84,6 +111,8 @@ class Stopping(StepHooks):
 
     def stop_if_due(self) -> None:
         """Carry out `stop`, or the exit of a signal handler. An exit without a code is a stop."""
+        if self._steps.commits.is_behind:
+            return
         if self._steps.body.goes_on and self._steps.keeps_step_until_optimizer:
             return  # the code after job.commit() runs first
         deferred = self._context.client.deferred_exit
@@ -105,7 +134,7 @@ class _StopPoll:
     """Gives all ranks the same answer to `job.stop_requested`.
 
     If the script asks once in each step, the ranks send a message only after one of them has raised
-    the flag of its vote. All ranks know this two steps later. A stop has no time for two slow
+    the flag of its vote. All ranks know this two votes later. A stop has no time for two slow
     steps, so such a step raises the flag, too.
     """
 
@@ -118,7 +147,7 @@ class _StopPoll:
         self._slow_s = self.SLOW_SHARE * context.grace_s
         self._num_usual = 0  # questions in a row that came one step after a no
         self._client.ask_for_stop_notice(always=True)
-        steps.votes.flag = lambda: self._is_slow or self._client.has_stop_notice
+        steps.votes.flags.append(lambda: self._is_slow or self._client.has_stop_notice)
 
     def ask_all(self) -> bool:
         """Return whether any rank has a notice. Collective."""

@@ -83,6 +83,7 @@ class LiveState:
         rank_state, records, fields: the small state of this rank, and two of its parts.
         registry: the objects of the current generation. It is None between two generations.
         num_commits: in the current generation.
+        is_behind: the script has made steps since `committed`, which were only counted.
         withheld_step: the step whose update the gate has withheld in the last generation, or -1.
     """
 
@@ -99,7 +100,7 @@ class LiveState:
         self._copies = BufferCopies(), BufferCopies()  # of buffers and of large fields
         # The current generation.
         self.registry: ProtectedObjects | None = None
-        self.num_commits, self.withheld_step = 0, -1
+        self.num_commits, self.withheld_step, self.is_behind = 0, -1, False
         self._open: _OpenStep | None = None
         self._gate: Verdict | None = None  # of the newest update that had one
         self._late_writes: LateWrites | None = None
@@ -135,7 +136,7 @@ class LiveState:
     def release(self) -> None:
         """Forget the objects, but keep the committed step."""
         self.registry, self._states, self._state_sources = None, {}, []
-        self._late_writes = None
+        self._late_writes, self.is_behind = None, False
 
     # ------------------------------------------------------------ the committed step
 
@@ -323,6 +324,8 @@ class LiveState:
     def begin_change(self) -> None:
         """Note that the tensor state is about to change."""
         context = self._context
+        if self.is_behind:
+            return
         if self.is_provisional:  # usually, the vote of this step has done this
             context.settle()
         if self._late_writes is not None:
@@ -364,8 +367,15 @@ class LiveState:
     def count_step(self, *_: Any) -> None:
         """Note that an optimizer has stepped. This is its hook."""
         self._num_stepped += 1
-        if self._late_writes is not None:
+        if self._late_writes is not None and not self.is_behind:
             self._late_writes.begin()
+
+    def pass_step(self) -> None:
+        """End a step without a commit. `begin_change` must have preceded this."""
+        if not self.is_behind:
+            self._context.extensions.invalidate()  # a gated step has not done so
+        self.is_behind, self._num_stepped = True, 0
+        self.accept_scalers()
 
     def _scalers_moved(self) -> bool:
         """Return whether a gradient scaler was updated since the last commit."""
@@ -487,6 +497,7 @@ class LiveState:
         assert self.registry is not None
         self.committed = self.read(step, of_rank, hashes=hashes)
         self._num_stepped, self._scalers_seen = 0, _scaler_marks(self.registry)
+        self.is_behind = False
         if self._context.page is not None:
             shards = [placement.shard for placement in self.placements]
             self._context.page.set_shards(shards, self.placement.num_shards)

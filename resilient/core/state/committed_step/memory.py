@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from resilient.core.protocol.model import ResumePoint
+from resilient.core.protocol.setbacks import CopyInterval
 from resilient.core.state.committed import CommittedState
 from resilient.core.state.committed_step.context import RankContext
 from resilient.core.state.committed_step.live import FIRST_STEPS, LiveState
@@ -48,6 +49,18 @@ class MemorySaver:
         checkpoints = self._context.memory_checkpoints
         return checkpoints is not None and checkpoints.is_due(step)
 
+    @property
+    def choice(self) -> CopyInterval | None:
+        """See `MemorySchedule.choice`."""
+        checkpoints = self._context.memory_checkpoints
+        return None if checkpoints is None else checkpoints.schedule.choice
+
+    @property
+    def has_checkpoint(self) -> bool:
+        """See `MemoryCheckpoints.has_checkpoint`."""
+        checkpoints = self._context.memory_checkpoints
+        return checkpoints is not None and checkpoints.has_checkpoint
+
     def has_begun(self, step: int) -> bool:
         """Return whether the newest memory checkpoint is of this step."""
         return self._newest_step == step
@@ -70,6 +83,7 @@ class MemorySaver:
         copy_every = _common_interval([of_rank.copy_every for of_rank in options])
         racks = [of_rank.rack for of_rank in options]
         checkpoints.schedule.setbacks = context.resume_point.setbacks
+        checkpoints.schedule.faults = context.resume_point.faults
         if context.has_own_comparison and every:
             # With an interval of 1, each call of `checkpoint` makes a checkpoint.
             checkpoints.enter(step - 1, 1, rank, places, generation, int(copy_every != 0), racks)
@@ -92,17 +106,19 @@ class MemorySaver:
     def _to_copy(self) -> CommittedState | None:
         """Return the committed state, if it may become a checkpoint."""
         committed = self._live.committed
-        return (
-            None
-            if committed is None or not self._context.may_publish(committed.step)
-            else committed
-        )
+        if committed is None or self._live.is_behind:
+            return None
+        return committed if self._context.may_publish(committed.step) else None
 
-    def note_commit(self) -> None:
-        """Measure the step that was just committed. This waits for no device and for no rank."""
-        checkpoints, committed = self._context.memory_checkpoints, self._live.committed
-        if checkpoints is not None and committed is not None:
-            checkpoints.note_step(committed.step)
+    def note_step(self, step: int) -> None:
+        """Measure the step that has just ended. This waits for no device and for no rank."""
+        if self._context.memory_checkpoints is not None:
+            self._context.memory_checkpoints.note_step(step)
+
+    def note_commit_time(self, commit_s: float) -> None:
+        """See `MemorySchedule.commit_s`."""
+        if self._context.memory_checkpoints is not None:
+            self._context.memory_checkpoints.schedule.commit_s = commit_s
 
     def begin_training(self) -> None:
         """Begin to give up checkpoints under memory pressure. Call this after the restore."""

@@ -68,8 +68,8 @@ class SectionCommit:
         """Read the changes of a section, such as a new learning rate. The vote comes next."""
         live = self._live
         committed = live.committed
-        if committed is None or live.registry is None:
-            return
+        if committed is None or live.registry is None or live.is_behind:
+            return  # the next commit has the changes
         live.follow_modules()
         has_result = self._result.is_kept and self._result.is_returning
         of_rank, state = live.rank_state.read(), None

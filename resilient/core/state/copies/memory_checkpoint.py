@@ -303,6 +303,8 @@ class MemoryCheckpoints:
         self.copier.must_wait |= bool(of_all.must_wait)
         role, schedule = self._role, self.schedule
         begins, ended, interval = schedule.agree(step, of_all, time.monotonic(), is_extra=is_extra)
+        if begins and interval is not None and interval.is_sparse:
+            self._has_checkpoint = False  # the copy may take the only slot of the node
         if ended is not None and role.leads and of_all.progress != FAILED:
             self.memory.free_except(role.used)
         if ended is not None and role.is_sharded:

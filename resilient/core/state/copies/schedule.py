@@ -2,7 +2,8 @@
 
 All ranks agree on these steps, because each rank must keep its own small state of exactly these
 steps. To agree, the ranks combine their `Readiness` at each checkpoint. **They exchange nothing
-between two checkpoints.** They compute the interval from the times in these reports.
+between two checkpoints.** They compute the interval from the times in these reports, and choose
+whether they commit each step until the next checkpoint; see loop/sparse.py.
 
 A checkpoint of a sharded state is useful only if it is *whole*: all nodes have their shards of the
 same step. The writer process also sends each shard that only one rack has to the next node. So the
@@ -18,11 +19,14 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from resilient.core.protocol.setbacks import (
+    FREE_SHARE,
     GPU_MTTF_S,
     MIN_INTERVAL,
+    SPARSE_SHARE,
     CopyInterval,
     Setbacks,
     expected_between_s,
+    sparse_commits_pay,
     steps_between_copies,
 )
 from resilient.core.state.copies.pace import Pace, steps_to_measure
@@ -39,6 +43,13 @@ IMPOSSIBLE, NOT_READY, READY = range(3)
 SENDING, FAILED, NOT_SENT, DONE = range(4)
 """How far the last checkpoint has come. The minimum over all ranks decides."""
 
+ALL_COMMITS, CHEAPER_COMMITS, SPARSE_COMMITS = range(3)
+"""Which steps a rank wants to commit. The minimum over all ranks decides."""
+
+_STEPS_IN_GRACE = 15
+"""With sparse commits, a pause takes up to three steps, and an abort in its place would lose steps.
+So a job commits each step unless this many of them fit into the time that it has for a stop."""
+
 _MAX_RETRY_STEPS = 100  # after a node has had no memory
 
 
@@ -53,6 +64,8 @@ class Readiness(NamedTuple):
         num_copy_steps: the steps that its last measured copy has taken, or will probably take.
         must_wait: see `Copier`.
         num_samples, rank, slowdown_us: the result of the `Pace` of this rank.
+        commits: from ALL_COMMITS to SPARSE_COMMITS.
+        commit_us: the time that a commit adds to a step, or 0 if it is not known yet.
     """
 
     status: int
@@ -64,6 +77,8 @@ class Readiness(NamedTuple):
     num_samples: int
     rank: int
     slowdown_us: int
+    commits: int = ALL_COMMITS
+    commit_us: int = 0
 
     @staticmethod
     def combine(some: Sequence[int], others: Sequence[int]) -> Readiness:
@@ -78,6 +93,8 @@ class Readiness(NamedTuple):
             delay_us=max(a.delay_us, b.delay_us),
             num_copy_steps=max(a.num_copy_steps, b.num_copy_steps),
             must_wait=max(a.must_wait, b.must_wait),
+            commits=min(a.commits, b.commits),
+            commit_us=max(a.commit_us, b.commit_us),
         )
 
 
@@ -99,7 +116,9 @@ class MemorySchedule:
     """The steps of the memory checkpoints. All ranks come to the same results.
 
     Attributes:
-        setbacks: those of the job, as all ranks of the generation know them.
+        setbacks, faults: those of the job, as all ranks of the generation know them.
+        commit_s: the time that a commit adds to a step of this rank, or 0 if it is not known.
+        choice: the newest interval with its reasons, or None if the ranks have not chosen one yet.
         generation, first_step: the current generation, and the step from which it continues.
         pending: the generation and the step of the checkpoint that is not known to be whole.
         whole: those of the checkpoint that is kept until the pending one is whole.
@@ -107,7 +126,9 @@ class MemorySchedule:
     """
 
     def __init__(self) -> None:
-        self.setbacks = Setbacks()
+        self.setbacks = self.faults = Setbacks()
+        self.commit_s = 0.0
+        self.choice: CopyInterval | None = None
         self.generation, self.first_step = -1, 0
         self.pending: tuple[int, int] | None = None
         self.whole: tuple[int, int] | None = None
@@ -127,6 +148,13 @@ class MemorySchedule:
         self._num_own_steps = 0  # that this rank's copy of it has taken; 0 until it is over
         self._num_copy_steps = 0  # that the checkpoint before has taken on the slowest rank
         self._last_delay_s = math.inf  # the largest `delay_us` of the checkpoint before the last
+        self._commits, self._max_sparse_step_s = ALL_COMMITS, math.inf
+        self._has_failed = False  # the last checkpoint that has ended
+
+    def set_commits(self, option: str, grace_s: float) -> None:
+        """Take the values of `--commits` and of `--shutdown-timeout`."""
+        self._commits = ("all", "auto", "sparse").index(option)
+        self._max_sparse_step_s = grace_s / _STEPS_IN_GRACE if option == "auto" else math.inf
 
     def enter(
         self,
@@ -145,7 +173,8 @@ class MemorySchedule:
         self._is_strict = role.is_needed and copy_every > 0
         if role.is_needed:
             every = min((number for number in (every, copy_every) if number > 0), default=AUTOMATIC)
-        self._lacks_memory = False
+        self._lacks_memory = self._has_failed = False
+        self.choice, self.commit_s = None, 0.0
         self._is_automatic = every == AUTOMATIC
         self._interval = MIN_INTERVAL if self._is_automatic else every
         self._agreed = (step, now_s)
@@ -221,6 +250,8 @@ class MemorySchedule:
             num_samples=self._pace.num_samples,
             rank=self._rank,
             slowdown_us=int(1e6 * self._pace.slowdown_s),
+            commits=self._commits if step_s <= self._max_sparse_step_s else ALL_COMMITS,
+            commit_us=int(1e6 * self.commit_s),
         )
 
     def agree(self, step: int, of_all: Readiness, now_s: float, *, is_extra: bool) -> CopyAgreement:
@@ -244,6 +275,7 @@ class MemorySchedule:
             interval = CopyInterval(0, 0.0, 0.0, 0.0)
         else:
             self._due = self._next_agreement(step)
+        self.choice = interval or self.choice
         return CopyAgreement(begins, ended, interval)
 
     def _begin(self, step: int, *, is_extra: bool) -> None:
@@ -266,26 +298,47 @@ class MemorySchedule:
         return step + max(num_waited // 4, 1) if is_late else self._next
 
     def _choose_interval(self, step: int, of_all: Readiness) -> CopyInterval | None:
-        """Compute the interval from the times of all ranks, unless the user has chosen it."""
-        if not self._is_automatic or step <= self.first_step:
+        """Choose the mode of the commits from the times of all ranks, and also the interval unless
+        the user has chosen it."""
+        if step <= self.first_step:
             return None
         # A delay is certain however noisy the steps are, but a single one may be an accident.
         delay_s = of_all.delay_us / 1e6
         certain_s, self._last_delay_s = min(delay_s, self._last_delay_s), delay_s
-        copy_s, step_s = max(certain_s, of_all.slowdown_us / 1e6), max(of_all.step_us, 1) / 1e6
-        mttf_s = GPU_MTTF_S / self._world_size
+        slowdown_s, commit_s = of_all.slowdown_us / 1e6, of_all.commit_us / 1e6
+        step_s, mttf_s = max(of_all.step_us, 1) / 1e6, GPU_MTTF_S / self._world_size
         expected_s = expected_between_s(mttf_s, has_replicas=self._role.has_replicas)
-        times_s = copy_s, step_s, self.setbacks.time_between_s(expected_s, step, step_s)
+        setbacks_s = self.setbacks.time_between_s(expected_s, step, step_s)
+        faults_s = min(self.faults.time_between_s(mttf_s, step, step_s), setbacks_s)
+        # A copy then also costs its commit. `Pace` takes that for a part of the quiet steps.
+        copy_s = max(certain_s, slowdown_s + commit_s) + commit_s
+        chosen = self._interval_for(CopyInterval(0, copy_s, step_s, faults_s, commit_s, True))
+        is_wanted = of_all.commits == SPARSE_COMMITS or (
+            of_all.commits == CHEAPER_COMMITS and sparse_commits_pay(chosen, faults_s)
+        )
+        # A rank knows only whether its own node has a copy.
+        newest = self.whole if self._role.is_sharded else self.whole or self.pending
+        if not is_wanted or newest is None or self._has_failed:
+            copy_s = max(certain_s, slowdown_s)
+            chosen = self._interval_for(CopyInterval(0, copy_s, step_s, setbacks_s, commit_s))
+        self._interval = chosen.num_steps
+        return chosen
+
+    def _interval_for(self, times: CopyInterval) -> CopyInterval:
+        """Return these times with their number of steps."""
+        if not self._is_automatic:
+            return times._replace(num_steps=self._interval, between_s=0.0)
+        share = SPARSE_SHARE if times.is_sparse else FREE_SHARE
+        best = steps_between_copies(times.copy_s, times.step_s, times.between_s, share)
         shortest = steps_to_measure(_with_margin(self._num_copy_steps))
-        self._interval = max(steps_between_copies(*times_s), shortest)
-        return CopyInterval(self._interval, *times_s)
+        return times._replace(num_steps=max(best, shortest))
 
     def _conclude(self, step: int, progress: int) -> tuple[int, int] | None:
         """Return the pending checkpoint if it has ended on all nodes, and note its outcome."""
         turn = self.pending
         if turn is None or progress == SENDING:
             return None
-        self.pending = None
+        self.pending, self._has_failed = None, progress == FAILED
         if progress != DONE and self._role.is_sharded:  # its duration may be that of a timeout
             self._measured_step, self._num_copy_steps = None, 0
         if progress != FAILED:

@@ -303,6 +303,9 @@ class Evidence(CallExtension):
 
         patch(torch, "load", around(load), until=self._skipped_saves)
 
+    def needs_commit(self, step: int) -> bool:
+        return self._running is not None
+
     def after_commit(self) -> None:
         if self._problem:
             self._warn()

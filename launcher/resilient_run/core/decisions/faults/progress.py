@@ -87,6 +87,17 @@ def setbacks(state: JobState, point: ResumePoint) -> Setbacks:
     return last.setbacks
 
 
+def faults(state: JobState, point: ResumePoint) -> Setbacks:
+    """Return the faults for a plan that continues from this point. With sparse commits, each of
+    them would be a setback. A pause is none, and neither is a fault in repeated steps."""
+    assert state.plan is not None
+    last = state.plan.resume_point.faults
+    if not state.resumed_from:
+        return Setbacks((), point.step, state.config.time_between_faults_s)
+    is_new = state.recovery.faults and has_new_step(state)
+    return last.with_one_at(state.committed_step) if is_new else last
+
+
 def _may_be_ahead(state: JobState) -> bool:
     """Return whether the generation may have committed more steps than the coordinator knows of.
 

@@ -1112,6 +1112,7 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
     ev.PaceMeasured: _always(_pace),
     ev.RoomForSpares: _always(_room_for_spares),
     ev.Warned: _always(_no),
+    ev.CommitsChosen: _always(_no),
     ev.DrainRequested: _always(AtOnce(handle_requests)),
     ev.ReleaseRequested: _always(handle_command),
     ev.OrdersDelayed: _always(_delayed),

@@ -635,6 +635,7 @@ def _with_history(state: JobState, point: ResumePoint) -> ResumePoint:
         point,
         is_start=0 < point.step <= first_step,
         setbacks=progress.setbacks(state, point),
+        faults=progress.faults(state, point),
         first_generation=state.first_generation_of(point.version),
         unreported=completion.unreported_ranks(state, point),
         precautions=Precautions(way=state.rereading_way, keeps_size=state.keeps_size),
