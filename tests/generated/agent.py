@@ -15,7 +15,7 @@ from typing import Any
 from resilient.core.protocol.model import Outcome
 from resilient.core.protocol.page import Page
 from resilient.ext.storage.messages import CheckpointOptions
-from tests.generated.grammar import Script, text_of
+from tests.generated.grammar import NUM_STEPS_IN_EPOCH, Script, text_of
 from tests.generated.node import Broken, Life, Node, wait
 from tests.generated.ranks import AT_FAULT, DIE, GO_ON, RAISE, WAIT, RankProcess
 
@@ -90,7 +90,9 @@ class ScriptRun:
             "is_late": script.is_copy_late,
             "completes_copies": starts_again,
         }
-        return Node(self._processes, order, self._directory, script.checkpoint_every, options)
+        every = NUM_STEPS_IN_EPOCH if script.is_sparse else script.checkpoint_every
+        commits = "sparse" if script.is_sparse else "all"
+        return Node(self._processes, order, self._directory, every, commits, options)
 
     def _are_at_fault(self, node: Node) -> bool:
         return sum(AT_FAULT in life.said for life in node.lives.values()) == len(self._processes)

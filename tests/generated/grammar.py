@@ -63,6 +63,13 @@ class Script(NamedTuple):
         return 1 if self.layout == "one rank" else 2
 
     @property
+    def is_sparse(self) -> bool:
+        """Whether the job has sparse commits. They begin at its first memory checkpoint, so only
+        the last epoch has counted steps."""
+        is_late = self.loop == "epochs" and self.fault_step > NUM_STEPS_IN_EPOCH
+        return is_late and self.fault != "new start" and self.seed % 3 > 0
+
+    @property
     def family(self) -> str:
         return KINDS[self.kind].family
 

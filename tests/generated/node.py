@@ -147,6 +147,7 @@ class Node(ExitStack):
         order: dict[str, Any],
         directory: Path,
         memory_every: int,
+        commits: str,
         checkpoints: CheckpointOptions | None,
     ) -> None:
         super().__init__()
@@ -161,6 +162,7 @@ class Node(ExitStack):
         self._settings = startup.WorkerSettings(
             memory_path=f"/proc/{os.getpid()}/fd/{self.memory.fd}",
             memory_every=memory_every,
+            commits=commits,
             job_directory=str(self._directory),
             persists=checkpoints is not None and checkpoints.is_regular,
             extras=extras(

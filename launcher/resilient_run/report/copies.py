@@ -173,10 +173,8 @@ def _setbacks(
     current = (held for held in arenas if held.label.generation == plan.generation)
     sealed = [held._replace(label=replace(held.label, sharding_id=0)) for held in current]
     for fault, place, victim in _faults(plan):
-        if (
-            not is_sparse
-            and max(_step_left(held, victim) for held in (live, [*sealed, *live])) >= 0
-        ):
+        newest = max(_step_left(held, victim) for held in (live, [*sealed, *live]))
+        if newest >= 0 and not is_sparse:
             setbacks[fault] = "no step is lost, except from optimizer.step() to the end of a step"
         else:
             setbacks[fault] = _setback(step, {place: _step_left(memory, victim), **stored})

@@ -34,6 +34,7 @@ MODES = {
     "new_processes": ("--new-processes",),
     "no_arena": ("--arena=no", "--memory-checkpoint-every=4"),
     "checkpoints": ("--checkpoint-dir=saved", "--checkpoint-every=10"),
+    "sparse": ("--commits=sparse",),
 }
 """The options of `resilient-run` for each mode."""
 

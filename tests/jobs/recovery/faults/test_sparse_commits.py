@@ -1,0 +1,120 @@
+"""With sparse commits, a fault repeats the steps since the newest copy, and changes no bit. A stop
+repeats none. The mode "sparse" of tests/jobs/equivalence has further kinds of scripts."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+import torch
+
+SCRIPT = Path(__file__).with_name("sparse_script.py")
+SPARSE = "--commits=sparse", "--memory-checkpoint-every=10"
+slow = pytest.mark.slow
+
+
+@pytest.fixture
+def start(launch):
+    def start(*options, arguments=(), env=None):
+        return launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2, env=env)
+
+    return start
+
+
+@pytest.fixture
+def assert_right(unbroken):
+    """Return a function that compares a run with the script on plain torch."""
+
+    def check(run, *arguments):
+        assert run.code == 0 and not run.missed and not run.warnings, run.text()
+        plain = unbroken("--plain", *arguments, script=SCRIPT, num_ranks=2)
+        for name in "final-0.pt", "final-1.pt":
+            (*found, seen), (*expected, right) = (
+                torch.load(one.out / name) for one in (run, plain)
+            )
+            torch.testing.assert_close(found, expected, rtol=0, atol=0)
+            assert seen == right
+
+    return check
+
+
+def steps_of(run):
+    return list(map(int, (run.out / "steps-0.txt").read_text().split()))
+
+
+def resumed(run):
+    return [plan.resume_point.step for plan in run.plans()[1:]]
+
+
+@pytest.mark.any_device
+@pytest.mark.parametrize(
+    "arguments",
+    [(), pytest.param(("--fsdp",), marks=slow), pytest.param(("--fused",), marks=slow)],
+    ids=["ddp", "fsdp", "fused"],
+)
+def test_a_fault_returns_to_the_newest_copy(start, assert_right, arguments):
+    """The faults follow the section, and the task, and come in the second epoch."""
+    faults = "kill:rank=1,step=29", "kill:rank=0,step=47,at=after-step", "raise:rank=1,step=76"
+    run = start(*SPARSE, *(f"--inject={fault}" for fault in faults), arguments=arguments).wait()
+    assert_right(run, *arguments)
+    assert all(old < step for old, step in zip(resumed(run), (29, 47, 76), strict=True))
+    assert all(step >= old - 10 for step, old in zip(resumed(run), (29, 47, 76), strict=True))
+    assert "sparse commits: a commit takes" in run.stderr, run.text()
+
+
+@pytest.mark.any_device
+@pytest.mark.parametrize("arguments", [(), pytest.param(("--fsdp",), marks=slow)], ids=str)
+def test_a_signal_loses_no_step(start, assert_right, tmp_path, arguments):
+    options = "--commits=sparse", f"--checkpoint-dir={tmp_path / 'saved'}"
+    job = start(*options, arguments=("--gate=70", *arguments))
+    job.wait_until(lambda: len(list(job.out.glob("at-gate-*"))) == 2, "the gate")
+    job.signal(signal.SIGTERM)
+    job.wait_until(lambda: '"Pause' in (next(job.out.glob("logs/*/journal.jsonl")).read_text()), "")
+    (job.out / "go").touch()
+    first = job.wait()
+    assert first.code == os.EX_TEMPFAIL and first.events("CommitsChosen"), first.text()
+    second = start(*options, arguments=arguments).wait()
+    assert steps_of(first) + steps_of(second) == list(range(1, 101))
+    assert_right(second, *arguments)
+
+
+@slow
+@pytest.mark.any_device
+@pytest.mark.parametrize("who", [(), ("--stop-rank=1",)], ids=["all", "one"])
+def test_the_script_stops_the_job(start, assert_right, tmp_path, who):
+    options = "--commits=sparse", f"--checkpoint-dir={tmp_path / 'saved'}"
+    first = start(*options, arguments=("--stop-at=53", *who)).wait()
+    assert first.code == os.EX_TEMPFAIL, first.text()
+    last = steps_of(first)[-1]
+    assert 53 <= last <= 53 + 32 * len(who)
+    second = start(*options).wait()
+    assert steps_of(second) == list(range(last + 1, 101))
+    assert_right(second)
+
+
+@slow
+@pytest.mark.any_device
+def test_an_epoch_that_ends_without_notice_commits_its_counted_steps(start, assert_right):
+    arguments = "--leave-at=37", "--die-after-batches"
+    run = start(*SPARSE, "--inject=kill:rank=0,step=37,generation=1", arguments=arguments).wait()
+    assert resumed(run)[0] == 30
+    assert_right(run, "--leave-at=37")
+
+
+@slow
+def test_a_bug_that_comes_again_leaves_the_last_good_step(start, tmp_path):
+    run = start(
+        *SPARSE, f"--checkpoint-dir={tmp_path / 'saved'}", arguments=("--bug-at=57",)
+    ).wait()
+    assert run.code == 1 and "KeyError: 'a bug'" in run.stderr, run.text()
+    run = start(*SPARSE, f"--checkpoint-dir={tmp_path / 'saved'}").wait()
+    assert run.code == 0 and steps_of(run)[0] == 58, run.text()
+
+
+@slow
+def test_short_steps_get_sparse_commits_unless_faults_are_frequent(start):
+    auto = "--commits=auto", "--shutdown-timeout=1h"  # so no step is too slow for a pause
+    assert start(*auto).wait().events("CommitsChosen")
+    assert not start(*auto, "--time-between-faults=0.001").wait().events("CommitsChosen")
