@@ -12,8 +12,8 @@ The model has three parts, and needs no simulation:
 
 torchrun returns to the disk after each failure, and waits while a node is missing. `resilient`
 returns to the disk only if all copies in memory are lost, and continues on fewer replicas. But it
-pays for a vote and a checksum in each step, and for its memory checkpoints, whose interval is that
-of a real job (protocol/setbacks.py).
+pays for its commits and for its memory checkpoints. It chooses their mode and their interval as a
+real job does (protocol/setbacks.py).
 
 **None of the constants was measured on real GPUs.** They are estimates for Llama-8B on H100.
 """
@@ -25,10 +25,15 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from resilient.core.protocol.model import Config
 from resilient.core.protocol.setbacks import (
     MAX_DISK_INTERVAL_S,
+    MAX_SPARSE_STEP_SHARE,
+    SPARSE_SHARE,
+    CopyInterval,
     best_interval,
     expected_between_s,
+    sparse_commits_pay,
     steps_between_copies,
 )
 
@@ -91,6 +96,7 @@ class Forecast:
         failures, lost_gpu_hours, lost_money: in 30 days on the wall clock.
         min_nodes: the job has at least this number of nodes for 99.9 % of the time, or it waits.
         copy_steps: the interval of the memory checkpoints, or 0.
+        is_sparse: the job commits only the steps that it copies.
         healthy_cost: the share of the time that is lost even without a failure.
         goodput: the progress of the job, as a share of that without failures and checkpoints.
         useful_share: the same as a share of the paid time. Standby nodes and nodes in repair are
@@ -101,6 +107,7 @@ class Forecast:
     interval_s: float
     interval_steps: int
     copy_steps: int
+    is_sparse: bool
     healthy_cost: float
     standby_nodes: int
     min_nodes: int
@@ -175,6 +182,21 @@ def forecast(job: Inputs, *, is_resilient: bool) -> Forecast:
     return max(forecasts, key=lambda one: one.useful_share)
 
 
+def _copy_interval(job: Inputs) -> CopyInterval:
+    """Return the mode of the commits, and the interval of the memory checkpoints."""
+    shortest = math.ceil(job.state / ARRIVAL_BYTES_PER_S / job.step)
+    commit_s = job.step * job.overhead / max(1 - job.overhead, 1e-9)
+    copy_s = job.copy + commit_s
+    num_steps = max(steps_between_copies(copy_s, job.step, job.mttf_s, SPARSE_SHARE), shortest)
+    sparse = CopyInterval(num_steps, copy_s, job.step, job.mttf_s, commit_s, is_sparse=True)
+    is_quick = job.step <= MAX_SPARSE_STEP_SHARE * Config().grace_s
+    if is_quick and sparse_commits_pay(sparse, job.mttf_s):
+        return sparse
+    between_s = job.mttf_s / max(job.setbacks, 1e-9)
+    num_steps = max(steps_between_copies(job.copy, job.step, between_s), shortest)
+    return CopyInterval(num_steps, job.copy, job.step, between_s, commit_s)
+
+
 def _with_standby(job: Inputs, standby: int, is_resilient: bool) -> Forecast:
     unit = job.replica_nodes if is_resilient else job.nodes  # the job trains on whole units
 
@@ -196,17 +218,15 @@ def _with_standby(job: Inputs, standby: int, is_resilient: bool) -> Forecast:
     if is_resilient:
         num_steps = max(1, min(num_steps, int(MAX_DISK_INTERVAL_S / job.step)))
     ratio = speed * goodput(disk_mttf_s, job.restart, num_steps * job.step, job.save)
-    copy_steps, healthy = 0, 1 / (1 + job.save / (num_steps * job.step))
+    copy_steps, is_sparse, healthy = 0, False, 1 / (1 + job.save / (num_steps * job.step))
     if is_resilient:
-        arrival_s = job.state / ARRIVAL_BYTES_PER_S
-        between_s = job.mttf_s / max(job.setbacks, 1e-9)
-        copy_steps = steps_between_copies(job.copy, job.step, between_s)
-        copy_steps = max(copy_steps, math.ceil(arrival_s / job.step))
-        healthy *= (1 - job.overhead) / (1 + job.copy / (copy_steps * job.step))
+        copy_steps, copy_s, _, between_s, _, is_sparse = _copy_interval(job)
+        arrival_s, overhead = job.state / ARRIVAL_BYTES_PER_S, 0.0 if is_sparse else job.overhead
+        healthy *= (1 - overhead) / (1 + copy_s / (copy_steps * job.step))
         # Each committed step is as good as a checkpoint that costs nothing.
-        ratio *= goodput(job.mttf_s, stop_s, job.step, 0) * (1 - job.overhead)
+        ratio *= goodput(job.mttf_s, stop_s, job.step, 0) * (1 - overhead)
         # A setback also repeats the steps in which the newest copy was on its way.
-        ratio *= goodput(between_s, arrival_s, copy_steps * job.step, job.copy)
+        ratio *= goodput(between_s, arrival_s, copy_steps * job.step, copy_s)
     useful_share = ratio * job.nodes / (job.nodes + standby)
     lost_gpu_hours = (1 - useful_share) * (job.nodes + standby) * job.gpus_per_node * MONTH_S / 3600
     return Forecast(
@@ -214,6 +234,7 @@ def _with_standby(job: Inputs, standby: int, is_resilient: bool) -> Forecast:
         interval_s=num_steps * job.step,
         interval_steps=num_steps,
         copy_steps=copy_steps,
+        is_sparse=is_sparse,
         healthy_cost=1 - healthy,
         standby_nodes=standby,
         min_nodes=max(unit, num_training(quantile(shares, 0.999))),

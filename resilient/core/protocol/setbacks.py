@@ -35,6 +35,10 @@ SPARSE_SHARE = 0.005
 FREE_COMMIT_SHARE = 0.01
 """A job commits each step if this takes less than this share of the time."""
 
+MAX_SPARSE_STEP_SHARE = 1 / 15
+"""A job also commits each step if it takes more than this share of the time for a stop. With sparse
+commits, a pause takes up to three steps, and must end within a third of this time."""
+
 MIN_INTERVAL = 4
 """A copy disturbs three steps, and its cost shows only in a comparison with a fourth one."""
 

@@ -47,6 +47,16 @@ HABITS = (
 )
 """The kinds of jobs; see script.py. The last two never gate their optimizer, and the one before
 them stops doing so when it has noticed its write."""
+SPARSE_HABITS = (
+    "sparse ddp foreach saves",
+    "sparse fsdp arena log lag",
+    "sparse ddp log",
+    "sparse ddp scaler accumulate kept",
+    "sparse ddp sgd average seldom after",
+    "sparse hsdp accumulate log",
+    "sparse tensor after lag",
+    "sparse pipeline sections",
+)
 FALSE_ALARMS = "killing rank", "have begun to differ", "NaN", "CheckpointCorrupt"
 """Signs that garbage has passed the vote, and that only a later check has saved the bits."""
 MAX_FAULTS_IN_JOB = 50
@@ -54,6 +64,7 @@ COUNTS = (
     "faults",
     "kills",
     "faults behind a gate",  # a survivor had gated its last optimizer step
+    "faults in counted steps",
     "bad verdicts before the abort",  # ranks that got one before they had begun any abort
     "commits taken back",
     "split verdicts",  # votes whose verdict was good on one rank, and bad on another one
@@ -110,6 +121,7 @@ def _run_with_faults(order: KillOrder, out: Path) -> tuple[str, int]:
     options += [f"--memory-checkpoint-every={COPY_EVERY}"]
     options += [f"--arena={'yes' if order.has('arena') else 'no'}", "--slow-ranks=off"]
     options += ["--hang-timeout=off"]  # the test's clock finds a hang
+    options += [f"--commits={'sparse' if order.has('sparse') else 'all'}"]
     options += ["--replace=no"] if order.has("shrink") else []
     with closing(WarmServer()) as warm:
         launcher = Launcher(warm, out)
@@ -165,6 +177,7 @@ def _count(path: Path, resumed: dict[int, int]) -> Counter[str]:
         num_repeated = max(0, max(good, default=(0,))[0] - resumed[generation])
         counts["faults"] += 1
         counts["faults behind a gate"] += any(note["is_gated"] for note in notes)
+        counts["faults in counted steps"] += any(note["is_counted"] for note in notes)
         counts["bad verdicts before the abort"] += sum(note["was_misled"] for note in notes)
         counts["split verdicts"] += bool(good & bad)
         counts["returns to checkpoints"] += num_repeated > 0
@@ -182,8 +195,10 @@ def main() -> int:
     add = parser.add_argument
     add("--kills", type=int, default=100, help="without the second kills of some faults")
     add("--seed", type=int, default=SEED)
-    add("--habits", nargs="+", default=HABITS, help="kinds of jobs, such as 'fsdp arena'")
-    add("--mutant", default="", choices=("vote", "gate", "ticket", "seal"), help="leave this out")
+    add("--habits", nargs="+", help="kinds of jobs, such as 'fsdp arena'")
+    add("--sparse", action="store_true", help="the kinds with sparse commits")
+    mutants = "vote", "gate", "ticket", "seal", "guard"
+    add("--mutant", default="", choices=mutants, help="leave this out")
     add("--jobs", type=int, default=2, help="at a time")
     add("--logs", type=Path, default=ROOT / "build" / "kills", help="for the jobs that are wrong")
     options = parser.parse_args()
@@ -195,7 +210,8 @@ def main() -> int:
         pool, jobs = ThreadPoolExecutor(options.jobs), {}
         stack.callback(pool.shutdown, cancel_futures=True)
         stack.callback(stack.enter_context(start_server()).kill)  # this also ends the jobs
-        for order in orders_for(options.kills, options.seed, options.habits, options.mutant):
+        habits = options.habits or (SPARSE_HABITS if options.sparse else HABITS)
+        for order in orders_for(options.kills, options.seed, habits, options.mutant):
             out = Path(tempfile.mkdtemp(prefix=f"{order.seed}-", dir=base))
             jobs[pool.submit(run, order, out)] = order, out
         for job in as_completed(jobs):

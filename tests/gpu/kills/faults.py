@@ -22,6 +22,7 @@ import torch
 import resilient
 from resilient.core.devices.gate import Gate
 from resilient.core.devices.words import DeviceWords, Word
+from resilient.core.loop.sparse import SparseCommits
 from resilient.core.patches import around, patch
 from resilient.core.process.agent_client import AgentClient
 from resilient.core.state.committed_step.live import LiveState
@@ -67,6 +68,7 @@ MUTANTS = {
     "vote": (DeviceWords, "add_up", _trust_own_word),
     "gate": (Gate, "attach", lambda *_: None),
     "ticket": (RecordWriter, "_deliver", _ignore_verdict),
+    "guard": (SparseCommits, "_save", lambda _, sparse, save, *args, **more: save(*args, **more)),
     "seal": (Arena, "_send_ticket", lambda send, arena, side, _: send(arena, side, None)),
 }
 """The patches that take one part of the protocol away."""
@@ -112,6 +114,7 @@ class _Strike:
         """Note what this rank knows, because the train function has been interrupted."""
         last_step = max((step for (step, _), _ in self.verdicts), default=None)
         seen = {"is_gated": self.gated_step == last_step, "was_misled": self.was_misled}
+        seen["is_counted"] = self.job._call.steps.commits.is_behind
         seen |= {"good": self.votes_with(True), "bad": self.votes_with(False)}
         self.note("left", step=self.job.step, **seen)
 
@@ -135,8 +138,9 @@ class _Strike:
 class _RandomStrike(_Strike):
     """Kills a rank at any moment of two steps. Sometimes, another rank dies during the abort."""
 
-    def __init__(self, job: resilient.Job, path: Path, seed: int) -> None:
+    def __init__(self, job: resilient.Job, path: Path, order: KillOrder) -> None:
         super().__init__(job, path)
+        seed = order.seed
         draw = random.Random(f"{seed} {job.generation}")
         victim = draw.randrange(job.world_size)
         self.distance = (job.rank - victim) % job.world_size
@@ -145,6 +149,8 @@ class _RandomStrike(_Strike):
         # A gate needs two commits and a checkpoint. Three faults without a new step end a job.
         reached = max((note["step"] for note in read_notes(path, "left")), default=COPY_EVERY)
         self.struck_step = max(job.step + draw.choice((2, 3, 3, 3)), reached + 2)
+        if order.has("sparse"):  # they begin with a checkpoint, and spare the steps near a fault
+            self.struck_step = max(job.step + COPY_EVERY + draw.randint(2, 5), reached + 5)
         self.draw = random.Random(f"{seed} {job.generation} {job.rank}")
         self.began_s, self.step_s = time.monotonic(), 0.05  # of the shortest step
 
@@ -240,7 +246,7 @@ def install(order: KillOrder, path: Path) -> None:
 
 
 def _wrap(owner: type, name: str, function: Any) -> None:
-    patch(owner, name, lambda below: lambda *args: function(below, *args))
+    patch(owner, name, lambda below: lambda *args, **more: function(below, *args, **more))
 
 
 def num_before(job: resilient.Job, path: Path) -> int:
@@ -258,7 +264,7 @@ def of_generation(
     elif order.windows:
         strike = _WindowStrike(job, path, order.windows[number])
     else:
-        strike = _RandomStrike(job, path, order.seed)
+        strike = _RandomStrike(job, path, order)
     with ExitStack() as patches:
         for owner, name in (DeviceWords, "add_up"), (Gate, "attach"), (AgentClient, "abort"):
             patch(owner, name, around(getattr(strike, name)), until=patches)

@@ -19,6 +19,8 @@ The habits add the rest:
     after        a collective after the optimizer
     sections     `job.section` and `job.every`, both with a collective
     log          `job.log` of a tensor
+    sparse       sparse commits, and most faults come in a step that is only counted
+    saves        a `state_dict()` after each optimizer step, whose values must be right
     lag          each kernel is late, also in a recovery, and not only the steps before a kill
 
 A usual step never waits for the device. A rank notes its state in the first step of a generation,
@@ -197,6 +199,8 @@ class Training:
             bias.data.mul_(0.9)
         if ORDER.has("average"):
             torch._foreach_lerp_([*self.average.parameters()], [*self.net.parameters()], 0.1)
+        if ORDER.has("saves"):
+            self.note("save", step, weights=zlib.crc32(bits_of(self.net.state_dict()["0.weight"])))
         if ORDER.has("after"):
             self.add_losses()
         if ORDER.has("log") and self.job:

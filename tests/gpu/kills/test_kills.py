@@ -100,7 +100,25 @@ def test_ranks_die_at_random_moments(tmp_path, num_faults, num_kinds):
     assert total["kills"] >= num_faults and total["faults behind a gate"], total
     if num_faults >= 1000:  # chance may keep a sample from the rare cases
         assert 2 * total["faults behind a gate"] > num_faults, total
-        assert min(total[name] for name in campaign.COUNTS) >= 10, total
+        assert min(total[name] for name in campaign.COUNTS if "counted" not in name) >= 10, total
+
+
+@pytest.mark.parametrize(
+    ("num_faults", "num_kinds"), [(4, 1), slow(24, None), nightly(1000, None, timeout_s=7200)]
+)
+def test_the_same_holds_with_sparse_commits(tmp_path, num_faults, num_kinds):
+    total = Counter()
+    for order in campaign.orders_for(num_faults, SEED, campaign.SPARSE_HABITS[:num_kinds]):
+        (out := tmp_path / str(order.seed)).mkdir()
+        result = campaign.run(order, out)
+        assert not result.wrong and not result.error, f"{order} in {out}: {result.error}"
+        total += result.counts
+    assert total["kills"] >= num_faults and total["faults in counted steps"], total
+
+
+@pytest.mark.nightly
+def test_a_save_that_does_not_wait_for_the_verdict_has_wrong_weights(tmp_path):
+    assert campaign.run(KillOrder("sparse ddp foreach saves", 50, SEED, "guard"), tmp_path).wrong
 
 
 @pytest.mark.nightly

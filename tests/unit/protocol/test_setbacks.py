@@ -10,9 +10,12 @@ import pytest
 
 from resilient.core.protocol.setbacks import (
     GPU_MTTF_S,
+    SPARSE_SHARE,
+    CopyInterval,
     Setbacks,
     disk_interval_s,
     is_time_for_disk,
+    sparse_commits_pay,
     steps_between_copies,
 )
 
@@ -73,3 +76,22 @@ def test_frequent_faults_shorten_the_interval_of_the_disk() -> None:
     assert disk_interval_s(1.5, 8) == 1500
     # Young's formula gives 569 s.
     assert disk_interval_s(1.5, 8, between_s=30 * HOUR) == pytest.approx(569, abs=2)
+
+
+@pytest.mark.parametrize(
+    ("commit_s", "between_s", "is_sparse"),
+    [
+        (0.009, OF_EIGHT_S, False),
+        (0.011, OF_EIGHT_S, True),
+        (0.011, HOUR, False),  # the copies and the repeated steps would take 1.7 %
+        (0.02, HOUR, True),
+        (0.05, 300, False),
+        (0.07, 300, True),
+    ],
+)
+def test_commits_are_sparse_if_that_saves_time_and_they_cost_a_percent(
+    commit_s, between_s, is_sparse
+) -> None:
+    num_steps = steps_between_copies(0.5, 1.0, between_s, SPARSE_SHARE)
+    interval = CopyInterval(num_steps, 0.5, 1.0, between_s, commit_s, is_sparse=True)
+    assert num_steps <= 100 and sparse_commits_pay(interval, between_s) == is_sparse

@@ -89,6 +89,17 @@ def test_the_job_tells_its_interval_and_the_reasons() -> None:
     )
 
 
+def test_with_sparse_commits_each_fault_returns_to_a_copy() -> None:
+    nodes = nodes_with(range(4))
+    nodes["a"] = replace(nodes["a"], interval=CopyInterval(200, 0.05, 0.05, 28440, 0.01, True))
+    found = job_copies(PLAN, nodes)
+    assert found.setbacks["a rank dies"].endswith("back (memory)")
+    assert found.commits == (
+        "sparse commits: a commit takes 0.01s of a step of 0.05s, so a fault returns to a memory "
+        "checkpoint instead, which is made every 10s (--commits)"
+    )
+
+
 def test_the_job_tells_when_it_writes_to_disk() -> None:
     def told(options: CheckpointOptions | None) -> str:
         nodes = nodes_with(range(4))

@@ -21,6 +21,7 @@ from typing import NamedTuple
 from resilient.core.protocol.setbacks import (
     FREE_SHARE,
     GPU_MTTF_S,
+    MAX_SPARSE_STEP_SHARE,
     MIN_INTERVAL,
     SPARSE_SHARE,
     CopyInterval,
@@ -45,10 +46,6 @@ SENDING, FAILED, NOT_SENT, DONE = range(4)
 
 ALL_COMMITS, CHEAPER_COMMITS, SPARSE_COMMITS = range(3)
 """Which steps a rank wants to commit. The minimum over all ranks decides."""
-
-_STEPS_IN_GRACE = 15
-"""With sparse commits, a pause takes up to three steps, and an abort in its place would lose steps.
-So a job commits each step unless this many of them fit into the time that it has for a stop."""
 
 _MAX_RETRY_STEPS = 100  # after a node has had no memory
 
@@ -154,7 +151,7 @@ class MemorySchedule:
     def set_commits(self, option: str, grace_s: float) -> None:
         """Take the values of `--commits` and of `--shutdown-timeout`."""
         self._commits = ("all", "auto", "sparse").index(option)
-        self._max_sparse_step_s = grace_s / _STEPS_IN_GRACE if option == "auto" else math.inf
+        self._max_sparse_step_s = MAX_SPARSE_STEP_SHARE * grace_s if option == "auto" else math.inf
 
     def enter(
         self,
