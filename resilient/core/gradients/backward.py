@@ -22,6 +22,10 @@ from resilient.core.torch_private.ddp import check_exchanged
 from resilient.core.torch_private.tensors import call_after_backward, current_backward, running_node
 from resilient.errors import ConfigError
 
+_NUM_FULL_STEPS, _ELEMENTS_PER_HOOK = 4, 1 << 22
+"""After its first steps, a `DdpWatch` keeps one hook for so many elements. An abort ends the
+backward pass at the next one."""
+
 
 class BackwardHooks:
     """Follows the backward passes of one module during one generation.
@@ -45,6 +49,7 @@ class BackwardHooks:
         self._backward = -1  # autograd's number of the newest backward pass
         self._before_step = -1  # this number at the first microbatch of the step
         self._seen = bytearray(len(self._params))  # 1: the gradient has arrived
+        self._unhooked = bytes(self._seen)  # 1: the parameter has lost its hook
         self._earlier: list[nn.Parameter] = []  # have gradients of earlier microbatches
         self._handles = [
             param.register_post_accumulate_grad_hook(functools.partial(self._hook, index))
@@ -88,7 +93,7 @@ class BackwardHooks:
     def _begin(self) -> None:
         """Handle the beginning of a backward pass that counts."""
         self._is_open = True
-        self._seen[:] = bytes(len(self._seen))
+        self._seen[:] = self._unhooked
 
     def _receive(self, index: int) -> None:
         """Handle the gradient of the parameter with this index."""
@@ -137,12 +142,36 @@ class DdpWatch(BackwardHooks):
 
     Autograd runs the hook of a parameter before that of DDP's reducer. So the reducer sends nothing
     before `_begin`, and begins to wait only after `_finish`.
+
+    A hook takes as long as a small kernel. If DDP demands a gradient for each parameter, a few
+    hooks show each pass, so the watch removes most of them after its first steps.
     """
 
     def __init__(self, ddp: DistributedDataParallel, clock: StepClock) -> None:
         super().__init__(ddp.module)
         self._ddp, self._clock = ddp, clock
         self.is_local = False  # the newest backward pass has run in `no_sync()`
+        self._num_steps = 0
+        self._order: list[int] = []  # of the gradients in the newest pass that has counted
+
+    def settle(self) -> None:
+        super().settle()
+        self._num_steps += 1
+        is_whole = len(self._order) == len(self._params) and not self._ddp.find_unused_parameters
+        if self._num_steps == _NUM_FULL_STEPS and is_whole:
+            self._remove_most_hooks()
+
+    def _remove_most_hooks(self) -> None:
+        """Keep the hooks of the first and the last gradient, and some in between."""
+        unhooked, num_elements = bytearray(len(self._params)), 0
+        for index in self._order[1:-1]:
+            num_elements += self._params[index].numel()
+            if num_elements < _ELEMENTS_PER_HOOK:
+                self._handles[index].remove()
+                unhooked[index] = 1
+            else:
+                num_elements = 0
+        self._unhooked = bytes(unhooked)
 
     def flush(self, optimizer: torch.optim.Optimizer) -> None:
         # Torch reports unused parameters only in the next step. A recovery would hide this error
@@ -160,7 +189,11 @@ class DdpWatch(BackwardHooks):
 
     def _begin(self) -> None:
         super()._begin()
-        self.has_exchanged = False
+        self.has_exchanged, self._order = False, []
+
+    def _receive(self, index: int) -> None:
+        self._seen[index] = 1
+        self._order.append(index)
 
     def _finish(self) -> None:
         self._clock.begin_wait()

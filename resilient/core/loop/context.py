@@ -168,9 +168,10 @@ class ProcessContext:
     @property
     def may_resize(self) -> bool:
         """Whether the user lets the job continue with another size or on another mesh."""
-        parallel = self.parallel or Parallel()
+        if self.resizing_option or (parallel := self.parallel) is None:
+            return bool(self.resizing_option)
         has_choice = parallel.min_world_size > 1 or len(parallel.tensor + parallel.pipeline) > 2
-        return bool(self.resizing_option) or (has_choice and not isinstance(self.client, NoAgent))
+        return has_choice and not isinstance(self.client, NoAgent)
 
     def check(self, generation: int) -> None:
         """Raise Interrupted if the agent has aborted this generation."""
