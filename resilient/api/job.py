@@ -581,7 +581,7 @@ class Job:
 
         Call it on all ranks, at the beginning of a step. All of them get the same answer. If steps
         take less than a tenth of `--shutdown-timeout`, the call sends no message, and may answer
-        two steps late.
+        two steps or a fifth of a second late.
 
         After the first call, a signal no longer interrupts the ranks at once. They have half of
         `--shutdown-timeout` to save their files and to return. The job then ends with exit code 75.
@@ -592,10 +592,11 @@ class Job:
         """Stop the whole job after the step in progress, for example at a time limit of the script.
 
         The call returns, and the job stops when this step is committed. The last step of an epoch
-        includes the code after the batches. One rank is enough. With `--checkpoint-dir`, the step
-        is written to disk. The exit code is 75, and the next start continues from there. This also
-        holds if the script leaves its loop directly after the call. If it goes on, and the train
-        function returns after this step, the training is finished, and the exit code is 0.
+        includes the code after the batches. One rank is enough, but a job with sparse commits then
+        makes a few more steps. With `--checkpoint-dir`, the step is written to disk. The exit code
+        is 75, and the next start continues from there. This also holds if the script leaves its
+        loop directly after the call. If it goes on, and the train function returns after this
+        step, the training is finished, and the exit code is 0.
         """
         self._call.stopping.stop()
 
