@@ -137,14 +137,13 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
 
 def commits_text(interval: CopyInterval) -> str:
     """Say which steps the ranks commit, and what a commit costs."""
-    cost = f"a commit takes {short_time(interval.commit_s)} of a step of "
-    cost += short_time(interval.step_s)
+    cost = f"a commit takes {interval.commit_s / interval.step_s:.1%} of a step"
     if not interval.is_sparse:
         return f"each step is committed: {cost}"
-    between = short_time(interval.num_steps * interval.step_s)
+    between = duration(interval.num_steps * interval.step_s)
     return (
-        f"sparse commits: {cost}, so a fault returns to a memory checkpoint instead, which is made "
-        f"every {between} (--commits)"
+        f"sparse commits: {cost}, so the job copies its state every {between} instead, and a fault "
+        "repeats the steps since then (--commits)"
     )
 
 

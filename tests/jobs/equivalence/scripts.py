@@ -346,7 +346,7 @@ def gradient_scaler(job):
     return {"model": model, "optimizer": optimizer, "scale": scaler.get_scale()}
 
 
-@row("rank=0,step=14")
+@row("rank=0,step=17")
 def continue_after_nan(job):
     """All ranks leave out two batches of each epoch. One of them is the last batch."""
     data, model = Points(), DDP(net())

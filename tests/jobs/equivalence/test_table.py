@@ -6,6 +6,7 @@ cells. To run the sample of one row, call `pytest tests/jobs/equivalence -m 'not
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -80,7 +81,8 @@ def test_with_the_same_ranks(runs: Runs, cell: Cell) -> None:
     assert_same_course(broken, original)
     assert_same_states(broken, runs.unbroken(cell.reference) if cell.reference else original)
     if cell.row.warns is not None:
-        warns = tuple(words for words in WARNINGS if words in broken.stderr.lower())
+        said = "".join(re.findall(r"^resilient:.*", broken.stderr.lower(), re.M))
+        warns = tuple(words for words in WARNINGS if words in said)
         assert warns == cell.row.warns, broken.stderr
 
 

@@ -244,3 +244,10 @@ def test_a_mistake_gets_one_line(capsys, arguments, message):
 )
 def test_a_hopeless_job_still_gets_an_answer(plan, arguments):
     assert 0 <= plan(f"--nodes 64 {arguments}")["resilient"]["goodput"] < 0.1
+
+
+def test_short_steps_get_sparse_commits_unless_faults_are_frequent(plan):
+    job = "--nodes 8 --step 150ms --state 16GB --repair 0s"
+    rare, frequent = (plan(f"{job} --node-mttf {time}")["resilient"] for time in ("100d", "5m"))
+    assert rare["is_sparse"] and not frequent["is_sparse"]
+    assert rare["healthy_cost"] < 0.01 < frequent["healthy_cost"]

@@ -95,8 +95,8 @@ def test_with_sparse_commits_each_fault_returns_to_a_copy() -> None:
     found = job_copies(PLAN, nodes)
     assert found.setbacks["a rank dies"].endswith("back (memory)")
     assert found.commits == (
-        "sparse commits: a commit takes 0.01s of a step of 0.05s, so a fault returns to a memory "
-        "checkpoint instead, which is made every 10s (--commits)"
+        "sparse commits: a commit takes 20.0% of a step, so the job copies its state every 10.00 s "
+        "instead, and a fault repeats the steps since then (--commits)"
     )
 
 
