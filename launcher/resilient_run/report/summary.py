@@ -506,8 +506,8 @@ class Summarizer:
             return
         if isinstance(event, ev.Warned):
             self.warnings.setdefault(event.kind, event.text)
-        elif isinstance(event, ev.CommitsChosen) and event.interval.is_sparse:
-            self.sparse_commits = event.interval
+        elif isinstance(event, ev.CommitsChosen) and event.is_sparse:
+            self.sparse_commits = CopyInterval(*(getattr(event, f) for f in CopyInterval._fields))
         was_running = self.phase == Phase.RUNNING.value
         if record.phase is not None:
             self.last_s, self.phase = now_s, record.phase.value

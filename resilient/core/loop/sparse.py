@@ -93,7 +93,7 @@ class SparseCommits:
         """Take the mode on which the ranks have agreed."""
         if self._generation_context.rank == 0 and choice.is_sparse != self._is_on:
             generation = self._generation_context.generation
-            self._context.client.send(ev.CommitsChosen(wire.SELF, generation, choice))
+            self._context.client.send(ev.CommitsChosen(wire.SELF, generation, **choice._asdict()))
         if choice.is_sparse and not self._is_on:
             self._votes.flags.append(self._wants)
         elif self._is_on and not choice.is_sparse:

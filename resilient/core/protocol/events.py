@@ -32,7 +32,6 @@ from resilient.core.protocol.model import (
     workers_by_node,
 )
 from resilient.core.protocol.ranks import Spans, check_spans
-from resilient.core.protocol.setbacks import CopyInterval
 
 # ---------------------------------------------------------------- events
 
@@ -157,11 +156,16 @@ class WorkerStepped(Event, FromWorker, frozen=True):
 
 class CommitsChosen(Event, FromWorker, frozen=True):
     """The ranks have changed to sparse commits, or back. Each generation begins without them. Only
-    rank 0 reports this, and it is only written to the journal."""
+    rank 0 reports this, and it is only written to the journal. See `CopyInterval`."""
 
     worker: Worker
     generation: int
-    interval: CopyInterval
+    num_steps: int
+    copy_s: float
+    step_s: float
+    between_s: float
+    commit_s: float
+    is_sparse: bool
 
 
 class SizeFixed(Event, FromWorker, frozen=True):
