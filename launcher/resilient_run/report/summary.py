@@ -497,6 +497,13 @@ class Summarizer:
         self.ended_s = self.outcome = self.finish_cause = self.drained_by = self.cut_off = None
         self.reason, self.has_given_up = "", False
 
+    def _note_remark(self, event: object) -> None:
+        """Take in an event that is only written to the journal."""
+        if isinstance(event, ev.Warned):
+            self.warnings.setdefault(event.kind, event.text)
+        elif isinstance(event, ev.CommitsChosen) and event.is_sparse:
+            self.sparse_commits = CopyInterval(*(getattr(event, f) for f in CopyInterval._fields))
+
     def read(self, record: Record) -> None:
         """Take in the next record."""
         now_s = record.now_s
@@ -504,10 +511,7 @@ class Summarizer:
         if isinstance(event, StepSeen):
             self._see_step(event, now_s)
             return
-        if isinstance(event, ev.Warned):
-            self.warnings.setdefault(event.kind, event.text)
-        elif isinstance(event, ev.CommitsChosen) and event.is_sparse:
-            self.sparse_commits = CopyInterval(*(getattr(event, f) for f in CopyInterval._fields))
+        self._note_remark(event)
         was_running = self.phase == Phase.RUNNING.value
         if record.phase is not None:
             self.last_s, self.phase = now_s, record.phase.value
