@@ -29,9 +29,13 @@ _IMPORTED_IN_CALLS = [
 """The adapters that also serve a train function which imports their framework itself. They join the
 call at the end of this import."""
 
+OF_OTHER_PACKAGES = sorted(
+    (entry.name, entry.value) for entry in entry_points(group="resilient.adapters")
+)
+
 REGISTERED = [
     # Other packages come first, so that they can adapt their subclasses of a known trainer.
-    *sorted((entry.name, entry.value) for entry in entry_points(group="resilient.adapters")),
+    *OF_OTHER_PACKAGES,
     *_IMPORTED_IN_CALLS,
     ("deepspeed", "resilient.frameworks.deepspeed:DeepSpeedSupport"),
     ("torchtitan.trainer", "resilient.frameworks.torchtitan:TitanSupport"),

@@ -203,8 +203,8 @@ class _ScriptCall:
         """Return the training that the script asks for, or raise ConfigError."""
         if startup.read_settings().has_restart_arguments:
             raise ConfigError(
-                "--restart-args is only for scripts without @resilient.train or --adapt. Remove "
-                "it, and pass --checkpoint-dir"
+                "--restart-args is only for scripts without @resilient.train. Remove it, and pass "
+                "--checkpoint-dir"
             )
         options = self._options
         meshes = _meshes_of(options.parallel, options.mesh, options.data_axes)

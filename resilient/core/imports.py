@@ -35,7 +35,7 @@ IMPORTED_AHEAD = frozenset(
     {
         *("PIL", "accelerate", "datasets", "huggingface_hub", "matplotlib", "numpy", "pandas"),
         *("pyarrow", "safetensors", "scipy", "sklearn", "tokenizers", "transformers", "trl"),
-        *("deepspeed", "torchtitan"),
+        *("deepspeed", "timm", "torchtitan", "torchvision"),
     }
 )
 """Large packages that the zygote may import. Their import starts no thread and no process, and does

@@ -961,7 +961,7 @@ def counts_an_outage_as_a_bug(right: Callable[..., Any], *_: Any) -> None:
     """The error of an outage is counted like any other one."""
 
 
-@mistake((back_off, "_back_off_s"), seed=2, family="outages")
+@mistake((back_off, "back_off_after"), seed=2, family="outages")
 def back_offs_do_not_grow(right: Callable[..., float], *_: Any) -> float:
     """The job tries again each second."""
     return 1.0

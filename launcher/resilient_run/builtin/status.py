@@ -40,7 +40,7 @@ def describe(agent: AgentContext) -> dict[str, Any]:
         "wait": _wait(job),
         "standby": readiness(job) if job is not None else _standby(agent.state),
         **ranks,
-        "recoveries": agent.pool.num_entered,
+        "recoveries": agent.pool.num_entered if agent.pool.managed else agent.starter.restart_count,
         "since_s": round(time.monotonic() - agent.start_s, 3),
     }
     for service in agent.services:

@@ -84,6 +84,8 @@ class TerminalService(AgentService):
         """Write the report if this node leads, or else one line if the job has not succeeded."""
         agent, end, say = self._agent, result.end, self._console.say
         following = features.trainings.NextJob.among(end.extras).next_training
+        if following is not None and following.is_unmodified:
+            return  # this job has only run the setup of the script
         if following is not None and not following.nodes and result.has_seen_end:
             journal = f". The journal is {agent.journal.path}" if result.leads else ""
             say(f"{end.reason}. So the script starts again{journal}")
@@ -95,7 +97,7 @@ class TerminalService(AgentService):
             self._console.report(
                 agent.journal,
                 end.outcome,
-                agent.pool.managed,
+                not (agent.pool.managed or agent.pool.plan.generation),
                 self._options.checkpoint_dir,
                 written_step=self._written_step(),
                 with_traceback=not is_shown,

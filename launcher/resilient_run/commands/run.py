@@ -230,6 +230,9 @@ def parse(arguments: Sequence[str]) -> Options:
         args.shutdown_timeout = _default_grace_s()
     if args.max_restarts is None:
         args.max_restarts = MAX_RESTARTS_WITH_ARGUMENTS if args.restart_args else 0
+    if args.adapt and args.restart_args:
+        write("resilient-run: --adapt has no effect, because the script resumes by --restart-args")
+        args.adapt = False
     has_nnodes = bool(args.nnodes)
     read_values(args)
     if _is_under_slurm():

@@ -153,6 +153,9 @@ class Console:
             for line in narrator.tell(before, after, now_s):
                 self.say(line)
         self._tell_wait(before, decision, now_s)
+        for node in after.avoided_nodes[len(before.avoided_nodes) :]:
+            if before.phase is Phase.STOPPING:  # otherwise the line about the fault says so
+                self.say(f"a standby node takes over from node {node}, which has failed twice")
         told = f"{after.drain.reason}; " if after.drain is not None else ""
         for effect in decision.effects:
             if isinstance(effect, ev.PublishPlan):
@@ -423,7 +426,7 @@ class Console:
         self,
         journal: JournalWriter,
         outcome: Outcome,
-        managed: bool,
+        is_plain: bool,
         checkpoint_dir: str,
         *,
         written_step: int,
@@ -431,10 +434,11 @@ class Console:
     ) -> None:
         """Write what `resilient report` says of the run, with the path of the checkpoint.
 
+        is_plain: the script is unmodified, and was never restarted.
         written_step: the newest step on disk. It can be newer than the one in the journal.
         with_traceback: False if the rank that failed first has written it to the same stream.
         """
-        if outcome is Outcome.MISCONFIGURED or (outcome is Outcome.DONE and not managed):
+        if outcome is Outcome.MISCONFIGURED or (outcome is Outcome.DONE and is_plain):
             return
         if outcome is Outcome.DONE:  # the job may have made no step after its last error
             self._show_traceback()

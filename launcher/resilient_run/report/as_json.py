@@ -124,7 +124,7 @@ def _standstill_to_json(stop: Standstill, summary: Summary) -> dict[str, Any]:
     return {
         "causes": [_fault_to_json(fault) for fault in recovery.causes] if recovery else [],
         "num_collateral": len(recovery.collateral) if recovery else 0,
-        "restart": recovery is not None and recovery.restart,
+        "restart": stop.restart,
         "resume_step": stop.resume_step,
         "step": stop.step,
         "generation": stop.generation,

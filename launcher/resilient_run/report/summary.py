@@ -27,6 +27,8 @@ The *time lost* to a recovery or a scale-up is the sum of its phases. If trainin
 older step, the usual time of the repeated steps is added. The interrupted part of a step is not
 counted if the beginning of the fault is unknown.
 
+The *restart* of an unmodified script lasts until its first optimizer step, and has no phases.
+
 A *slowdown* is a time in which the steps take longer than the job has needed for the same work
 before (ext/machines/speed/slowdowns.py). The additional time of these steps is lost, too.
 
@@ -42,7 +44,7 @@ import math
 import time
 from collections.abc import Iterable
 from dataclasses import KW_ONLY, astuple, dataclass, field, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.messages import Message
@@ -67,6 +69,7 @@ from resilient_run.core.decisions.faults.verdict import root_cause
 from resilient_run.core.decisions.members.placement import is_chosen, show
 from resilient_run.core.journal.lines import GaveUp, InBucket, Record, StepSeen, TookOver
 from resilient_run.report import features
+from resilient_run.report.attempts import ScriptAttempt, resumed_step
 from resilient_run.report.journal import Journal
 from resilient_run.report.pace import PaceCurve, PaceMarks
 
@@ -125,6 +128,7 @@ class Standstill:
         is_repetition: `--verify-every` has ended the generation, to compute a step again.
         is_new_start: the job has ended, and a later start has continued the training.
         tests_links: the job has stopped to search for a slow link.
+        restart: an unmodified script was started again.
     """
 
     generation: int
@@ -146,6 +150,7 @@ class Standstill:
     is_repetition: bool = False
     is_new_start: bool = False
     tests_links: bool = False
+    restart: bool = False
 
     @property
     def total_s(self) -> float | None:
@@ -170,13 +175,11 @@ class Recovery(Standstill):
         causes: the root cause of each attempt. There are several if another fault occurred before
             the next step.
         collateral: faults that followed from the root causes.
-        restart: an unmodified script was started again.
         is_renewed: the rank of the first cause has continued in a new process.
     """
 
     causes: tuple[Fault, ...]
     collateral: tuple[Fault, ...]
-    restart: bool
     is_renewed: bool = False
 
 
@@ -255,7 +258,7 @@ class Summary:
         skips: the steps whose batches this start of the job leaves out, with the reasons.
         updates: the newest revision of each update.
         num_steps: newest committed step in the journal. A running job is usually further. For an
-            unmodified script, the optimizer steps of its last attempt, which are known at its end.
+            unmodified script, the optimizer steps that its last attempt has reached.
         resumed_step: the step with which training_s begins, such as that of a checkpoint.
         bucket_step: the newest step in the object storage, if this node has seen one there.
         startup_s: time from the start of the agent to the first call of the train function.
@@ -265,6 +268,7 @@ class Summary:
         machines: the state of each machine for people, such as "excluded" or "has ranks".
         missing: a sentence for each journal that belongs to the training, and was not read.
         is_silent: the job has no outcome, and no agent of it answers.
+        is_unmodified: the steps are those of a script without a train function.
         began_s: the start of the first agent.
         elapsed_s: time from then to the end of training, or to the newest record.
     """
@@ -307,6 +311,12 @@ class Summary:
     missing: tuple[str, ...] = ()
     num_damaged_lines: int = 0
     is_silent: bool = False
+    is_unmodified: bool = False
+
+    @property
+    def has_entered(self) -> bool:
+        """Whether the ranks have called a train function."""
+        return self.training_s is not None and not self.is_unmodified
 
     @property
     def until_s(self) -> float:
@@ -448,6 +458,9 @@ class Summarizer:
         self.asked: dict[str, str] = {}  # why these nodes should leave
         self.doubts_links = False  # the next pause searches for a slow link
         self.gaps: list[tuple[str, float, str]] = []  # the words before and after a time
+        self.launched_s: float | None = None  # when the script was first started
+        self.attempt: ScriptAttempt | None = None  # the newest one that has made a step
+        self.is_stepping = False  # this is the attempt of the newest plan
 
     def begin_start(self, now_s: float) -> None:
         """Go on with the first or the next start of the training, whose agent began now."""
@@ -517,6 +530,7 @@ class Summarizer:
             self.last_s, self.phase = now_s, record.phase.value
         if self.ended_s is None:
             self._add_faults(record)
+        self._follow_script(event, record)
         has_left = was_running and self.phase != Phase.RUNNING.value
         if has_left and isinstance(event, ev.WorkerInterrupted) and self.open is None:
             self._pause(record).step = event.step  # a pause needs no abort if all ranks have left
@@ -674,7 +688,7 @@ class Summarizer:
             case features.services.ServicesUsed():
                 self._note_services(event)
             case ev.WorkerReady():
-                self.managed = True
+                self._forget_preamble()
             case ev.WorkerExited() if self.plan is not None and self.ended_s is None:
                 is_expected = event.worker in self.killed or event.status == NEEDS_RANK
                 if self.plan.rank_of(event.worker) is None and not is_expected:
@@ -760,6 +774,12 @@ class Summarizer:
             self.resumed_step = self.step
 
     def _see_step(self, seen: StepSeen, now_s: float) -> None:
+        if self.entered_s is None:
+            if self.attempt is None or not self.is_stepping or seen.generation != self.generation:
+                return
+            seen = StepSeen(seen.generation, self.attempt.first_step + seen.step, seen.age_s)
+            if self.open is None and seen.age_s is not None:
+                self.attempt.newest = seen.step, now_s - seen.age_s
         if self.open is None and self.ended_s is None and seen.generation == self.generation:
             self.last_s = max(self.last_s, now_s)
             if self.first_step is not None and seen.age_s is None:
@@ -800,7 +820,8 @@ class Summarizer:
             self.first_step = self.first_step or (now_s, event.step)
             self.pace.reach(now_s, event.step)
         if isinstance(event, ev.WorkerExited) and not self.managed:
-            self._reach(event.optimizer_steps or 0)
+            first_step = self.attempt.first_step if self.attempt and self.is_stepping else 0
+            self._reach(first_step + (event.optimizer_steps or 0))
 
     def _apply(self, effect: ev.Effect, record: Record) -> None:
         match effect:
@@ -903,12 +924,73 @@ class Summarizer:
         """Note the start of the workers before any train function was called."""
         if plan.generation > self.generation:
             if self.open is not None:
+                self._end_attempt(self.open)
                 self.open.started_s = now_s
                 self.open.world_size = plan.world_size
                 self.open.attempts.append(_RecoveryFaults(plan=plan))
                 self._close(now_s, restart=True)
-            self.num_steps = self.step = 0
+            if self.attempt is None:
+                self.num_steps = self.step = 0
+            self.is_stepping, self.stepped_s = False, None
+        if self.launched_s is None:
+            self.launched_s = now_s
         self._note_generation(plan, now_s)
+
+    def _follow_script(self, event: Message, record: Record) -> None:
+        """Note the first step of an unmodified script, and a planned end of its attempt."""
+        if isinstance(event, ev.ScriptStepped):
+            self._begin_attempt(event, record.now_s)
+        is_stopping = self.is_stepping and self.phase == Phase.STOPPING.value
+        if is_stopping and self.open is None and self.ended_s is None:
+            self._pause(record)
+
+    def _end_attempt(self, stop: _Open) -> None:
+        """Note how far an unmodified script has come. Its ranks tell this only when they end."""
+        if self.attempt is None:
+            return
+        stop.step = self.step
+        if self.is_stepping and not self.attempt.step_s:
+            self.attempt.newest = self.step, stop.first_seen_s
+        self._mark_standstill()
+
+    def _begin_attempt(self, event: ev.ScriptStepped, now_s: float) -> None:
+        """Note the first step of an unmodified script, with which its restarts end."""
+        if self.managed or self.plan is None or self.plan.rank_of(event.worker) is None:
+            return
+        last = self.attempt
+        known = resumed_step(event, now_s, last, self.step) if last else event.restored_steps
+        self._end_restarts(now_s, known, last)
+        step = self.step if known is None else known
+        if last is None:
+            self.resumed_step = step
+        self.attempt, self.is_stepping = ScriptAttempt(step, now_s), True
+        self.step = self.num_steps = step + 1
+        self.first_step = now_s, self.step
+        self.pace.resume(now_s, self.step)
+
+    def _end_restarts(self, now_s: float, step: int | None, last: ScriptAttempt | None) -> None:
+        """Let each restart since the last attempt with a step last until the next one, or until
+        now. The training continues from this step."""
+        since_s = last.stepped_s if last else -math.inf
+        lists: tuple[list[Any], ...] = self.recoveries, self.scale_ups
+        restarts = [
+            (stops, index)
+            for stops in lists
+            for index, stop in enumerate(stops)
+            if stop.restart and stop.ended_s > since_s
+        ]
+        step_s = (last and last.step_s) or self.usual_step_s or 0.0
+        for stops, index in sorted(restarts, key=lambda its: -its[0][its[1]].began_s):
+            stop = stops[index]
+            stops[index] = replace(stop, ended_s=now_s, resume_step=step, step_s=step_s)
+            now_s, step = stop.began_s, None if step is None else stop.step
+
+    def _forget_preamble(self) -> None:
+        """Note that the script has a train function. The steps before it are no training."""
+        if self.attempt is not None and self.entered_s is None:
+            self.step = self.num_steps = self.resumed_step = 0
+            self.first_step, self.pace = None, PaceMarks()
+        self.managed, self.attempt, self.is_stepping = True, None, False
 
     def _note_generation(self, plan: Plan, now_s: float) -> None:
         self.plan, self.generation, self.world_size = plan, plan.generation, plan.world_size
@@ -965,11 +1047,12 @@ class Summarizer:
         assert opened is not None
         began_s = opened.first_seen_s
         if opened.has_faults:
-            recovery = _recovery(opened, ended_s, restart, self.lease_s)
+            recovery = replace(_recovery(opened, ended_s, self.lease_s), restart=restart)
             self.recoveries.append(self._with_nodes(recovery, opened))
             began_s = recovery.began_s
         elif opened.world_size is not None or opened.is_new_start:  # else the job was over
-            self.scale_ups.append(self._with_nodes(_standstill(opened, None, ended_s), opened))
+            scale_up = replace(_standstill(opened, None, ended_s), restart=restart)
+            self.scale_ups.append(self._with_nodes(scale_up, opened))
         self._use(opened.generation, opened.first_step, began_s, opened.step)
         self.open = None
 
@@ -1019,14 +1102,14 @@ class Summarizer:
         ended_s = reader.ended_s
         if ended_s is None:
             ended_s = max(began_s, reader.last_s, began_s if now_s is None else now_s)
-        if reader.entered_s is not None:
-            startup_s = reader.entered_s - began_s
-            training_s = ended_s - reader.entered_s - reader.idle_s
+        is_unmodified = reader.attempt is not None
+        if (entered_s := reader.launched_s if is_unmodified else reader.entered_s) is not None:
+            startup_s, training_s = entered_s - began_s, ended_s - entered_s - reader.idle_s
         reader._count_slowdown(ended_s)
         lost_s = sum(slowdown.lost_s for slowdown in reader.slowdowns)
         lost_s += sum(stop.lost_s(ended_s) for stop in (*recoveries, *reader.scale_ups))
         cause, collateral = _end_cause(reader, recoveries)
-        has_failed = len(recoveries) < len(reader.recoveries) and training_s is not None
+        has_failed = len(recoveries) < len(reader.recoveries) and reader.entered_s is not None
         return Summary(
             journal=journal,
             phase=reader.phase,
@@ -1071,6 +1154,7 @@ class Summarizer:
                 for before, at_s, after in reader.gaps
             ),
             num_damaged_lines=len(journal.damaged_lines),
+            is_unmodified=is_unmodified,
         )
 
 
@@ -1126,7 +1210,7 @@ def _ranks_to_blame(cause: Fault, attempt: _RecoveryFaults) -> int:
     return from_ranks(rank for rank in alike if rank is not None)
 
 
-def _recovery(opened: _Open, ended_s: float | None, restart: bool, lease_s: float) -> Recovery:
+def _recovery(opened: _Open, ended_s: float | None, lease_s: float) -> Recovery:
     """Return the numbers of a recovery."""
     causes, collateral = [], []
     for attempt in opened.attempts:
@@ -1152,7 +1236,6 @@ def _recovery(opened: _Open, ended_s: float | None, restart: bool, lease_s: floa
         **vars(_standstill(opened, began_s, ended_s)),
         causes=tuple(causes),
         collateral=tuple(collateral),
-        restart=restart,
         is_renewed=is_there
         and is_whole
         and plan is not None

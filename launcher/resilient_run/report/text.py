@@ -101,9 +101,10 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
         return [_head(summary), *_warning_lines(summary)]  # the head says what to change
     has_failed = summary.outcome in _FAILED
     lines = []
-    if not has_failed or summary.training_s is not None:
+    is_brief = has_failed and not summary.has_entered and not summary.standstills
+    if not has_failed or (summary.training_s is not None and not is_brief):
         lines.append(_head(summary))
-    if summary.collateral and summary.training_s is not None and summary.failure is None:
+    if summary.collateral and summary.has_entered and summary.failure is None:
         lines.append(f"  other failures at the end: {_folded(summary.collateral)}")
     lines += [f"missing: {text}" for text in summary.missing]
     incidents = incidents_of(summary)
@@ -128,6 +129,7 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     lines += [f"health: {line}" for line in summary.health[-MAX_HEALTH_LINES:]]
     lines += _warning_lines(summary)
     lines += _tail(summary, checkpoint_dir)
+    lines += [] if is_brief else _loss_lines(summary)
     if has_failed:
         lines += _failure_lines(summary, with_traceback)
     elif summary.outcome is Outcome.DRAINED and not summary.journal.header.config.persists:
@@ -173,7 +175,7 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
     ):
         lines += _evidence("the traceback", cause, cause.error.text)
     when = ""
-    if summary.training_s is not None:
+    if summary.has_entered:
         when = f" at step {cause.step}"
     elif summary.num_steps:
         when = f" after {_optimizer_steps(summary)}"
@@ -200,7 +202,7 @@ def _way_past(summary: Summary, cause: Fault) -> str:
         if batch.ends_data:
             return ". The error ends the data, so no skip can pass it: catch it in the dataset"
         step = batch.step
-    elif cause.kind is FaultKind.DIED and summary.training_s is not None and not cause.in_section:
+    elif cause.kind is FaultKind.DIED and summary.has_entered and not cause.in_section:
         step = cause.step
     if step is None or cause.is_late or step < (summary.persisted_step or 0):
         return ""
@@ -237,7 +239,7 @@ def _remedy(cause: Fault) -> str:
             "test the devices with `dcgmi diag -r 3`, and check that they are of one "
             "type, and that the script changes the parameters in the same way on all ranks"
         )
-    if cause.is_outage and cause.kind is FaultKind.RAISED:
+    if cause.is_outage:
         return _AFTER_OUTAGE
     if cause.error is not None:
         message = error_message(cause.error)
@@ -253,7 +255,7 @@ def _remedy(cause: Fault) -> str:
 
 
 def _next_start(summary: Summary) -> str:
-    if summary.training_s is None or not summary.num_steps:
+    if not summary.has_entered or not summary.num_steps:
         return ""
     if summary.persisted_step is None:
         return ". There is no checkpoint, so the next start begins at step 0"
@@ -382,7 +384,7 @@ def _head(summary: Summary) -> str:
         reason = rest if asked == stop_reason(summary.drained_by) else reason
     parts = []
     if summary.training_s is not None:
-        steps = counted(summary.num_steps, "step")
+        steps = counted(summary.num_steps, "step" if summary.has_entered else "optimizer step")
         if 0 < summary.resumed_step <= summary.num_steps:
             steps += f", the last {summary.num_steps - summary.resumed_step}"
         parts.append(f"{steps} in {summary.training_s:.1f} s")
@@ -411,7 +413,7 @@ def _incident_lines(summary: Summary, incidents: Sequence[Incident]) -> list[str
     lines = [head] if incidents else []
     for row, incident in zip(aligned, incidents, strict=True):
         below = [f"remedy: {remedy_text(incident, summary)}", *details(incident)]
-        timed = (stop for stop in incident.standstills[-MAX_NAMED:] if not _is_restart(stop))
+        timed = (stop for stop in incident.standstills[-MAX_NAMED:] if not stop.restart)
         below += [_phases_line(stop) for stop in timed if stop is not summary.failure]
         lines += [row, *(f"    {line}" for line in below)]
     return lines
@@ -424,13 +426,10 @@ def _cost_text(cost_s: float) -> str:
     return f"{cost_s / 60:.1f} min" if cost_s < 7200 else f"{cost_s / 3600:.1f} h"
 
 
-def _is_restart(stop: Standstill) -> bool:
-    return isinstance(stop, Recovery) and stop.restart
-
-
 def step_of(incident: Incident) -> int | None:
-    """Return the step of an incident. The restart of an unmodified script knows none."""
-    return None if any(map(_is_restart, incident.standstills)) else incident.step
+    """Return the step of an incident. A restart has none if the script has shown no steps."""
+    is_restart = any(stop.restart for stop in incident.standstills)
+    return None if is_restart and not incident.step else incident.step
 
 
 def machine_text(incident: Incident) -> str:
@@ -470,7 +469,7 @@ def remedy_text(incident: Incident, summary: Summary) -> str:
     if not incident.has_ended and (summary.outcome is not None or stops[-1].world_size is None):
         return "none, the job has ended" if summary.outcome else "none so far; not ended"
     words = [", then ".join(dict.fromkeys(map(_change_text, stops)))]
-    redone = [stop for stop in stops if stop.num_redone and not _is_restart(stop)]
+    redone = [stop for stop in stops if stop.num_redone]
     if redone:
         steps = counted(sum(stop.num_redone for stop in redone), "step")
         words.append(f"{steps} repeated, from step {redone[0].resume_step} on")
@@ -481,8 +480,10 @@ def remedy_text(incident: Incident, summary: Summary) -> str:
 
 
 def _change_text(stop: Standstill) -> str:
-    if stop.is_new_start or _is_restart(stop):
-        return f"the {'job' if stop.is_new_start else 'script'} was started again"
+    if stop.is_new_start or stop.restart:
+        moved = f", with {_some(stop.came)} in place of {_some(stop.left)}"
+        what = "job" if stop.is_new_start else "script"
+        return f"the {what} was started again{moved if stop.left and stop.came else ''}"
     if stop.left and stop.came:
         return f"{_some(stop.came)} took over from {_some(stop.left)}"
     if stop.left or stop.came:
@@ -614,11 +615,29 @@ def _tail(summary: Summary, checkpoint_dir: str) -> list[str]:
         lines.append(f"spares that died: {summary.num_spare_deaths}")
     if summary.num_damaged_lines:
         lines.append(f"damaged lines in the journal: {summary.num_damaged_lines}")
-    ratio = summary.effective_ratio
-    if ratio is not None:
-        is_repeated = any(stop.num_redone for stop in summary.standstills)
-        lost = duration(summary.lost_s) + ", with the repeated steps" * is_repeated
-        lines.append(f"time lost {lost}; effective training time ratio {ratio:.3f}")
+    return lines
+
+
+def _loss_lines(summary: Summary) -> list[str]:
+    """Return the time lost, and for an unmodified script the part that a conversion would save."""
+    if (ratio := summary.effective_ratio) is None:
+        return []
+    num_redone = sum(stop.num_redone for stop in summary.standstills)
+    lost = duration(summary.lost_s) + ", with the repeated steps" * bool(num_redone)
+    lines = [f"time lost {lost}; effective training time ratio {ratio:.3f}"]
+    if not summary.is_unmodified:
+        return lines
+    if num_redone:
+        cost = _cost_text(summary.lost_by_phase["repeated steps"])
+        lines.append(
+            f"the restarts have repeated {counted(num_redone, 'step')}, in about {cost}. "
+            "@resilient.train would have continued from memory instead"
+        )
+    if unknown := [stop for stop in summary.standstills if stop.resume_step is None]:
+        lines.append(
+            f"not counted: the steps repeated after {counted(len(unknown), 'restart')}, because "
+            "the job has not seen the script load a checkpoint and make a step"
+        )
     return lines
 
 

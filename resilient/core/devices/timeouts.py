@@ -33,11 +33,16 @@ def note_default_group() -> None:
         note(timeout_of(group))
 
 
+def of_default_group() -> timedelta:
+    """Return the timeout that the default group would have under torchrun."""
+    return max(_asked or [default_pg_timeout])
+
+
 def longest_s() -> float:
     """Return the longest time that torch would let a collective of this script wait, in seconds."""
     of_groups = filter(None, map(timeout_of, process_groups()))
     of_script = filter(_is_of_script, of_groups)
-    return max([*(_asked or [default_pg_timeout]), *of_script]).total_seconds()
+    return max([of_default_group(), *of_script]).total_seconds()
 
 
 def shortest_of_torch_s() -> float:

@@ -22,6 +22,7 @@ class Process:
         watcher: None until the first training.
         device: the device that the process has chosen.
         has_finished: the job of this process has ended, so the agent gives no further orders.
+        has_left: the script has left the runtime within its call, and goes on unmodified.
         leftovers: releases what the objects of the script may still use after their training. It is
             closed if the process goes on to another job.
     """
@@ -32,6 +33,7 @@ class Process:
     watcher: Watcher | None = None
     device: torch.device | None = None
     has_finished: bool = False
+    has_left: bool = False
     leftovers: ExitStack = field(default_factory=ExitStack)
 
 

@@ -180,6 +180,8 @@ class WorkerLoop:
             self.caller.call(call, self.extensions)
             self.generation.finish()
         except BaseException as error:
+            if self.process.has_left:
+                raise
             if self.generation.leave_after(error, self.caller):
                 self._error = error
         else:

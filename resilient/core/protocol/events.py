@@ -168,6 +168,20 @@ class CommitsChosen(Event, FromWorker, frozen=True):
     is_sparse: bool
 
 
+class ScriptStepped(Event, FromWorker, frozen=True):
+    """Rank 0 of an unmodified script has made its first optimizer step. Only the report needs this.
+
+    Attributes:
+        restored_steps: the steps that its optimizer had counted before. 0: it has not been loaded,
+            or counts no steps.
+        checkpoint_age_s: how long ago the file was written that it has resumed from, or None.
+    """
+
+    worker: Worker
+    restored_steps: int = 0
+    checkpoint_age_s: float | None = None
+
+
 class SizeFixed(Event, FromWorker, frozen=True):
     """The worker has found that the script works only with the size and the mesh of its generation.
     A node reports this for only one of its workers.

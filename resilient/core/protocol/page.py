@@ -257,6 +257,10 @@ class Page:
         bits = struct.pack("d", math.nan if loss is None else loss)
         (self.words[_LOSS],) = struct.unpack("q", bits)
 
+    @property
+    def ticks(self) -> int:
+        return self.words[_TICKS]
+
     def tick(self) -> None:
         """Count an optimizer step of an unmodified script."""
         self.words[_TICKS] += 1
@@ -389,7 +393,8 @@ class Page:
 
     def step_times(self, after: int) -> list[StepTimes]:
         """Return the times of the committed steps after that one, of the newest `NUM_READABLE`."""
-        newest, found = self.words[_STEP], []
+        is_unmodified = self.words[_GENERATION] < 0 and self.words[_TICKS]
+        newest, found = self.words[_TICKS if is_unmodified else _STEP], []
         for step in range(max(after, newest - NUM_READABLE) + 1, newest + 1):
             first = _TIMES + _TIMES_WORDS * (step % _NUM_TIMES)
             times = StepTimes(*self.words[first : first + _TIMES_WORDS])

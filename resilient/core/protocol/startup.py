@@ -17,6 +17,8 @@ from resilient.core.protocol import installed
 from resilient.core.protocol.model import Config
 
 SETTINGS, HANDOVER = "RESILIENT_SETTINGS", "RESILIENT_HANDOVER"
+RESUMED_FROM = "RESILIENT_RESUMED_FROM"
+"""The variable with the file that `--restart-args` has chosen, or "" if none has matched."""
 PID_MARK = "process-"
 """A process of a worker creates a file with this prefix and its pid in `Handover.directory`."""
 
@@ -37,6 +39,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         adapts: the main module is the train function.
         program_runner: the module whose `run` then calls it, or "".
         has_restart_arguments: the job has `--restart-args`.
+        has_no_trainer: the job has given `--adapt` up.
         resizing_option: the option with which the number of ranks may change, or "".
         max_nodes, num_slots: the largest number of nodes, and the slots of this one. 0: not known.
         job_directory: the temporary directory of the job on this node. "": there is none.
@@ -50,6 +53,7 @@ class WorkerSettings(msgspec.Struct, frozen=True):
     new_processes: bool = False
     adapts: bool = False
     has_restart_arguments: bool = False
+    has_no_trainer: bool = False
     program_runner: str = ""
     resizing_option: str = ""
     max_nodes: int = 0

@@ -278,6 +278,11 @@ def end_generation() -> None:
         )
 
 
+def forget_modules() -> None:
+    """Let the present modules keep their reducers, because their group outlives the generation."""
+    _with_reducer.clear()
+
+
 def modules() -> list[DistributedDataParallel]:
     """Return the DDP modules of this generation that exchange gradients."""
     return list(_with_reducer)

@@ -10,27 +10,35 @@ import gc
 import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
+import torch.distributed as dist
+
 from resilient.core.data import libraries
+from resilient.core.devices import timeouts
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import ProcessContext
 from resilient.core.process import exits, run, worker
 from resilient.core.process.agent_client import AgentClient
-from resilient.core.process.generation import RankGeneration
+from resilient.core.process.generation import RankGeneration, connect_to_store
 from resilient.core.process.process import Process, connect, is_before_training
 from resilient.core.process.script import preamble
 from resilient.core.process.training import TrainingSpec
 from resilient.core.process.worker import WorkerLoop
 from resilient.core.protocol import startup, wire
 from resilient.core.protocol.page import Page
+from resilient.core.torch_private import ddp
 from resilient.errors import ConfigError, Interrupted, UnsupportedFormat
 from resilient.ext.trainings.call import SkippedLoop
 from resilient.ext.trainings.calls import Call
 from resilient.ext.trainings.early_return import EarlyReturn
 from resilient.ext.trainings.messages import NextTraining, TrainingAsked
 from resilient.ext.trainings.sequence import IN_TRAINER, Behind, Trainings
+
+_ARRIVAL_S = 30.0
+_NUM_ARRIVED, _VERDICT = "resilient/unmodified/arrived", "resilient/unmodified/verdict"
 
 
 class TrainingSequence:
@@ -97,12 +105,13 @@ class TrainingSequence:
         """Note the result of the training that has just returned, and return it for the script."""
         return self.trainings.end(value, finished.context.step, finished.caller.initial_globals)
 
-    def _wait_for_next_job(self, process: Process) -> None:
+    def _wait_for_next_job(self, process: Process, *, is_unmodified: bool = False) -> None:
         """Ask for the next training, and take the settings of its job."""
         client = process.client
         gc.collect()
         process.leftovers.close()
-        client.send(TrainingAsked(wire.SELF, self.trainings.num_passed + 1))
+        number = self.trainings.num_passed + 1 + is_unmodified
+        client.send(TrainingAsked(wire.SELF, number, is_unmodified=is_unmodified))
         order, _ = client.next_order()
         while isinstance(order, wire.Import | wire.ReturnFromMain):  # a new leader repeats the end
             order, _ = client.next_order()
@@ -140,6 +149,28 @@ class TrainingSequence:
             raise refusal
         return call
 
+    def go_on_unmodified(self) -> bool:
+        """End the job of a program without a trainer, and go on in the job of an unmodified script.
+
+        Returns:
+            False if other ranks have not come here, so that the job in progress goes on.
+
+        Raises:
+            BaseException: as a train function does. The worker handles it.
+        """
+        running = worker.running()
+        if running is None or startup.read_settings().job_number > 1 or not _all_arrive(running):
+            return False
+        process, timeout = running.process, timeouts.of_default_group()
+        ddp.forget_modules()
+        _finish_early(running)
+        self._wait_for_next_job(process, is_unmodified=True)
+        process.has_left = True
+        process.client.restore_signals()
+        if dist.group.WORLD is not None:  # the agent no longer enforces this timeout
+            dist.group.WORLD.set_timeout(timeout)
+        return True
+
     def _enter_next_job(self, running: WorkerLoop) -> TrainCall:
         """Return the call of the next job's first generation."""
         assert running.generation is not None
@@ -169,6 +200,19 @@ def _is_between_trainings() -> bool:
     if (process := connect()) is None or process.pid != os.getpid():
         return False
     return process.has_finished and worker.running() is None
+
+
+def _all_arrive(running: WorkerLoop) -> bool:
+    """Return whether all ranks call this within `_ARRIVAL_S`. They all get the same answer."""
+    assert running.generation is not None
+    start, until_s = running.generation.start, time.monotonic() + _ARRIVAL_S
+    check = functools.partial(running.context.check, start.generation)
+    store = connect_to_store(running.process.client, start, check)
+    are_all = store.add(_NUM_ARRIVED, 1) == start.world_size
+    while not are_all and time.monotonic() < until_s and not store.check([_VERDICT]):
+        running.process.client.wait_abort(start.generation, 0.01 * start.world_size**0.5)
+        check()
+    return store.compare_set(_VERDICT, "", "all" if are_all else "some") == b"all"
 
 
 def _finish_early(running: WorkerLoop) -> None:

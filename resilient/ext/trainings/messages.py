@@ -6,6 +6,8 @@ from msgspec import Struct
 
 from resilient.core.protocol.events import (
     Finish,
+    NodeJoined,
+    StartWorker,
 )
 from resilient.core.protocol.messages import Event, Extra, FromAgent, FromWorker
 from resilient.core.protocol.model import (
@@ -31,12 +33,14 @@ class Training(Struct, frozen=True):
         nodes: the nodes that keep their processes from the previous training, in rank order.
         num_returns: how often in a row the script has started again without a new step.
         unfinished: the number of a training after the first that has begun and not finished, or 0.
+        is_unmodified: `--adapt` has found no trainer, so the script goes on without the option.
     """
 
     number: int = 1
     nodes: tuple[str, ...] = ()
     num_returns: int = 0
     unfinished: int = 0
+    is_unmodified: bool = False
 
 
 class TrainingAsked(Event, FromWorker, frozen=True):
@@ -45,11 +49,13 @@ class TrainingAsked(Event, FromWorker, frozen=True):
     Attributes:
         number: the number of the next training, or of an earlier one whose result is missing.
         why: the reason why the process lacks this result.
+        is_unmodified: see `Training`.
     """
 
     worker: Worker
     number: int
     why: str = ""
+    is_unmodified: bool = False
 
 
 class NextTraining(FromAgent, frozen=True):
@@ -76,6 +82,16 @@ class NextJob(Extra[Finish], frozen=True):
     """
 
     next_training: Training | None = None
+
+
+class NotAdapted(Extra[NodeJoined | StartWorker], frozen=True):
+    """Tells a node that joins later that the others have given `--adapt` up.
+
+    Attributes:
+        is_unmodified: see `Training`.
+    """
+
+    is_unmodified: bool = False
 
 
 class TrainingSettings(Extra[WorkerSettings], frozen=True):

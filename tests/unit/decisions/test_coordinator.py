@@ -68,6 +68,7 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.WorkerJoined(W0, 0),
         ev.WorkerRestored(W0, 0),
         ev.WorkerStepped(W0, 0, 6),
+        ev.ScriptStepped(W0),
         ev.SizeFixed(W0, 0),
         ev.WorkerInterrupted(W0, 0, 5, LIVE),
         ev.WorkerFailed(W0, 0, 5, ERROR, False, LIVE),

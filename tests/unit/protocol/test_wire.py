@@ -62,6 +62,7 @@ ERROR = ErrorInfo("builtins.ValueError", "train.py:7 in main", "Traceback ...")
 RESUME_POINT = ResumePoint.in_memory(40, (0, 2))
 
 FROM_WORKER: list[wire.Message] = [
+    ev.ScriptStepped(wire.SELF, 5, 1.5),
     ev.WorkerReady(wire.SELF, persisted_step=3),
     ev.WorkerReady(
         wire.SELF, parallel=Parallel(tensor=(2, 1), shard_data=True, step_s=((1, 4, 2, 0.25),))

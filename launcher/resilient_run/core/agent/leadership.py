@@ -6,7 +6,6 @@ import time
 from collections.abc import Callable, Sequence
 
 from resilient.core.protocol import events as ev
-from resilient.core.protocol.model import Phase
 from resilient_run.core.agent.leading import Leading
 from resilient_run.core.agent.network import JobNetwork
 from resilient_run.core.agent.service import AgentService
@@ -102,14 +101,14 @@ class LeaderTerms:
     def note_step(self) -> None:
         """Give the journal the newest step from time to time."""
         job = self.job
-        if job is not None and job.phase is Phase.RUNNING and (seen := self.step_seen(job)):
+        if job is not None and job.is_training and (seen := self.step_seen(job)):
             self._journal.add_step_if_due(time.monotonic(), seen)
 
     def step_seen(self, job: JobState) -> StepSeen | None:
         """Return the newest step of the ranks of this node, or None if they have made none."""
         ranks = self._heartbeats.describe()
         ages_s = [age_s for age_s in ranks["last_step_s"].values() if age_s is not None]
-        if not (job.managed and ages_s and job.is_current(ranks["generation"])):
+        if not (ages_s and job.is_current(ranks["generation"])):
             return None
         return StepSeen(ranks["generation"], max(ranks["steps"].values()), min(ages_s))
 
@@ -117,7 +116,7 @@ class LeaderTerms:
         self, before: JobState, event: ev.Event, decision: Decision, now_s: float
     ) -> None:
         # The last step tells for how long the ranks have waited for a node that is lost.
-        if decision.faults and before.phase is Phase.RUNNING and (seen := self.step_seen(before)):
+        if decision.faults and before.is_training and (seen := self.step_seen(before)):
             self._journal.add_step(now_s, seen)
         is_repeated = isinstance(event, ev.Warned) and not self.warnings.note(event, now_s)
         has_news = decision.effects or decision.faults or decision.cause or decision.wait

@@ -285,6 +285,17 @@ class Policy:
         """Take over if something outside of the job keeps a node from its part in the recovery."""
         return False
 
+    # ---------------------------------------------------------------- an unmodified script
+
+    def excuse_restart(self, draft: DecisionDraft, *, has_progressed: bool) -> bool:
+        """Take over if a restart should not count against `--max-restarts`. The policy must limit
+        such restarts. has_progressed: the attempt that has ended counts as progress."""
+        return False
+
+    def delay_restart(self, state: JobState, now_s: float) -> Wait | None:
+        """Return the wait before the next attempt."""
+        return None
+
     # ---------------------------------------------------------------- the next plan
 
     def prepare_recovery(self, draft: DecisionDraft) -> None:

@@ -195,7 +195,8 @@ class Durable(Struct, frozen=True, kw_only=True):
         managed: a worker has reached `@resilient.train`. So the script has a train function.
         can_have_spares: False if a spare has ended with NEEDS_RANK.
         num_restarts: number of restarts before any worker reached a train function.
-        num_free_restarts: those that were followed by progress, and so do not count.
+        num_free_restarts: those that do not count, because progress has followed them, or because a
+            policy has excused them.
         last_optimizer_steps: those that an unmodified script has made before its last restart.
         usual_step_s: the measured time of a step, from which some limits are derived; None before
             it is known.
@@ -480,8 +481,9 @@ class JobState(Durable, frozen=True):
         last_call_over: the wait for nodes beyond the minimum is over. Only used at the start.
         num_scale_ups: restarts of an unmodified script whose only reason was a new node.
             `--max-restarts` does not count them.
-        avoided_node: the script has failed there before any training, and has got one more start
-            with a standby node in its place. `--max-restarts` does not count this one either.
+        failed_node: where the last fault of an unmodified script has begun, or "".
+        avoided_nodes: those whose place a standby node has taken after faults of such a script, the
+            oldest first. `--max-restarts` does not count these restarts either.
         node_drains: the first request of each node to stop, if this leader has got it.
     """
 
@@ -498,7 +500,8 @@ class JobState(Durable, frozen=True):
     root_cause: Fault | None = None
     last_call_over: bool = False
     num_scale_ups: int = 0
-    avoided_node: str = ""
+    failed_node: str = ""
+    avoided_nodes: tuple[str, ...] = ()
     term: TermState = TermState()
     generation: GenerationState = GenerationState()
     recovery: RecoveryState = RecoveryState()
@@ -600,6 +603,12 @@ class JobState(Durable, frozen=True):
     def waits_for(self, *kinds: WaitKind) -> bool:
         """Return whether the job has a wait of one of these kinds."""
         return self.wait is not None and self.wait.kind in kinds
+
+    @property
+    def is_training(self) -> bool:
+        """Whether the ranks may make steps now. An unmodified script does so in FORMING."""
+        runs_script = self.phase is Phase.FORMING and self.plan is not None and not self.managed
+        return runs_script or self.phase is Phase.RUNNING
 
     def is_current(self, generation: int) -> bool:
         """Return whether this is the generation of the plan."""

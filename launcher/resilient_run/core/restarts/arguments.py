@@ -16,6 +16,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from resilient.core.protocol.startup import RESUMED_FROM
 from resilient.core.stderr import write
 from resilient_run.core.restarts import saved_files
 
@@ -44,6 +45,7 @@ def of_this_worker(words: Sequence[str]) -> list[str]:
         return list(words) if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0" else []
     (pattern,) = patterns
     found = _choice_of_first_rank(pattern)
+    os.environ[RESUMED_FROM] = found.path and os.path.abspath(found.path)
     if found.path:
         return [_NEWEST.sub(lambda _: found.path, word) for word in words]
     if found.incomplete:  # a new training would overwrite the other results of this one

@@ -201,8 +201,12 @@ class WorkerPool:
 
     def start_worker(self, order: ev.StartWorker, plan: NodePlan | None) -> None:
         if self.starter.start(order, plan) and plan is not None and not self.managed:
-            self.plan = plan
-            self.heartbeats.watch_unmanaged(plan)
+            self.watch_script(plan)
+
+    def watch_script(self, plan: NodePlan) -> None:
+        """Watch the members of a plan, which have not reached a train function."""
+        self.plan = plan
+        self.heartbeats.watch_unmanaged(plan)
 
     def _kill(self, order: ev.KillWorker) -> None:
         if order.after_s:
@@ -379,7 +383,7 @@ class WorkerPool:
             case ev.WorkerJoined(has_device=True):
                 self._see(message)
                 table.footprint = table.footprint.with_device(True)
-            case ev.WorkerJoined() | ev.SizeFixed() | ev.CommitsChosen():
+            case ev.WorkerJoined() | ev.SizeFixed() | ev.CommitsChosen() | ev.ScriptStepped():
                 self._see(message)
             case ev.WorkerRestored():
                 self.memory.rank_pages.restored(process.worker)

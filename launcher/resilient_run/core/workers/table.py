@@ -144,6 +144,8 @@ class ProcessTable(Mapping[Worker, WorkerProcess]):
         if worker in self._processes:
             self._processes[worker].must_end = True
             self._zygote.send(zg.SignalGroup(worker.number, signum))
+            if diagnostics.is_stopped(self._processes[worker].pid):  # the signal would wait
+                self._zygote.send(zg.SignalGroup(worker.number, signal.SIGCONT))
 
     def forward(self, signum: int) -> None:
         """Send SIGUSR1 or SIGUSR2 to every worker."""

@@ -36,8 +36,7 @@ from msgspec.structs import replace
 from resilient.core import imports
 from resilient.core.patches import patch
 from resilient.core.process_title import set_process_title, title_of_rank
-from resilient.core.protocol import startup, wire
-from resilient.core.protocol.page import Page
+from resilient.core.protocol import startup
 from resilient.core.stderr import MAX_TRACEBACK_CHARS, shortened, write
 from resilient.core.transient_errors import transient_cause_of
 from resilient_run.core.workers import diagnostics
@@ -164,47 +163,11 @@ def _end_children_with_worker() -> None:
 
 
 def _count_optimizer_steps(handover: startup.Handover) -> None:
-    from torch.optim.optimizer import register_optimizer_step_post_hook
-
-    from resilient.core.process.script import first_step
+    from resilient.core.process.script.own_steps import OWN_STEPS
     from resilient.core.torch_private.gloo import keep_back_ends
 
     keep_back_ends(True)  # `@resilient.train` ends its process groups in another way
-    page, pid = Page(handover.page_fd), os.getpid()
-    tick = page.tick
-    has_stepped = False
-
-    def hook(optimizer: Any, args: Any, kwargs: Any) -> None:
-        nonlocal has_stepped
-        tick()
-        if not has_stepped:
-            has_stepped = True
-            first_step.look()
-            if startup.HANDOVER in os.environ and os.getpid() == pid:  # it has no train function
-                _watch_waits(page)
-            if handover.local_rank == 0:
-                _report_imports(handover.socket_fd)
-
-    register_optimizer_step_post_hook(hook)
-
-
-def _watch_waits(page: Page) -> None:
-    """Show the agent when an unmodified script waits for other ranks."""
-    import torch.distributed as dist
-
-    if dist.is_initialized() and dist.get_world_size() > 1:
-        from resilient.core.process.watcher import Watcher
-
-        Watcher(page, is_unmodified=True)
-
-
-def _report_imports(socket_fd: int) -> None:
-    """Report the modules of an unmodified script. `@resilient.train` reports those of a managed
-    script."""
-    if startup.HANDOVER not in os.environ:
-        return
-    with contextlib.suppress(OSError):  # without the report, a restart only takes longer
-        os.write(socket_fd, wire.encode(wire.Imported(*imports.report())))
+    OWN_STEPS.begin(handover)
 
 
 # ---------------------------------------------------------------- the state of a fresh interpreter

@@ -69,7 +69,7 @@ DEFAULT_PRELOAD = (
     "torch._dynamo",
     "encodings.idna",  # for the first name of a host
     "pdb",  # each worker patches it
-    "resilient.core.process.script.first_step",
+    "resilient.core.process.script.own_steps",
 )
 MAX_DATAGRAM_BYTES = 200_000
 _PR_SET_PDEATHSIG = 1

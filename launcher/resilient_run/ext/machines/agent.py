@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.messages import extras
-from resilient.core.protocol.model import Outcome, Phase, Slot
+from resilient.core.protocol.model import Outcome, Slot
 from resilient.errors import ConfigError
 from resilient.ext.machines.messages import (
     HealthCheckFailed,
@@ -182,6 +182,8 @@ class MachineService(AgentService):
 
     def poll(self) -> None:
         agent, plan = self._agent, self._agent.pool.plan
+        if plan is not None and plan is not self._work.plan and not agent.pool.managed:
+            self._work.enter(plan)  # an unmodified script enters no generation
         if plan is not None and (work := self._work.measure(plan, agent.heartbeats.living_ranks())):
             agent.pump.see(work)
         self._note_step()
@@ -192,7 +194,7 @@ class MachineService(AgentService):
         if leadership.leading is None or (job := leadership.job) is None:
             return
         known = slow_ranks_of(leadership.leading.state)
-        is_running = job.phase is Phase.RUNNING and not self._agent.pump.is_done
+        is_running = job.is_training and not self._agent.pump.is_done
         if (
             is_running
             and known

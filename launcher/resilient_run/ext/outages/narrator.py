@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from resilient.core.protocol.model import WaitKind
 from resilient_run.core.decisions.state import JobState
 from resilient_run.ext.outages.messages import OutageState
+from resilient_run.ext.outages.restarts import ScriptOutage
 from resilient_run.output.narrator import Narrator
 
 
@@ -20,6 +21,11 @@ class OutageNarrator(Narrator):
 
     def tell(self, before: JobState, after: JobState, now_s: float) -> Iterator[str]:
         """Say what the job waits for. Further attempts get no line unless the error changes."""
+        if before[ScriptOutage].until_s != (of_script := after[ScriptOutage]).until_s:
+            yield (
+                f"waiting for the end of an outage ({of_script.text}). The script is restarted for "
+                f"{of_script.until_s - now_s:.0f} s (--outage-timeout), whatever --max-restarts is"
+            )
         if (outage := after[OutageState].outage) is None:
             self._awaited_outage = ""
             return

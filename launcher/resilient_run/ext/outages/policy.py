@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import ErrorInfo, Fault, Outcome, Phase, Plan, Wait, WaitKind
-from resilient.ext.outages.messages import OutageInfo
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.faults.verdict import explained_cause
 from resilient_run.core.decisions.job.ending import end
@@ -32,11 +31,15 @@ from resilient_run.core.decisions.state import (
     RecoveryPart,
     WorkerState,
 )
-from resilient_run.ext.outages import origin
+from resilient_run.ext.outages import origin, restarts
+from resilient_run.ext.outages.back_offs import (
+    FIRST_BACK_OFF_S,
+    MAX_BACK_OFF_S,
+    back_off_after,
+    in_words,
+)
 from resilient_run.ext.outages.messages import Outage, OutageState
 from resilient_run.ext.outages.origin import SCOUTED
-
-FIRST_BACK_OFF_S, MAX_BACK_OFF_S = 1.0, 30.0
 
 _STARTING_WORKERS = (
     WaitKind.WORKERS,
@@ -73,7 +76,7 @@ class FailedStarts(GenerationPart, frozen=True):
 def note_failed_generation(draft: DecisionDraft, cause: Fault) -> None:
     """Begin a back-off, because an outage has ended the generation. Before a trial, it is short."""
     assert cause.error is not None
-    _count_failure(draft, _in_words(cause.error))
+    _count_failure(draft, in_words(cause.error))
     if _is_time_over(draft.state):
         origin.conclude(draft)
     elif origin.after_generation(draft, cause):
@@ -84,11 +87,11 @@ def note_failed_start(draft: DecisionDraft, node: str, error: ErrorInfo) -> None
     """Start the next worker after a back-off, because an outage has ended one in its preamble."""
     state = draft.state
     if state.waits_for(*_STARTING_WORKERS):
-        note_failed_node(draft, node, _in_words(error))
+        note_failed_node(draft, node, in_words(error))
     elif state.phase is Phase.RUNNING and state[FailedStarts].staff_s == inf:
         # The job trains, so it has no reason to give up, and little reason to hurry.
         number = state[FailedStarts].num_failed_starts + 1
-        back_off_s = _back_off_s(number, max(state.config.outage_timeout_s, MAX_BACK_OFF_S))
+        back_off_s = back_off_after(number, max(state.config.outage_timeout_s, MAX_BACK_OFF_S))
         draft.update(FailedStarts, num_failed_starts=number, staff_s=draft.now_s + back_off_s)
 
 
@@ -105,7 +108,7 @@ def _note_provisional(draft: DecisionDraft) -> None:
         return
     cause = explained_cause(state)
     if cause is not None and cause.error is not None and cause.is_outage:
-        draft.update(OutageState, outage=Outage(_in_words(cause.error), state.committed_step))
+        draft.update(OutageState, outage=Outage(in_words(cause.error), state.committed_step))
 
 
 def note_failed_node(draft: DecisionDraft, node: str, text: str) -> None:
@@ -121,7 +124,7 @@ def _count_failure(draft: DecisionDraft, text: str) -> None:
     step = max(last.step, state.committed_step)
     outage = replace(last, text=text, step=step, num_failures=last.num_failures + 1)
     left_s = max(state.config.outage_timeout_s - outage.waited_s, FIRST_BACK_OFF_S)
-    back_off_s = _back_off_s(outage.num_failures, min(left_s, MAX_BACK_OFF_S))
+    back_off_s = back_off_after(outage.num_failures, min(left_s, MAX_BACK_OFF_S))
     draft.update(OutageState, outage=outage)
     draft.update(BackOff, failed_s=draft.now_s, back_off_s=back_off_s)
     # The replacements must not get their whole time anew, although each back-off ends their wait.
@@ -130,15 +133,6 @@ def _count_failure(draft: DecisionDraft, text: str) -> None:
     draft.set_recovery(are_workers_late=waited_s >= state.config.rendezvous_timeout_s)
     if not _is_time_over(draft.state):
         draft.why(f"attempt {outage.num_failures} has failed in an outage")
-
-
-def _back_off_s(num_failures: int, max_s: float) -> float:
-    return min(FIRST_BACK_OFF_S * 2.0 ** min(num_failures - 1, 20), max_s)
-
-
-def _in_words(error: ErrorInfo) -> str:
-    what = OutageInfo.of(error).outage or error.type_name.removeprefix("builtins.")
-    return f"the service {error.other_program!r}: {what}" if error.other_program else what
 
 
 # ---------------------------------------------------------------- questions
@@ -271,6 +265,12 @@ class OutagesPolicy(Policy):
 
     def delay_attempt(self, state: JobState, now_s: float) -> Wait | Act | None:
         return before_attempt(state, now_s)
+
+    def excuse_restart(self, draft: DecisionDraft, *, has_progressed: bool) -> bool:
+        return restarts.excuse(draft, has_progressed=has_progressed)
+
+    def delay_restart(self, state: JobState, now_s: float) -> Wait | None:
+        return restarts.back_off(state, now_s)
 
     def annotate_plan(self, draft: DecisionDraft, plan: Plan) -> Plan:
         if (outage := with_time(draft.state, draft.now_s)) is None:

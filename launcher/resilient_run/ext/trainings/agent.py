@@ -22,6 +22,7 @@ from resilient.core.protocol.startup import WorkerSettings
 from resilient.ext.trainings.messages import (
     NextJob,
     NextTraining,
+    NotAdapted,
     Training,
     TrainingAsked,
     TrainingConfig,
@@ -63,13 +64,15 @@ class TrainingService(AgentService):
         self._training = TrainingConfig.of(options.config).training
         self._inherited = agent.host.keep(Inheritance, Inheritance)
         self._asked: dict[Worker, TrainingAsked] = {}  # the requests for a later training
+        self._is_unmodified = self._training.is_unmodified
         agent.host.goes_on = False
 
     # ------------------------------------------------------------ from the last training
 
     async def open(self) -> None:
         agent, inherited = self._agent, self._inherited
-        agent.starter.has_begun = continues = bool(self._training.nodes)
+        continues = bool(self._training.nodes) and not self._is_unmodified
+        agent.starter.has_begun = continues
         workers = {
             process.worker: WorkerReport(process.worker, Status.STARTING, process.slot)
             for process in inherited.processes
@@ -100,6 +103,22 @@ class TrainingService(AgentService):
         """Tell the workers of the previous training to begin this one."""
         for process in self._agent.processes.values():
             process.send(NextTraining(self._agent.starter.settings()))
+
+    # ------------------------------------------------------------ without a trainer
+
+    def introduce(self, opened: nm.Opened) -> nm.Opened:
+        return replace(opened, extras=extras(*opened.extras, NotAdapted(self._is_unmodified)))
+
+    def on_decision(self, event: nm.NodeEvent, now_s: float) -> None:
+        """Watch the ranks that have come along, for which no start is ordered."""
+        agent = self._agent
+        if self._is_unmodified and agent.pool.plan is None and (plan := agent.state.plans.newest):
+            agent.pool.watch_script(plan)
+
+    def add_to_environment(self, order: ev.StartWorker, values: dict[str, str | None]) -> None:
+        if NotAdapted.of(order).is_unmodified and not self._is_unmodified:
+            self._is_unmodified = True
+            values.update(self._agent.starter.settings())
 
     # ------------------------------------------------------------ to the next training
 
@@ -169,6 +188,8 @@ class TrainingService(AgentService):
         return replace(header, job=run_id and digest_of(f"{run_id}/{self._training.number}"))
 
     def add_to_settings(self, settings: WorkerSettings) -> WorkerSettings:
+        if self._is_unmodified:
+            settings = replace(settings, adapts=False, program_runner="", has_no_trainer=True)
         return TrainingSettings.update(
             replace(settings, job_number=self._training.number),
             results_directory=self._options.results_directory,

@@ -1,6 +1,6 @@
 """Decides which job follows this one, if the script has several trainings.
 
-Each training is a job; see resilient/ext/trainings/. There are three ways to another one:
+Each training is a job; see resilient/ext/trainings/. There are four ways to another one:
 
 * **Forward.** This training has finished, and the ranks call a train function again. Their
   processes count as ended for this job, and belong to the next one.
@@ -9,6 +9,8 @@ Each training is a job; see resilient/ext/trainings/. There are three ways to an
   the script starts again with the job of that training, which has no step left to make.
 * **Again.** A process has died after this training has finished. The script starts again with the
   same training, which has no step left to make either, and new processes run the code after it.
+* **Unmodified.** With `--adapt`, the script trains without a trainer. Its processes go on as with
+  *forward*, but call no train function in the next job, which keeps the number of this training.
 """
 
 from __future__ import annotations
@@ -20,7 +22,13 @@ from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Outcome, Phase, Plan, Worker
-from resilient.ext.trainings.messages import NextJob, Training, TrainingAsked, TrainingConfig
+from resilient.ext.trainings.messages import (
+    NextJob,
+    NotAdapted,
+    Training,
+    TrainingAsked,
+    TrainingConfig,
+)
 from resilient_run.core.decisions import news
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.job.ending import end
@@ -35,10 +43,12 @@ class Sequel(TermPart, frozen=True):
     Attributes:
         behind: the workers that lack the result of an earlier training.
         next_training: the job that follows this one, as far as this is decided.
+        is_unmodified: a node has said so when it joined; see `Training`.
     """
 
     behind: Mapping[Worker, TrainingAsked] = {}
     next_training: Training | None = None
+    is_unmodified: bool = False
 
 
 def handle_request(draft: DecisionDraft, event: TrainingAsked) -> None:
@@ -57,8 +67,16 @@ def handle_request(draft: DecisionDraft, event: TrainingAsked) -> None:
                 0 if state.has_trained else TrainingConfig.of(state.config).training.num_returns
             )
             nodes = tuple(node for node in plan.nodes if node in state.nodes)
-            draft.update(Sequel, next_training=Training(event.number, nodes, num_returns))
-            draft.why(f"the script goes on with training {event.number}")
+            following = Training(event.number, nodes, num_returns)
+            if event.is_unmodified:
+                following = Training(event.number - 1, nodes, is_unmodified=True)
+            draft.update(Sequel, next_training=following)
+            draft.why(f"the script goes on with training {following.number}")
+
+
+def note_joined(draft: DecisionDraft, joined: ev.NodeJoined) -> None:
+    if NotAdapted.of(joined).is_unmodified:
+        draft.update(Sequel, is_unmodified=True)
 
 
 def asked_in(state: JobState, plan: Plan) -> TrainingAsked | None:
@@ -115,10 +133,13 @@ class TrainingsPolicy(Policy):
     """The choice of the job that follows this one."""
 
     events: ClassVar = {TrainingAsked: Handling(handle_request)}
-    observers: ClassVar = {news.ScriptFailed: repeat_the_rest}
+    observers: ClassVar = {news.ScriptFailed: repeat_the_rest, ev.NodeJoined: note_joined}
 
     def expected_nodes(self, state: JobState) -> Sequence[str]:
         return TrainingConfig.of(state.config).training.nodes
+
+    def annotate_start(self, state: JobState, order: ev.StartWorker) -> ev.StartWorker:
+        return NotAdapted(True).into(order) if state[Sequel].is_unmodified else order
 
     def before_plan(self, draft: DecisionDraft, plan: Plan) -> bool:
         if asked := asked_in(draft.state, plan):
@@ -128,7 +149,7 @@ class TrainingsPolicy(Policy):
     def annotate_finish(self, state: JobState, finish: ev.Finish) -> ev.Finish:
         following, ending = state[Sequel].next_training, state.ending
         assert ending is not None
-        if following is None or following.number <= TrainingConfig.of(state.config).training.number:
+        if following is None or not _keeps_processes(state, following):
             if finish.outcome is Outcome.DONE and (why := _why_unfinished(state)):
                 finish = replace(finish, outcome=Outcome.UNRECOVERABLE, reason=why)
             return finish if state.drain else _followed_by(finish, following)
@@ -140,6 +161,11 @@ class TrainingsPolicy(Policy):
             return _followed_by(finish, following)
         reason = f"{state.drain.reason} between two trainings"
         return replace(finish, outcome=Outcome.DRAINED, reason=reason)
+
+
+def _keeps_processes(state: JobState, following: Training) -> bool:
+    number = TrainingConfig.of(state.config).training.number
+    return following.number > number or following.is_unmodified
 
 
 def _followed_by(finish: ev.Finish, following: Training | None) -> ev.Finish:

@@ -58,9 +58,12 @@ def run(
         for signum in signal.SIGUSR1, signal.SIGUSR2:
             signal.signal(signum, lambda *_: None)
         training, inherited.is_first = following, False
-        if directory is not None:
-            directory.begin(training.number)
-        write(f"resilient-run: training {training.number} of the script begins")
+        if training.is_unmodified:
+            options = replace(options, adapt=False, program_runner="")
+        else:
+            if directory is not None:
+                directory.begin(training.number)
+            write(f"resilient-run: training {training.number} of the script begins")
         gc.collect()  # this frees the memory of the last job
 
 

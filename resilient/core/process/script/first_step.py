@@ -28,7 +28,15 @@ def look() -> None:
     if os.environ.get("RANK") != "0":
         return
     # The train function removes the handover.
-    if startup.HANDOVER in os.environ and not startup.read_settings().has_restart_arguments:
+    settings = startup.read_settings()
+    if settings.has_no_trainer:
+        warn(
+            "no trainer",
+            "--adapt has found no Trainer of Hugging Face or Lightning, and has no effect from now "
+            "on. So this job only restarts (see --restart-args), and --checkpoint-dir and --inject "
+            "have no effect either. To keep the steps, convert the loop with @resilient.train",
+        )
+    elif startup.HANDOVER in os.environ and not settings.has_restart_arguments:
         warn(
             "no train function",
             "an optimizer steps outside of a train function, so this job only restarts (see "

@@ -110,6 +110,11 @@ def end() -> None:
     _preamble.close()
 
 
+def call_at_end(function: Callable[[], object]) -> None:
+    """Let `end` call this function."""
+    _preamble.callback(function)
+
+
 def read_rank(what: str) -> int:
     """Return the rank, on which the script depends from here on. This may wait, or end a spare."""
     global _rank_read

@@ -1,9 +1,11 @@
 """An unmodified DDP script that saves every five steps, and resumes with --resume.
 
 Each word of --faults is the fault of one attempt, as in `cut:10`. Rank 0 prints the last weights.
+On a node with the variable BROKEN, a rank dies at step 7.
 """
 
 import argparse
+import errno
 import os
 import signal
 import time
@@ -16,6 +18,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--resume")
 parser.add_argument("--file", default="step-{}.pt")
 parser.add_argument("--faults", nargs="*", default=[])
+parser.add_argument("--finds-file", action="store_true")
 args = parser.parse_args()
 faults = dict(enumerate(args.faults))
 fault = faults.get(int(os.environ["TORCHELASTIC_RESTART_COUNT"]))
@@ -26,6 +29,8 @@ torch.manual_seed(0)
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(3, 1))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
 first = 0
+if args.finds_file and Path(args.file).exists():
+    args.resume = args.file
 if args.resume:
     first, weights, moments = torch.load(args.resume)
     model.load_state_dict(weights)
@@ -43,7 +48,9 @@ for step in range(first + 1, 21):
             os.kill(os.getpid(), signal.SIGKILL)
     if fault and step > 1 and fault.startswith(("stop", "work")):
         time.sleep(0.05)  # the agent must see some steps, to learn their time
-    if rank == 1 and fault == f"kill:{step}":
+    if rank == 1 and fault == f"outage:{step}":
+        raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+    if (rank == 1 and fault == f"kill:{step}") or (step == 7 and "BROKEN" in os.environ):
         os.kill(os.getpid(), signal.SIGKILL)
     if rank == 1 and fault == f"stop:{step}":
         os.kill(os.getpid(), signal.SIGSTOP)

@@ -1,15 +1,20 @@
-"""An unmodified script continues from its own checkpoints after a kill or a hang."""
+"""An unmodified script continues from its own checkpoints after each kind of fault."""
 
 from __future__ import annotations
 
 import re
 import sys
+import urllib.request
 from pathlib import Path
 
 import pytest
 
+from resilient_run.report.journal import read_journal
+from resilient_run.report.summary import summarize
+from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.jobs.launcher.harness import Launcher, Run
 from tests.support.forms import slow
+from tests.support.waiting import wait_until
 
 SCRIPT = Path(__file__).with_name("own_resume_script.py")
 RESUME = "--restart-args", "--resume={newest:*.pt}"
@@ -41,6 +46,12 @@ def test_each_restart_takes_the_newest_complete_file(launch: Launcher, how) -> N
     assert beginnings(run) == [0, 0, 5, 15]
     assert weights(run) == expected
     assert "the script continues from step-5.pt; step-10.pt is incomplete" in run.stderr
+    if "--no-python" in how:  # a command shows no steps
+        return
+    assert "done: 20 optimizer steps in " in run.stderr, run.stderr
+    repeated = re.findall(r"(\d+) steps repeated, from step (\d+)", run.stderr)
+    assert repeated == [("2", "0"), ("5", "5"), ("2", "15")], run.stderr
+    assert "the restarts have repeated 9 steps, in about" in run.stderr
 
 
 @pytest.mark.slow
@@ -75,3 +86,92 @@ def test_a_train_function_refuses_the_option(launch: Launcher) -> None:
     launch.script("import resilient\nresilient.train(lambda job: None)()\n")
     run = train(launch, *RESUME, "script.py", code=2)
     assert run.stderr.count("--restart-args is only for scripts without") == 1
+
+
+@pytest.mark.parametrize("max_restarts", [5, slow(0)])
+def test_adapt_follows_these_rules_if_it_finds_no_trainer(launch: Launcher, max_restarts) -> None:
+    kills = [f"kill:{step}" for step in (6, 7, 8, 12, 17)]
+    command = "--adapt", f"--max-restarts={max_restarts}", SCRIPT, "--finds-file", "--file=last.pt"
+    run = train(launch, *command, "--faults", *kills, code=0 if max_restarts else 128 + 9)
+    assert run.stderr.count("--adapt has found no Trainer") == 1, run.stderr
+    assert not re.search(r"dcgmi|from the beginning|done: 0|training \d", run.stderr), run.stderr
+    assert beginnings(run) == [0, 5, 5, 5, 10, 15][: max_restarts + 1]
+    if max_restarts:
+        assert "done: 20 optimizer steps in " in run.stderr, run.stderr
+        assert "the restarts have repeated 10 steps" in run.stderr, run.stderr
+        assert weights(run) == weights(train(launch, SCRIPT))
+
+
+@pytest.mark.slow
+def test_an_outage_uses_up_no_restart(launch: Launcher) -> None:
+    faults = "outage:7", "outage:7", "kill:12"
+    run = train(launch, *RESUME, "--max-restarts=1", SCRIPT, "--faults", *faults)
+    assert beginnings(run) == [0, 5, 5, 10]
+    assert run.stderr.count("waiting for the end of an outage") == 1, run.stderr
+
+
+def node(launch: Launcher, port: int, *arguments: object, **variables: str) -> Run:
+    options = "--nnodes=2", "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}"
+    return launch(*options, *arguments, env=variables)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("--adapt",)])
+def test_a_standby_node_takes_over_after_two_faults(launch: Launcher, options) -> None:
+    """The first attempt is held until the standby node has joined."""
+    script = launch.script(
+        "import os, runpy, time, torch\n"
+        "torch.optim.SGD([torch.ones(1)]).step()\n"
+        "os.write(1, b'stepped')\n"
+        "while not os.path.exists('go'): time.sleep(0.01)\n"
+        f"runpy.run_path({str(SCRIPT)!r})\n"
+    )
+    command = *options, "--max-restarts=1", script, "--finds-file", "--file=last.pt"
+    first = node(launch, port := free_port(), *command)
+    wait_until(lambda: "this node leads" in first.stderr, "a leader", lambda: first.stderr)
+    broken = node(launch, port, *command, BROKEN="1")
+    broken.wait_line("stepped")
+    standby = node(launch, port, *command)
+    wait_until(lambda: "waits until it gets ranks" in standby.stderr, "it", lambda: standby.stderr)
+    script.with_name("go").touch()
+    runs = first, broken, standby
+    assert [run.wait() for run in runs] == [0, 0, 0], first.stderr
+    assert re.findall(r"begins at (\d+)", broken.stdout + standby.stdout) == ["0", "5", "5"]
+    assert "weights" in first.stdout + standby.stdout
+    assert any("a standby node takes over from node" in run.stderr for run in runs)
+
+
+UNEVEN = """
+import os, time, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(3, 1))
+optimizers = [torch.optim.SGD([param]) for param in model.parameters()]
+is_over, step = torch.zeros(1), 0
+while not is_over:
+    time.sleep(0.1 * dist.get_rank())
+    model(torch.ones(3)).sum().backward()
+    for optimizer in optimizers:
+        optimizer.step()
+    is_over[0], step = os.path.exists("end"), step + 1
+    dist.broadcast(is_over, 0)
+os.write(1, f"{step}\\n".encode())
+"""
+
+
+@pytest.mark.slow
+def test_a_slow_rank_is_named_and_the_metrics_show_the_steps(launch: Launcher) -> None:
+    script, port = launch.script(UNEVEN), free_port()
+    run = launch("--nproc-per-node=2", f"--metrics=127.0.0.1:{port}", script)
+    wait_until(lambda: re.search("rank 1 on .* is slow", run.stderr), "it", lambda: run.stderr)
+
+    def metrics() -> str:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics") as answer:
+            return answer.read().decode()
+
+    wait_until(lambda: "resilient_goodput_ratio{" in metrics(), "the history", metrics)
+    assert re.search(r'resilient_rank_step_seconds.*rank="1"', metrics())
+    script.with_name("end").touch()
+    assert run.wait() == 0, run.stderr
+    summary = summarize(read_journal(str(run.logs / "journal.jsonl")))
+    assert summary.num_steps == int(run.stdout.split()[0]) and summary.pace.marks
+    assert any(" is slow" in line for line in summary.health)

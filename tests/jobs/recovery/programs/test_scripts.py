@@ -53,9 +53,9 @@ def unconverted(example: str, path: Path, end: str = "") -> Path:
     return path
 
 
-@pytest.mark.parametrize("option", ["--adapt", "--max-restarts=1"])
-def test_a_loop_without_a_train_function_only_restarts_and_says_so(launch, launcher, option):
-    options = option, "--spares=0", "--checkpoint-dir=state", "--inject=kill:rank=0,step=1"
+@pytest.mark.parametrize("options", [("--adapt",), ()])
+def test_a_loop_without_a_train_function_only_restarts_and_says_so(launch, launcher, options):
+    options += "--max-restarts=1", "--checkpoint-dir=state", "--inject=kill:rank=0,step=1"
     script = launcher.script(OWN_LOOP)
     run = launch(*options, script=script, arguments=("-x",), num_ranks=2).wait()
     assert run.code == 0 and run.stdout == "__main__ ['-x']\n" * 2, run.text()

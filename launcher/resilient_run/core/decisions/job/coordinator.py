@@ -1034,7 +1034,9 @@ def _hung_forming(draft: DecisionDraft, event: ev.WorkersHung) -> None:
         return
     draft.fault(FaultKind.HUNG, living[0], 0, began_s=draft.time_ago(event.age_s), note=event.note)
     draft.set(root_cause=root_cause(draft.state.recovery.faults))
-    draft.do(ev.DumpStacks(tuple(living)))
+    # The hang of a script may have begun on another node.
+    others = () if draft.state.managed else draft.state.workers_of(draft.state.roster.alive)
+    draft.do(ev.DumpStacks(tuple(dict.fromkeys([*living, *others]))))
     if not draft.state.managed:
         # A stopped process would not react to the signal that ends the others.
         draft.kill([worker for worker in living if worker in event.stopped], "stopped")
@@ -1113,6 +1115,7 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
     ev.RoomForSpares: _always(_room_for_spares),
     ev.Warned: _always(_no),
     ev.CommitsChosen: _always(_no),
+    ev.ScriptStepped: _always(_no),
     ev.DrainRequested: _always(AtOnce(handle_requests)),
     ev.ReleaseRequested: _always(handle_command),
     ev.OrdersDelayed: _always(_delayed),

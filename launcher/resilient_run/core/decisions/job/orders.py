@@ -180,6 +180,11 @@ def launch(draft: DecisionDraft, slot: Slot | None, node: str) -> None:
     worker = Worker(node, draft.state.next_number)
     draft.own_unranked()[worker] = WorkerState(slot=slot)
     draft.set(next_number=worker.number + 1)
+    start_worker(draft, worker, slot)
+
+
+def start_worker(draft: DecisionDraft, worker: Worker, slot: Slot | None) -> None:
+    """Order the start of a worker that the state already has."""
     order = ev.StartWorker(worker, slot, draft.state.num_restarts)
     for policy in policies(draft.state):
         order = policy.annotate_start(draft.state, order)

@@ -7,18 +7,23 @@ until it gets there. After a fault, all its processes end and start again, as wi
 long training. The job cannot see from where a script resumes. So an attempt counts as *progress* if
 it has trained for a while, and has not ended after about as many steps as the one before, as each
 attempt does that returns to the same checkpoint and meets the same error.
+
+If two faults in a row begin on one node, a standby node takes its place. The job has no common step
+at which it could compare the nodes, so it excludes none. The avoided node stands by instead.
 """
 
 from __future__ import annotations
 
 from resilient.core.protocol import events as ev
-from resilient.core.protocol.model import Fault, Outcome, Phase, Wait, WaitKind
-from resilient.core.protocol.ranks import count
+from resilient.core.protocol.model import Fault, FaultKind, Outcome, Phase, Wait, WaitKind
+from resilient.core.protocol.ranks import count, from_ranks
 from resilient_run.core.decisions.draft import DecisionDraft
+from resilient_run.core.decisions.faults import hangs
 from resilient_run.core.decisions.job.ending import close
 from resilient_run.core.decisions.job.orders import SIGTERM, kill_if_late, terminate_all
 from resilient_run.core.decisions.members.scale_up import script_scale_up_due_s
 from resilient_run.core.decisions.members.standby import usable_nodes
+from resilient_run.core.decisions.policy import policies
 from resilient_run.core.decisions.state import JobState, RecoveryState, Roster
 
 PROGRESS_S = 600.0
@@ -45,9 +50,29 @@ def avoid_node(draft: DecisionDraft, node: str) -> None:
     # A script without an optimizer may have done its work, which must not happen twice.
     is_early = draft.now_s - state.generation.began_s < state.config.start_s
     is_early = is_early and count(state.roster.alive) == state.plan.world_size - 1
-    if is_early and not state.avoided_node and len(usable_nodes(state)) > state.config.max_nodes:
-        draft.set(avoided_node=node)
+    if is_early and not state.avoided_nodes:
+        _avoid(draft, node)
+
+
+def _avoid(draft: DecisionDraft, node: str) -> None:
+    """Give the next attempt to other nodes, if enough of them have not been avoided yet."""
+    state = draft.state
+    others = set(usable_nodes(state)).difference(state.avoided_nodes, [node])
+    if node not in state.avoided_nodes and len(others) >= state.config.max_nodes:
+        draft.set(avoided_nodes=(*state.avoided_nodes, node))
         draft.why(f"trying a standby node in place of node {node}")
+
+
+def _origin(state: JobState) -> str:
+    """Return the node on which the fault of this attempt has begun, or "" if none is to blame."""
+    cause = state.root_cause
+    if cause is None or state.plan is None or not state.recovery.faults:
+        return ""
+    if cause.kind is FaultKind.DIED:
+        return cause.worker.node
+    began = from_ranks(hangs.began(state.recovery.stacks))
+    nodes = [node for node, _ in state.plan.by_node(began)]
+    return nodes[0] if len(nodes) == 1 else ""
 
 
 def note_optimizer_steps(draft: DecisionDraft, event: ev.WorkerExited) -> None:
@@ -80,12 +105,11 @@ def advance_stopping_script(draft: DecisionDraft) -> None:
     kill_if_late(draft)
     if draft.anyone:
         return
-    num_planned = draft.state.num_scale_ups + bool(draft.state.avoided_node)
-    if _has_progressed(draft.state):
-        draft.set(num_free_restarts=max(0, draft.state.num_restarts - num_planned))
+    if draft.state.drain is None and draft.state.config.max_restarts:
+        _weigh_attempt(draft)
     state = draft.state
-    max_restarts = state.config.max_restarts + num_planned + state.num_free_restarts
-    moves = state.plan is not None and state.avoided_node in state.plan.nodes
+    max_restarts = state.config.max_restarts + _num_planned(state) + state.num_free_restarts
+    moves = state.plan is not None and not state.plan.nodes.isdisjoint(state.avoided_nodes[-1:])
     if state.drain is not None:
         close(draft, Outcome.SIGNALLED, state.drain.reason)
     elif state.num_restarts < max_restarts and (moves or not _cannot_import(state.root_cause)):
@@ -97,9 +121,25 @@ def advance_stopping_script(draft: DecisionDraft) -> None:
         draft.why(f"restart {number} of {max_restarts}")
     else:
         reason = _why_script_ends(state)
-        if state.avoided_node and not moves:
-            reason += f". It has also failed without node {state.avoided_node}"
+        if state.avoided_nodes and not moves:
+            reason += f". It has also failed without node {state.avoided_nodes[-1]}"
         close(draft, Outcome.SCRIPT_FAILED, reason)
+
+
+def _weigh_attempt(draft: DecisionDraft) -> None:
+    """Decide how the attempt that has ended counts, and whether a node is to blame."""
+    state, origin = draft.state, _origin(draft.state)
+    if has_progressed := _has_progressed(state):
+        draft.set(num_free_restarts=max(0, state.num_restarts - _num_planned(state)))
+    if any(its.excuse_restart(draft, has_progressed=has_progressed) for its in policies(state)):
+        draft.set(num_free_restarts=draft.state.num_free_restarts + 1)
+    if origin and origin == state.failed_node:
+        _avoid(draft, origin)
+    draft.set(failed_node=origin)
+
+
+def _num_planned(state: JobState) -> int:
+    return state.num_scale_ups + len(state.avoided_nodes)
 
 
 def _cannot_import(cause: Fault | None) -> bool:

@@ -40,6 +40,7 @@ from resilient_run.core.decisions.job.orders import (
     kill_late,
     pause,
     staff,
+    start_worker,
     wait_for_killed,
 )
 from resilient_run.core.decisions.members import waits
@@ -130,6 +131,8 @@ def _start_if_due(draft: DecisionDraft) -> None:
     elif _expects_nodes(state) and not state.last_call_over:
         if not state.waits_for(WaitKind.LAST_CALL):
             draft.wait(WaitKind.LAST_CALL, "further nodes before the start", config.last_call_s)
+    elif wait := first_answer(its.delay_restart(state, draft.now_s) for its in policies(state)):
+        draft.set(wait=wait)
     elif (store := state.stores.get(state.num_restarts)) is None:
         draft.wait(WaitKind.STORE, "the store of the first generation", None)
     else:
@@ -186,8 +189,10 @@ def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
         usable_nodes(draft.state),
         key=lambda node: (places.get(node, len(places)), node_ranks.get(node, 0), node),
     )
-    damaged = {slot.node for slot in draft.state.excluded} | {draft.state.avoided_node}
-    best = set(sorted(order, key=damaged.__contains__)[: draft.state.config.max_nodes])
+    damaged = {slot.node for slot in draft.state.excluded}
+    avoided = {node: place for place, node in enumerate(draft.state.avoided_nodes, start=1)}
+    by_doubt = sorted(order, key=lambda node: (node in damaged, avoided.get(node, 0)))
+    best = set(by_doubt[: draft.state.config.max_nodes])
     nodes = [node for node in order if node in best]
     _note_asked_ranks(draft, (draft.state.nodes[node] for node in nodes))
     slots = [slot for node in nodes for slot in slots_of(draft.state, node)]
@@ -214,7 +219,7 @@ def _form(draft: DecisionDraft, store: tuple[str, int]) -> None:
     draft.set(generation=GenerationState(draft.now_s), wait=None)
     draft.do(ev.AnnouncePlan(plan))
     for member in new:
-        draft.do(ev.StartWorker(member.worker, member.slot, generation))
+        start_worker(draft, member.worker, member.slot)
     draft.why(f"starting {len(new)} workers")
 
 

@@ -278,7 +278,7 @@ def compare(
     pause_until_s = now_s + COMPARE_PER_NODE_S * (plan.num_nodes - 1)
     known = replace(known, generation=plan.generation, work=work, step=summaries[-1].step)
     known = replace(known, unread=(), pause_until_s=pause_until_s)
-    if job.phase is not Phase.RUNNING:
+    if not job.is_training:
         return known, []
     stages = _stages(work, plan)
     slow, normal = _slow_and_normal(stages.values(), known.slow)
@@ -290,8 +290,10 @@ def compare(
     if known.uneven != plan.mesh and (uneven := _uneven_stage(stages, plan)):
         known = replace(known, uneven=plan.mesh)
         reports.append(uneven)
-    known, of_nodes = _report_slow_nodes(known, slow, stages, job, now_s)
-    return known, reports + of_nodes
+    # A remedy would cost an unmodified script the steps since its checkpoint.
+    allowed = replace(known, replaces=known.replaces and job.phase is Phase.RUNNING)
+    allowed, of_nodes = _report_slow_nodes(allowed, slow, stages, job, now_s)
+    return replace(allowed, replaces=known.replaces), reports + of_nodes
 
 
 def _report_slow_nodes(

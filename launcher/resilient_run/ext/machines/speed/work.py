@@ -20,11 +20,13 @@ class WorkMeter:
 
     def __init__(self, node: str) -> None:
         self._node, self._summary = node, WorkSummary()
+        self.plan: NodePlan | None = None
         self._steps_read: dict[int, int] = {}  # by rank, in the newest generation
         # The time of the last look at the steps of a rank, and its `diagnostics.queued_s` then.
         self._queue_readings: dict[Worker, tuple[float, float]] = {}
 
     def enter(self, plan: NodePlan) -> None:
+        self.plan = plan
         self._steps_read = {member.rank: plan.resume_point.step for member in plan.members}
         self._summary.begin(self._steps_read)
         known = self._queue_readings.items()
@@ -47,7 +49,8 @@ class WorkMeter:
     ) -> dict[int, WorkTimes]:
         """Return how the worker has spent the steps after that one, by step."""
         reading = process.page.read()
-        if reading.generation != generation or reading.activity < Activity.TRAINING:
+        is_current = reading.generation == generation and reading.activity >= Activity.TRAINING
+        if not is_current and reading.generation >= 0:
             return {}  # the page still shows the last generation
         new, found = process.page.step_times(after), {}
         share = self._queued_share(process) if new else 0.0
