@@ -67,7 +67,8 @@ def train(case: Case, args: argparse.Namespace, plain: Facts | None) -> list[Fac
             command = [*command_of("torchrun"), *script, f"--step-s={case.step_s}"]
             command += [f"--steps={NUM_WARM_STEPS + len(copies) * NUM_USUAL_STEPS}"]
         else:
-            command = [*command_of("resilient-run"), "--max-restarts=0", *case.options, *script]
+            command = [*command_of("resilient-run"), "--max-restarts=0", *case.options]
+            command += [f"--commits={args.commits}", *script]
             command += [f"--product-s={plain['product_s']}", "--copies", "12", *map(str, copies)]
             command += [f"--steps={copies[-1] - 1 + NUM_DISTURBED_STEPS + NUM_USUAL_STEPS}"]
         path = os.pathsep.join(map(str, (args.checkout, args.checkout / "launcher")))
@@ -111,6 +112,7 @@ def compare(ours: Facts, plain: Facts) -> tuple[float, dict[str, str]]:
         "kernels, ms": f"{more['kernels_ns'] / 1e6:+.2f}",
         "idle, ms": f"{(more['device_ns'] - more['kernels_ns']) / 1e6:+.2f}",
         "a copy, ms": f"{fmean(copies_ns) / 1e6:.0f} ± {error_of(copies_ns) / 1e6:.0f}",
+        "commits": "sparse" if ours["is_sparse"] else "all",
         "interval": str(ours["interval"]),
         "host (torchrun), ms": "{:.0f} ({:.0f})".format(*host_ms),
         "waits": f"{a['num_drains'] + a['num_fresh_waits']:.2g}",
@@ -123,6 +125,7 @@ def main() -> None:
     add("--jobs", nargs="+", choices=CASES, default=list(CASES), help="default: all")
     add("--optimizer", choices=("fused", "foreach"), default="fused", help="default: fused")
     add("--shards", type=int, choices=(8, 32, 128), default=8, help="of Llama-8B; default: 8")
+    add("--commits", choices=("auto", "all", "sparse"), default="auto", help="default: auto")
     add("--host-speed", type=int, default=1, help="assume a processor this many times as fast")
     add("--checkout", type=Path, default=ROOT, help="measure `resilient` from this other tree")
     args = parser.parse_args()

@@ -23,6 +23,8 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 
+from bench.workloads.resnet_model import resnet
+
 parser = argparse.ArgumentParser()
 parser.add_argument("model", choices=("resnet", "1b", "llama"))
 parser.add_argument("--out", type=Path, required=True)
@@ -40,34 +42,6 @@ facts = {"product_s": args.product_s, "readings": [], "copies": [], "interval": 
 
 
 # ---------------------------------------------------------------- the models
-
-
-def convolution(num_in: int, num_out: int, size: int, stride: int = 1) -> list[nn.Module]:
-    layer = nn.Conv2d(num_in, num_out, size, stride, size // 2, bias=False)
-    return [layer, nn.BatchNorm2d(num_out)]
-
-
-class Bottleneck(nn.Module):
-    def __init__(self, num_in: int, width: int, stride: int) -> None:
-        super().__init__()
-        relu, num_out = nn.ReLU(inplace=True), 4 * width
-        layers = [*convolution(num_in, width, 1), relu, *convolution(width, width, 3, stride), relu]
-        self.path = nn.Sequential(*layers, *convolution(width, num_out, 1))
-        self.side = None
-        if num_in != num_out:
-            self.side = nn.Sequential(*convolution(num_in, num_out, 1, stride))
-
-    def forward(self, x: Tensor) -> Tensor:
-        return self.path(x).add_(self.side(x) if self.side else x).relu_()
-
-
-def resnet() -> nn.Sequential:
-    layers, num_in = [*convolution(3, 64, 7, 2), nn.ReLU(inplace=True), nn.MaxPool2d(3, 2, 1)], 64
-    for width, num_blocks in (64, 3), (128, 4), (256, 6), (512, 3):
-        for index in range(num_blocks):
-            layers.append(Bottleneck(num_in, width, 1 if index or width == 64 else 2))
-            num_in = 4 * width
-    return nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(num_in, 1000))
 
 
 # The emulator has no cuDNN, and torch cannot tell the shapes of its own convolution.
@@ -166,6 +140,7 @@ def adapt_checkpoints() -> None:
         if self._agreed is not before:  # it has chosen the next checkpoint
             facts["copies"].append(step)
             facts["interval"] = self._interval
+            facts["is_sparse"] = self.choice is not None and self.choice.is_sparse
             self._next = next((later for later in args.copies if later > step), 2 * args.steps)
             if not self._lacks_memory:
                 self._due = self._next_agreement(step)

@@ -9,8 +9,8 @@ waits. Each rank stays on one core. So two consecutive turns see the same machin
 
 * The *usual step* is the median step of a turn. The result is the median of the differences.
 * *All steps* is the mean of the differences. It includes rare work, such as memory checkpoints and
-  the end of an epoch, which has 32 steps. It needs a quiet machine. A new job makes too many
-  copies until it has learned their cost, so `--settle` leaves out its first steps.
+  the end of an epoch, which has 32 steps. It needs a quiet machine. A new job reserves the memory
+  for its copies, so `--settle` leaves out its first steps.
 
 The *processor time* is that of all threads of a rank. Other programs disturb it less than the
 elapsed time. It does not include the agent, which polls during both turns.
@@ -36,7 +36,7 @@ from bench.harness import (
     scratch,
 )
 
-COMPUTE_MS, TRANSFORMER_MS = 5.0, 600.0  # roughly the time of a step without a pause
+COMPUTE_MS, RESNET_MS, TRANSFORMER_MS = 5.0, 40.0, 600.0  # roughly a step without a pause
 CLOCKS = {"elapsed": "ns", "processor": "processor_ns"}
 
 Turn = list[float]
@@ -73,6 +73,8 @@ def train_both(args: argparse.Namespace, directory: Path, pauses_ms: list[float]
         if args.transformer:
             command += ["--transformer", f"--global-batch={16 * args.ranks}"]
             command += ["--sharded"] if args.transformer == "fsdp" else []
+        if args.resnet:
+            command += ["--resnet", f"--global-batch={2 * args.ranks}"]
         run(command, out, timeout_s=600 + 10 * args.seconds * len(args.pauses_ms))
 
     plain = "plain-trainer" if args.loop == "trainer" else "plain"
@@ -112,10 +114,11 @@ def main() -> None:
         "compares torchrun with itself, which shows the error of this benchmark",
     )
     parser.add_argument("--transformer", choices=("ddp", "fsdp"), help="instead of the small model")
+    parser.add_argument("--resnet", action="store_true", help="its tensors, without its width")
     parser.add_argument("options", nargs="*", help="for resilient-run, after --")
     args = parser.parse_args()
-    compute_ms = TRANSFORMER_MS if args.transformer else COMPUTE_MS
-    args.pauses_ms = [0] if args.transformer else args.pauses_ms
+    compute_ms = TRANSFORMER_MS if args.transformer else RESNET_MS if args.resnet else COMPUTE_MS
+    args.pauses_ms = [0] if args.transformer or args.resnet else args.pauses_ms
     num_warm_turns = max(args.settle // STEPS_PER_TURN, 1)
     pauses_ms = [args.pauses_ms[0]] * num_warm_turns
     for pause_ms in args.pauses_ms:

@@ -1,6 +1,6 @@
 """Kills ranks of one long job at random moments, and counts the steps that each kill repeats.
 
-The job is transformer.py with FSDP2 and default options. This process sends each SIGKILL to a
+The job is transformer.py with FSDP2 and `--commits all`. This process sends each SIGKILL to a
 random rank, at a uniformly random moment within two steps. It leaves out the first two steps after
 a recovery: they are longer than usual, so their optimizer steps would seldom be hit. The benchmark
 fails unless the job has the bits of torchrun without a fault.
@@ -95,6 +95,7 @@ def main() -> None:
         ThreadPoolExecutor() as pool,
     ):
         ours, theirs = directory / "ours", directory / "theirs"
+        os.environ.setdefault("PET_COMMITS", "all")
         job, log = pool.submit(train, "resilient-run", ours, args, f"--wait={args.wait}"), Log(ours)
         try:
             kill(log, job, args)

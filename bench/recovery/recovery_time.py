@@ -45,6 +45,7 @@ def measured_s(out: Path) -> float:
 def run_ours(out: Path) -> tuple[float, dict[str, float]]:
     """Return the recovery time and the time of each phase, in seconds."""
     command = [*command_of("resilient-run"), f"--nproc-per-node={NUM_RANKS}"]
+    command += ["--commits=all"]  # as with frequent faults, so that no step is repeated
     command += [f"--log-dir={out / 'logs'}", str(WORKLOAD), "--mode=ddp", f"--out={out}"]
     run([*command, f"--kill-step={KILL_STEP}"], out)
     (recovery,) = summarize(read_journal(find_journal(str(out / "logs")))).recoveries

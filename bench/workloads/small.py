@@ -32,6 +32,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 from bench.harness import STEPS_PER_TURN
+from bench.workloads.resnet_model import resnet
 from bench.workloads.transformer_model import Transformer
 
 parser = argparse.ArgumentParser()
@@ -50,6 +51,7 @@ parser.add_argument("--sharded", action="store_true", help="use FSDP2 instead of
 parser.add_argument("--reads-machine", action="store_true", help="see broken_machines.py")
 parser.add_argument("--timeout-s", type=float, default=1800, help="plain: of the collectives")
 parser.add_argument("--transformer", action="store_true", help="27M parameters, 8 tokens a sample")
+parser.add_argument("--resnet", action="store_true", help="its tensors, at 1/16 of its width")
 args = parser.parse_args()
 if args.sharded:
     import torch.distributed.checkpoint as dcp
@@ -65,16 +67,21 @@ features = torch.randn(GLOBAL_BATCH * 32, NUM_FEATURES, generator=generator)
 teacher = torch.randn(NUM_FEATURES, NUM_CLASSES, generator=generator)
 data = TensorDataset(features, (features @ teacher).argmax(1))
 NUM_WORDS = 7500
-OPTIONS = {"lr": 1e-4, "fused": True} if args.transformer else {}
+OPTIONS = {"lr": 1e-4, "fused": True} if args.transformer or args.resnet else {}
 if args.transformer:
     words = torch.randint(NUM_WORDS, (GLOBAL_BATCH * 4096, 8), generator=generator)
     data = TensorDataset(words, words)
+elif args.resnet:
+    images = torch.randn(GLOBAL_BATCH * 1024, 3, 32, 32, generator=generator)
+    data = TensorDataset(images, torch.randint(NUM_CLASSES, (len(images),), generator=generator))
 
 
 def build() -> nn.Module:
     torch.manual_seed(0)
     if args.transformer:
         return Transformer(3, 768, NUM_WORDS)
+    if args.resnet:
+        return resnet(4)
     return nn.Sequential(
         nn.Linear(NUM_FEATURES, WIDTH),
         nn.ReLU(),

@@ -1,6 +1,6 @@
-"""The training that beside_torchft.py measures: a transformer with DDP and AdamW.
+"""The training that beside_peers.py measures: a transformer with DDP and AdamW.
 
-    python torchft_workload.py {resilient,torchft,torchrun} DIRECTORY NUM_LAYERS NUM_RANKS
+    python peer_workload.py {resilient,torchft,torchrun,restarts,dlrover} DIRECTORY NUM_LAYERS NUM_RANKS
 
 A batch and its dropout depend only on the step and the rank. So no system has to restore a loader
 or a generator. The file `digest-N` asks for a checksum after N steps, and `end-N` for the end.
@@ -8,12 +8,14 @@ or a generator. The file `digest-N` asks for a checksum after N steps, and `end-
 
 from __future__ import annotations
 
+import copy
 import itertools
 import json
 import os
 import sys
 import time
 import zlib
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from pathlib import Path
 
@@ -22,13 +24,12 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-import resilient
 from bench.workloads.transformer_model import Transformer
-from resilient.core.devices.heap import keep_freed_memory
 
 SYSTEM, OUT = sys.argv[1], Path(sys.argv[2])
 NUM_LAYERS, NUM_RANKS = map(int, sys.argv[3:])
 WIDTH, NUM_TOKENS, NUM_WORDS = 768, 8, 50257 * min(NUM_LAYERS, 12) // 12  # as in transformer.py
+BATCH_SIZE, SAVE_EVERY, CHECKPOINT = 16, 5, Path("/dev/shm/state.pt")
 
 
 def build() -> tuple[nn.Module, torch.optim.Optimizer]:
@@ -40,11 +41,11 @@ def build() -> tuple[nn.Module, torch.optim.Optimizer]:
 def backward(model: nn.Module, step: int, rank: int) -> None:
     torch.manual_seed(step * NUM_RANKS + rank)
     model.zero_grad()
-    model(torch.randint(NUM_WORDS, (1, NUM_TOKENS))).backward()
+    model(torch.randint(NUM_WORDS, (BATCH_SIZE, NUM_TOKENS))).backward()
 
 
 def log(net: nn.Module, num_steps: int, rank: int, num_batches: int, began_s: float) -> None:
-    """Append an `Update` of beside_torchft.py."""
+    """Append an `Update` of beside_peers.py."""
     ended_s, digest = time.monotonic(), None
     if (OUT / f"digest-{num_steps}").exists():
         for param in net.parameters():
@@ -54,21 +55,63 @@ def log(net: nn.Module, num_steps: int, rank: int, num_batches: int, began_s: fl
         file.write(json.dumps(update) + "\n")
 
 
-def with_ddp(job=None) -> None:
-    net, optimizer = build()
+def wrap(net: nn.Module) -> nn.Module:
     # The option keeps the buckets, and so the order of the sums. Torchft always sets it.
-    model, rank = DistributedDataParallel(net, find_unused_parameters=True), dist.get_rank()
-    if job is not None:
-        job.protect(model=model, optimizer=optimizer)
-    for step in itertools.count(0 if job is None else job.step):
+    return DistributedDataParallel(net, find_unused_parameters=True)
+
+
+def train(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    steps: Iterable[int],
+    save: Callable[[int], None] = lambda num_steps: None,
+) -> None:
+    for step in steps:
         if (OUT / f"end-{step}").exists():
             return
         began_s = time.monotonic()
-        backward(model, step, rank)
+        backward(model, step, dist.get_rank())
         optimizer.step()
-        log(net, step + 1, rank, dist.get_world_size(), began_s)
-        if job is not None:
-            job.commit()
+        log(model, step + 1, dist.get_rank(), dist.get_world_size(), began_s)
+        save(step + 1)
+
+
+def with_resilient(job) -> None:
+    net, optimizer = build()
+    model, loader = wrap(net), job.loader(range(100_000 * job.world_size), 1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(1):
+        train(model, optimizer, (job.step for _ in loader))
+        return
+
+
+def with_restarts() -> None:
+    """Train with plain DDP, and continue from the checkpoints of the system."""
+    dist.init_process_group("gloo")
+    net, optimizer = build()
+    if SYSTEM == "dlrover":
+        from dlrover.trainer.torch.flash_checkpoint.ddp import DdpCheckpointer, StorageType
+
+        saver = DdpCheckpointer(str(OUT / "checkpoints"))
+        # The tensors lie in its shared memory, and the optimizer would keep them there.
+        state = copy.deepcopy(saver.load_checkpoint())
+    else:
+        state = torch.load(CHECKPOINT) if CHECKPOINT.exists() else {}
+    if first_step := state.get("step", 0):
+        net.load_state_dict(state.pop("net"))
+        optimizer.load_state_dict(state.pop("optimizer"))
+
+    def save(step: int) -> None:
+        state = {"net": net.state_dict(), "optimizer": optimizer.state_dict(), "step": step}
+        if SYSTEM == "dlrover":
+            saver.save_checkpoint(step, state, storage_type=StorageType.MEMORY)
+        elif step % SAVE_EVERY == 0 and dist.get_rank() == 0:
+            torch.save(state, new := CHECKPOINT.with_suffix(".new"))
+            new.replace(CHECKPOINT)
+
+    steps = itertools.count(first_step)
+    train(wrap(net), optimizer, steps, *[save] * (SYSTEM != "torchrun"))
+    dist.destroy_process_group()
 
 
 def with_torchft() -> None:
@@ -111,12 +154,10 @@ def with_torchft() -> None:
 
 
 if SYSTEM == "resilient":
-    resilient.train(with_ddp)()
+    import resilient  # the peers may have another Python
+
+    resilient.train(with_resilient)()
+elif SYSTEM == "torchft":
+    with_torchft()
 else:
-    keep_freed_memory()  # as resilient-run does
-    if SYSTEM == "torchft":
-        with_torchft()
-    else:
-        dist.init_process_group("gloo")
-        with_ddp()
-        dist.destroy_process_group()
+    with_restarts()

@@ -1,11 +1,16 @@
-"""Measures what a killed rank costs with resilient-run and with torchft, on CPUs.
+"""Measures the whole balance of resilient-run and of its peers on CPUs: the healthy step, the
+memory, and the loss for each killed rank.
 
-Each system runs torchft_workload.py once. When the job has settled, a random rank is killed at a
+Each system runs peer_workload.py once. When the job has settled, a random rank is killed at a
 random moment of a step, several times. All systems get the same ranks and moments. The table has
 the median of the kills, and their range:
 
-* *Next step* is the time from the kill until any rank has made a new step that began after it.
-* *All ranks train* is the time until all ranks have made such a step, each with its own batch.
+* *Healthy step* is the mean of the later steps before the first kill, with their checkpoints.
+  torchrun saves every five steps to /dev/shm, and DLRover each step to its shared memory. The
+  systems run one after another, so bench.overhead.step_overhead is more exact.
+* *Memory* is that of all processes at that time, with the shared memory.
+* *Time lost* is the delay of the first new step to which all ranks have given a batch. It includes
+  the repeated steps. With sparse commits, it grows with the time since the last copy.
 * *Batches lost* are missing in the steps up to then. *Lost otherwise* counts those of all other
   steps together, because a short timeout also leaves out a rank that is only late.
 * The *bits* of the parameters are compared with plain torchrun without a fault. Torchft divides the
@@ -18,17 +23,18 @@ rank after three missing heartbeats. It also shortens the timeout of a collectiv
 survivors wait after some kills. A join timeout below the time of a step would do harm: the ranks
 can then miss the quorum in turn, and fetch the state again and again.
 
-The servers of torchft listen on all addresses. So everything runs in namespaces that have only a
+The peers listen on all addresses, and DLRover ends processes by their names. So everything runs in namespaces that have only a
 loopback interface, and whose processes end with the benchmark. This needs `unshare` and `ip`.
 """
 
 from __future__ import annotations
 
 import argparse
-import importlib.util
 import json
+import math
 import os
 import random
+import shutil
 import signal
 import socket
 import statistics
@@ -37,20 +43,32 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.harness import command_of, parser_for, scratch, start, wait_for
+from bench.harness import FRESH_STORE, command_of, parser_for, scratch, start, wait_for
 
 SYSTEMS = {
-    "resilient": "`resilient`",
+    "resilient": "`resilient`, default options",
+    "frequent": "`resilient`, expecting a fault each minute",
+    "restarts": "`torchrun`",
+    "dlrover": "DLRover",
     "defaults": "torchft, defaults",
     "tuned": "torchft, tuned",
     "spare": "torchft, tuned, with a spare",
 }
-UNSHARE = "unshare --map-root-user --net --uts --pid --fork --mount-proc --kill-child"
+OF_TORCHFT = "defaults", "tuned", "spare"
+UNSHARE = "unshare --map-root-user --ipc --net --uts --pid --fork --mount-proc --kill-child"
 LIGHTHOUSE = "from torchft._torchft import lighthouse_main; lighthouse_main()"
-LIGHTHOUSE_PORT = 29510
+LIGHTHOUSE_PORT, DLROVER_PORT = 29510, 29300
+RESTARTS = "--max-restarts=99", "--monitor-interval=0.1"
+KEEP_FREED_MEMORY = (
+    "glibc.malloc.mmap_max=0:glibc.malloc.hugetlb=1:glibc.malloc.trim_threshold=68719476736"
+)
+"""The settings of `malloc` that resilient-run gives its ranks. The peers get them, too."""
 TUNED = "--heartbeat_timeout_ms=300 --quorum_tick_ms=10"
 DEFAULT_TIMEOUT_S = 60  # of a collective of torchft
 NUM_CALM_STEPS = 5  # between a recovery and the next kill
@@ -79,25 +97,39 @@ class Job:
         self.processes: list[subprocess.Popen] = []
         self.kills_s: list[float] = []
         self.compared_steps: list[int] = []
+        self.healthy_s = self.memory_bytes = 0.0
 
     def begin(self) -> None:
-        launcher = "torchrun" if self.system == "torchrun" else "resilient-run"
-        options = f"--nproc-per-node={self.args.ranks}", f"--log-dir={self.out / 'logs'}"
-        self.start(*command_of(launcher), *options, *self.workload(self.system))
+        system, options = self.system, [f"--nproc-per-node={self.args.ranks}"]
+        if system == "dlrover":  # dlrover-run 0.6.1 cannot start its master with a recent torch
+            python = self.args.dlrover
+            master = f"--port={DLROVER_PORT} --node_num=1 --job_name=bench --platform=local"
+            self.start(python, "-m", "dlrover.python.master.main", *master.split())
+            command = [python, "-m", "dlrover.trainer.torch.main", "--nnodes=1", *RESTARTS]
+        elif system in ("torchrun", "restarts"):
+            command = [*command_of("torchrun"), *RESTARTS]
+        else:
+            command = [*command_of("resilient-run"), f"--log-dir={self.out / 'logs'}"]
+            options += ["--time-between-faults=1m"] if system == "frequent" else []
+            system = "resilient"
+        self.start(*command, *options, *self.workload(system))
 
     def kill(self, rank: int, pid: int) -> None:
         self.kills_s.append(time.monotonic())
         os.kill(pid, signal.SIGKILL)
 
     def end(self) -> None:
-        self.processes[0].wait(TIMEOUT_S)
+        self.processes[-1].wait(TIMEOUT_S)
+        for process in self.processes:
+            process.kill()
+            process.wait()
 
     def has_failed(self) -> bool:
         return any(its.poll() for its in self.processes)
 
     def workload(self, name: str) -> list[str]:
         words = (
-            Path(__file__).with_name("torchft_workload.py"),
+            Path(__file__).with_name("peer_workload.py"),
             name,
             self.out,
             self.args.layers,
@@ -111,7 +143,12 @@ class Job:
             "GLOO_SOCKET_IFNAME": "lo",
             "TMPDIR": str(self.args.inside),
             "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{LIGHTHOUSE_PORT}",
+            "DLROVER_MASTER_ADDR": f"127.0.0.1:{DLROVER_PORT}",
         }
+        if self.system not in ("resilient", "frequent"):
+            variables["GLIBC_TUNABLES"] = KEEP_FREED_MEMORY
+        if self.system == "restarts":
+            variables |= FRESH_STORE
         process = start(command, self.out, variables, bufsize=0, stdin=subprocess.PIPE)
         self.processes.append(process)
         return process
@@ -132,11 +169,13 @@ class Job:
     def digests(self, step: int) -> set[int | None]:
         return {its.digest for its in self.updates() if its.num_steps == step}
 
-    def step_s(self) -> float:
-        """Return the median time of the later steps before the first kill."""
+    def measure_health(self) -> None:
+        """Wait until the job has settled, and measure its later steps and its memory."""
+        self.wait_steps(self.args.settle)
         ends_s = [its.ended_s for its in self.whole_steps()[: self.args.settle]]
-        later = range(len(ends_s) // 2, len(ends_s))
-        return statistics.median(ends_s[i] - ends_s[i - 1] for i in later)
+        num_steps = len(ends_s) // 2
+        self.healthy_s = (ends_s[-1] - ends_s[-1 - num_steps]) / num_steps
+        self.memory_bytes = memory_bytes()
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         what = f"{what} with {self.system}"
@@ -164,6 +203,21 @@ class Job:
         self.end()
 
 
+def memory_bytes() -> int:
+    """Return the memory of all other processes of the namespace. A shared page counts once."""
+    private_kib, in_files = 0, {}
+    for process in Path("/proc").glob("[0-9]*"):
+        if process.name == "1":
+            continue
+        with suppress(OSError, IndexError):  # it has ended
+            sizes = (process / "smaps_rollup").read_text()
+            private_kib += int(sizes.split("Pss_Anon:")[1].split()[0])
+            for link in (process / "fd").iterdir():
+                if os.readlink(link).startswith("/memfd:"):
+                    in_files[link.stat().st_ino] = 512 * link.stat().st_blocks
+    return 1024 * private_kib + sum(in_files.values()) + shutil.disk_usage("/dev/shm").used
+
+
 class TorchftJob(Job):
     """A job of torchft, for which this process is the scheduler."""
 
@@ -173,7 +227,7 @@ class TorchftJob(Job):
         options += [] if self.system == "defaults" else self.args.tuned.split()
         path = self.out / "lighthouse.py"  # it reads the command line of a script
         path.write_text(LIGHTHOUSE)
-        self.start(sys.executable, str(path), *options)
+        self.start(self.args.torchft, str(path), *options)
         count = self.args.ranks + (self.args.kills if self.system == "spare" else 0)
         self.waiting = [self.start_worker() for _ in range(count)]
         self.wait(lambda: len(list(self.out.glob("ready-*"))) == count, "its start")
@@ -195,7 +249,7 @@ class TorchftJob(Job):
         return super().has_failed()
 
     def start_worker(self) -> subprocess.Popen:
-        return self.start(sys.executable, *self.workload("torchft"))
+        return self.start(self.args.torchft, *self.workload("torchft"))
 
     def kill(self, rank: int, pid: int) -> None:
         super().kill(rank, pid)
@@ -212,40 +266,59 @@ class TorchftJob(Job):
 
 def measure(system: str, args: argparse.Namespace) -> Job:
     print(SYSTEMS[system], file=sys.stderr)
-    job = (Job if system == "resilient" else TorchftJob)(system, args)
+    job = (TorchftJob if system in OF_TORCHFT else Job)(system, args)
     draw = random.Random(args.seed)
+    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/dev/shm"], check=True)
     job.compare_at(args.settle // 2)
     job.begin()
+    job.measure_health()
     for _ in range(args.kills):
-        job.wait_steps(NUM_CALM_STEPS, time.monotonic())
-        job.wait_steps(args.settle)
+        job.wait_steps(NUM_CALM_STEPS + draw.randrange(5), time.monotonic())
         rank = draw.randrange(args.ranks)
         pid = [its.pid for its in job.updates() if its.rank == rank][-1]
-        time.sleep(draw.random() * job.step_s())
+        time.sleep(draw.random() * job.healthy_s)
         job.kill(rank, pid)
-        job.wait_steps(1, job.kills_s[-1])
+        job.wait(partial(first_new_step, job, job.kills_s[-1]), "a new step")
     job.compare_at(job.updates()[-1].num_steps + 3)  # no rank is that far yet
     job.finish()
     return job
 
 
+def last_step_before(job: Job, kill_s: float) -> Update:
+    return max(its for its in job.updates() if its.ended_s < kill_s)
+
+
+def first_new_step(job: Job, kill_s: float) -> Update | None:
+    """Return the first step after a kill that is not repeated, and has the batches of all ranks."""
+    made = last_step_before(job, kill_s).num_steps
+    new = (its for its in job.whole_steps(kill_s) if its.num_steps > made)
+    return min(new, default=None)
+
+
 def row_of(job: Job, reference: Job) -> dict[str, str]:
     updates = job.updates()
     missing = {its.num_steps: job.args.ranks - its.num_batches for its in updates}
-    next_s, all_s, lost = [], [], []
-    for kill_s in job.kills_s:
-        made = max(its.num_steps for its in updates if its.ended_s < kill_s)
-        new = [its for its in updates if its.began_s > kill_s and its.num_steps > made]
-        whole = next(its for its in job.whole_steps(kill_s) if its.num_steps > made)
-        next_s.append(new[0].ended_s - kill_s)
-        all_s.append(whole.ended_s - kill_s)
-        lost.append(sum(missing.get(step, 0) for step in range(made + 1, whole.num_steps)))
+    lost_s, repeated, lost = [], [], []
+    for kill_s, next_kill_s in pairwise([*job.kills_s, math.inf]):
+        last = last_step_before(job, kill_s)
+        later = [its for its in updates if kill_s < its.began_s and its.ended_s < next_kill_s]
+        whole = min(
+            (its for its in later if its.num_steps > last.num_steps and not missing[its.num_steps]),
+            key=lambda its: its.ended_s,
+        )
+        lost.append(
+            sum(missing.get(step, 0) for step in range(last.num_steps + 1, whole.num_steps))
+        )
+        num_gained = whole.num_steps - last.num_steps - lost[-1] / job.args.ranks
+        lost_s.append(whole.ended_s - last.ended_s - num_gained * job.healthy_s)
+        repeated.append(max(last.num_steps + 1 - min(later).num_steps, 0))
     before, after = (job.digests(its) == reference.digests(its) for its in job.compared_steps)
     return {
         "system": SYSTEMS[job.system],
-        "healthy step, s": f"{job.step_s():.2f}",
-        "next step, s": spread(next_s, ".2f"),
-        "all ranks train, s": spread(all_s, ".2f"),
+        "healthy step, s": f"{job.healthy_s:.2f}",
+        "memory, GB": f"{job.memory_bytes / 1e9:.2f}",
+        "time lost, s": spread(lost_s, ".2f"),
+        "steps repeated": spread(repeated, "g"),
         "batches lost": spread(lost, "g"),
         "lost otherwise": str(sum(missing.values()) - sum(lost)),
         "bits before the kills": "equal" if before else "other",
@@ -267,11 +340,14 @@ def compare(args: argparse.Namespace) -> None:
     reference = Job("torchrun", args)
     for step in {step for job in jobs for step in job.compared_steps}:
         reference.compare_at(step)
+    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/dev/shm"], check=True)
     reference.begin()
+    reference.measure_health()
     reference.finish()
     rows = [row_of(job, reference) for job in jobs]
     print(f"\n{args.layers} layers, {args.ranks} ranks, {args.kills} kills, seed {args.seed}")
-    print(f"A step under torchrun takes {reference.step_s():.2f} s.")
+    step_s, memory_gb = reference.healthy_s, reference.memory_bytes / 1e9
+    print(f"Without checkpoints, torchrun needs {step_s:.2f} s for a step, and {memory_gb:.2f} GB.")
     print(f"\n| {' | '.join(rows[0])} |\n{'|---' * len(rows[0])}|")
     for row in rows:
         print(f"| {' | '.join(row.values())} |")
@@ -280,7 +356,9 @@ def compare(args: argparse.Namespace) -> None:
 def main() -> None:
     parser = parser_for(__doc__)
     add = parser.add_argument
-    add("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    add("--systems", nargs="+", choices=SYSTEMS, help="default: all that are installed")
+    add("--torchft", metavar="PYTHON", help="an interpreter that has torchft")
+    add("--dlrover", metavar="PYTHON", help="an interpreter that has DLRover")
     add("--layers", type=int, default=3, help="default: 3, for 31M parameters; 12 have 124M")
     add("--ranks", type=int, default=3, help="default: 3, so that the survivors are a majority")
     add("--kills", type=int, default=3, help="default: 3")
@@ -292,8 +370,10 @@ def main() -> None:
     args = parser.parse_args()
     if min(args.ranks, args.settle) < 2 or min(args.layers, args.kills) < 1:
         parser.error("--ranks and --settle must be at least 2, and --layers and --kills at least 1")
-    if importlib.util.find_spec("torchft") is None:
-        sys.exit("torchft is missing: docs/reference/benchmarks.md says how to install it")
+    missing = {*OF_TORCHFT * (not args.torchft), *["dlrover"] * (not args.dlrover)}
+    if missing.intersection(args.systems or ()):
+        parser.error("name the interpreter of each peer with --torchft or --dlrover")
+    args.systems = args.systems or [system for system in SYSTEMS if system not in missing]
     if args.inside:
         compare(args)
         return
