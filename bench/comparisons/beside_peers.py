@@ -23,8 +23,9 @@ rank after three missing heartbeats. It also shortens the timeout of a collectiv
 survivors wait after some kills. A join timeout below the time of a step would do harm: the ranks
 can then miss the quorum in turn, and fetch the state again and again.
 
-The peers listen on all addresses, and DLRover ends processes by their names. So everything runs in namespaces that have only a
-loopback interface, and whose processes end with the benchmark. This needs `unshare` and `ip`.
+The peers listen on all addresses, and DLRover ends processes by their names. So everything runs in
+namespaces that have only a loopback interface, and whose processes end with the benchmark. This
+needs `unshare` and `ip`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The training that beside_peers.py measures: a transformer with DDP and AdamW.
 
-    python peer_workload.py {resilient,torchft,torchrun,restarts,dlrover} DIRECTORY NUM_LAYERS NUM_RANKS
+    python peer_workload.py SYSTEM DIRECTORY NUM_LAYERS NUM_RANKS
 
 A batch and its dropout depend only on the step and the rank. So no system has to restore a loader
 or a generator. The file `digest-N` asks for a checksum after N steps, and `end-N` for the end.
