@@ -23,6 +23,7 @@ class _StandIn:
 
     def __init__(self, name: str) -> None:
         self._name = name
+        self._module: ModuleType | None = None
 
     def __getattr__(self, attribute: str) -> object:
         if attribute.startswith("__"):  # tools ask each global variable for such names
@@ -30,7 +31,10 @@ class _StandIn:
         return getattr(self.imported(), attribute)
 
     def imported(self) -> ModuleType:
-        return importlib.import_module(self._name)
+        # A step may come here, and the hooks on imports would take a third of a millisecond.
+        if self._module is None:
+            self._module = importlib.import_module(self._name)
+        return self._module
 
 
 def module(name: str) -> object:

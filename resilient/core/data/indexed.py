@@ -251,6 +251,7 @@ class Indexed:
 
     Attributes:
         base_seed: the newest seed that the loader has drawn for data workers, or None.
+        looks_for_sharing: `shares_generator` must cover each load.
         shares_generator: two loads in this process have drawn from a global generator, and so has
             the training between them.
 
@@ -289,6 +290,7 @@ class Indexed:
         self._num_loaded = 0  # the number of the request after the last loaded one of this pass
         self._follow_workers()
         self._generators, self._left, self.shares_generator = RandomState(), Generators(), False
+        self.looks_for_sharing = False
         self._columns: int | None = None
         self._newest: _Newest | None = None
         self._unsummed: tuple[_Newest, BatchChecksum] | None = None  # until its device is ready
@@ -735,6 +737,7 @@ class Indexed:
     ) -> tuple[Any, WorkerRandom | None]:
         """Return a microbatch, and the random state of the data workers after it."""
         is_noted = current.trains and (workers is not None or not self._is_busy())
+        is_noted &= self.looks_for_sharing or self._hooks.expects_commit  # else an older one serves
         newest = self._before(current.epoch, request, workers) if is_noted else None
         try:
             data, workers = self._get(request, current.requests, workers)

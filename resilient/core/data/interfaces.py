@@ -233,6 +233,10 @@ class Hooks(Protocol):
         """Whether the script runs the code after the batches of an epoch."""
 
     @property
+    def expects_commit(self) -> bool:
+        """False if the step in progress will probably be only counted; see loop/sparse.py."""
+
+    @property
     def has_peers(self) -> bool:
         """Whether a collective reaches other ranks."""
 

@@ -411,6 +411,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
                 raise ConfigError(f"a built loader cannot get another {name}{_KEEP}")
         if self._indexed is not None:  # Lightning sets it after the loader is created
             self._follow_worker_init_fn(self._indexed)
+            self._indexed.looks_for_sharing = self.would_read_ahead
         while self._hooks.ask() and not self.is_at_end:
             position = Position(self._hooks.epoch, self._num_taken)
             batch = self._batch_at(position)

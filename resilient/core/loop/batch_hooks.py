@@ -149,6 +149,10 @@ class BatchHooks:
         return self._steps.step
 
     @property
+    def expects_commit(self) -> bool:
+        return self._steps.expects_commit
+
+    @property
     def has_peers(self) -> bool:
         return self._generation_context.has_peers
 

@@ -227,6 +227,13 @@ class Steps:
         return self.commits.has_committed
 
     @property
+    def expects_commit(self) -> bool:
+        """False if the step in progress will probably be only counted."""
+        if not self.commits.is_behind or self.votes.was_flagged or self._num_left <= 1:
+            return True
+        return self._memory.is_due(self._context.step + 1)
+
+    @property
     def is_made(self) -> bool:
         """Whether the step in progress is made, and neither committed nor held yet."""
         return self.is_protected and self.phase is not StepPhase.HELD and self.strategy.is_made

@@ -21,7 +21,7 @@ from resilient.ext.exact.loading import exact_options
 class Hooks:
     """Takes the place of the job for a protected loader, and records what it is told."""
 
-    protected = trains = True
+    protected = trains = expects_commit = True
     has_unused_batch = is_after_batches = has_peers = is_tentative = is_accepted = may_join = False
     step = way = 0
     may_resize, why_fixed = True, ""

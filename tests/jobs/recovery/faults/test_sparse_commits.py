@@ -3,6 +3,7 @@ repeats none. The mode "sparse" of tests/jobs/equivalence has further kinds of s
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 from pathlib import Path
@@ -111,6 +112,49 @@ def test_a_bug_that_comes_again_leaves_the_last_good_step(start, tmp_path):
     assert run.code == 1 and "KeyError: 'a bug'" in run.stderr, run.text()
     run = start(*SPARSE, f"--checkpoint-dir={tmp_path / 'saved'}").wait()
     assert run.code == 0 and steps_of(run)[0] == 58, run.text()
+
+
+COUNTING = """
+import collections, json, sys, torch, resilient
+
+calls = collections.Counter()
+
+def count(frame, event, _):
+    if event == "call" and frame.f_globals.get("__name__", "").startswith("resilient."):
+        calls[frame.f_code.co_qualname] += 1
+
+@resilient.train
+def main(job):
+    layers = [torch.nn.Linear(4, 4) for _ in range(50)]
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
+    loader = job.loader(torch.ones(1000, 4), 2)
+    job.mark_handled("calls")
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(max_steps=120):
+        for x in loader:
+            if job.step in (100, 116):
+                sys.setprofile(count if job.step == 100 else None)
+            model(x).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    if job.rank == 0:
+        print(json.dumps(calls))
+
+main()
+"""
+
+
+def test_a_counted_step_reads_no_state_and_has_no_call_for_each_tensor(launch, shared_script):
+    options = "--commits=sparse", "--memory-checkpoint-every=40", "--spares=0"
+    run = launch(*options, script=shared_script(COUNTING), num_ranks=2).wait()
+    assert run.code == 0, run.text()
+    calls = json.loads(run.stdout)
+    assert calls["Commits.count"] == 16 and calls["BackwardHooks._hook"] == 2 * 16
+    assert not {"WriteWatch.__init__", "RankState.commit", "RandomState.read"} & calls.keys()
+    # The number of votes depends on the time of a step.
+    of_votes = calls["Votes._cast"] * 40
+    assert sum(calls.values()) - of_votes < 16 * 450, calls
 
 
 @slow
