@@ -100,6 +100,10 @@ class TrainingService(AgentService):
             self._agent.pump.end_with(nm.End(reason, None, extras=(NextJob(Training(number)),)))
 
     def start(self) -> None:
+        if not self._is_unmodified:
+            self._release_workers()
+
+    def _release_workers(self) -> None:
         """Tell the workers of the previous training to begin this one."""
         for process in self._agent.processes.values():
             process.send(NextTraining(self._agent.starter.settings()))
@@ -110,10 +114,12 @@ class TrainingService(AgentService):
         return replace(opened, extras=extras(*opened.extras, NotAdapted(self._is_unmodified)))
 
     def on_decision(self, event: nm.NodeEvent, now_s: float) -> None:
-        """Watch the ranks that have come along, for which no start is ordered."""
+        """Let the ranks that have come along go on, when they have a plan. No start is ordered for
+        them, and the leader could not place their steps or their deaths before."""
         agent = self._agent
         if self._is_unmodified and agent.pool.plan is None and (plan := agent.state.plans.newest):
             agent.pool.watch_script(plan)
+            self._release_workers()
 
     def add_to_environment(self, order: ev.StartWorker, values: dict[str, str | None]) -> None:
         if NotAdapted.of(order).is_unmodified and not self._is_unmodified:
