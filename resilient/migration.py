@@ -27,7 +27,7 @@ from msgspec.structs import asdict
 
 from resilient.errors import UnsupportedFormat
 
-FORMAT_VERSION = 7
+FORMAT_VERSION = 8
 OLDEST_VERSION = 5
 
 _DICT = 2  # the tag of a dict in a node; see state/encoding.py
@@ -86,7 +86,7 @@ def is_set_aside(names: list[str]) -> bool:
 
 
 def manifest(data: bytes, version: int) -> bytes:
-    """Migrate the JSON of a `Manifest`."""
+    """Migrate the JSON of a `Manifest`. Before format 8, it has no ranges and no models."""
     if version >= 6:
         return data
     value = msgspec.json.decode(data)
@@ -97,13 +97,12 @@ def manifest(data: bytes, version: int) -> bytes:
 
 def metadata(data: bytes, version: int) -> bytes:
     """Migrate the MessagePack of a `Metadata`."""
-    if version == FORMAT_VERSION:
+    if version >= 7:
         return data
     value = decode(data)
     if version < 6:
         _metadata_to_6(value)
-    if version < 7:
-        _metadata_to_7(value)
+    _metadata_to_7(value)
     value["record"] = value["record"] and record(value["record"], version)
     return encode(value)
 
@@ -114,7 +113,7 @@ def record(data: bytes, version: int, read_metadata: Callable[[], bytes] = bytes
     Args:
         read_metadata: returns the stored `Metadata` of shard 0 of the same checkpoint.
     """
-    if version == FORMAT_VERSION:
+    if version >= 7:
         return data
     value = decode(data)
     if not value[4]:

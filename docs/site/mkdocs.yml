@@ -45,6 +45,7 @@ nav:
       - frameworks/hydra.md
       - frameworks/torchtitan.md
       - frameworks/deepspeed.md
+      - frameworks/fsdp1.md
       - frameworks/megatron.md
       - frameworks/adapters.md
   - Clusters:

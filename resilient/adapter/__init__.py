@@ -13,15 +13,16 @@ from resilient.core.imports import when_imported
 from resilient.core.patches import around, patch
 from resilient.core.private_names import Feature, Names, require
 from resilient.core.state.gather import gather
+from resilient.core.state.manifest import ModelFiles
 from resilient.core.state.objects.attributes import Attributes
 from resilient.core.state.objects.plain import Fields
 from resilient.core.state.objects.protectable import Protectable, Replicated
-from resilient.core.state.objects.shard import OptimizerView, Shard
+from resilient.core.state.objects.shard import OptimizerView, Range, Shard
 from resilient.core.state.objects.values import dump, load
 from resilient.core.state.small_state.internals import Internals
 from resilient.core.state.threads import start_thread
 from resilient.core.stderr import say
-from resilient.core.torch_private.tensors import local_tensor, look_into
+from resilient.core.torch_private.tensors import local_tensor, look_into, parameters_in, submodules
 from resilient.errors import ConfigError
 
 __all__ = [
@@ -33,11 +34,13 @@ __all__ = [
     "Fields",
     "Internals",
     "Loop",
+    "ModelFiles",
     "Names",
     "OpenSection",
     "OptimizerView",
     "Program",
     "Protectable",
+    "Range",
     "Replicated",
     "Shard",
     "around",
@@ -49,9 +52,11 @@ __all__ = [
     "look_into",
     "note_timeout",
     "note_untested",
+    "parameters_in",
     "patch",
     "require",
     "say",
     "start_thread",
+    "submodules",
     "when_imported",
 ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -14,6 +14,7 @@ import torch
 from resilient.adapter.loop import Loop
 from resilient.core.data.interfaces import Hooks
 from resilient.core.patches import patch
+from resilient.core.state.manifest import ModelFiles
 from resilient.errors import ConfigError
 from resilient.notices import warn
 
@@ -128,6 +129,16 @@ class Adapter:
 
     def own_objects(self, loop: Loop) -> dict[str, Any]:
         """Return objects that `job.protect` must add to those of the script. Collective."""
+        return {}
+
+    def find_models(self, module: torch.nn.Module, keys: Collection[str]) -> dict[str, ModelFiles]:
+        """Return the files of each model of this library in a protected module, by its path there.
+
+        The job stores them in its checkpoints, for `resilient export`. Use no collective.
+
+        Args:
+            keys: those of the module's `state_dict()`, without the wrappers of torch.
+        """
         return {}
 
     def add_loader(self, loader: JobLoader, hooks: Hooks) -> None:

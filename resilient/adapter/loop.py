@@ -139,6 +139,13 @@ class Loop(Protocol):
         Call this before `protect`, for objects on which the training does not depend.
         """
 
+    def keep_size(self, why: str) -> None:
+        """Let the job keep its present number of ranks from now on, whatever its options allow.
+
+        Args:
+            why: completes the line "the job keeps its size, because".
+        """
+
     def end_at_abort(self, back_end: str) -> None:
         """End this process as soon as another rank has a fault, and let a new one take its rank.
 

@@ -5,13 +5,17 @@ from __future__ import annotations
 import functools
 import pkgutil
 import sys
+from collections.abc import Collection
 from importlib.metadata import entry_points
 from typing import TYPE_CHECKING, Any, cast
+
+from torch import nn
 
 from resilient.adapter.base import Adapter, CallPlace, Program
 from resilient.core.data.base import BaseLoader
 from resilient.core.data.interfaces import Hooks
 from resilient.core.imports import when_imported
+from resilient.core.state.manifest import ModelFiles
 from resilient.core.state.objects.nested import with_parts
 from resilient.errors import ConfigError
 
@@ -33,11 +37,16 @@ OF_OTHER_PACKAGES = sorted(
     (entry.name, entry.value) for entry in entry_points(group="resilient.adapters")
 )
 
+_DEEPSPEED = "deepspeed", "resilient.frameworks.deepspeed.support:DeepSpeedSupport"
+"""This one joins a call in the same way, but it can be created only after that import."""
+
 REGISTERED = [
     # Other packages come first, so that they can adapt their subclasses of a known trainer.
     *OF_OTHER_PACKAGES,
     *_IMPORTED_IN_CALLS,
-    ("deepspeed", "resilient.frameworks.deepspeed:DeepSpeedSupport"),
+    _DEEPSPEED,
+    ("torch.distributed.fsdp", "resilient.frameworks.fsdp1:Fsdp1Support"),
+    ("transformers.modeling_utils", "resilient.frameworks.pretrained:PretrainedSupport"),
     ("torchtitan.trainer", "resilient.frameworks.torchtitan:TitanSupport"),
     ("llamafactory.train.callbacks", "resilient.frameworks.programs:LlamaFactorySupport"),
     ("megatron.core.optimizer", "resilient.frameworks.megatron.core:MegatronCoreSupport"),
@@ -103,7 +112,7 @@ def _join_call(kind: str, module: object = None) -> None:
 
 @functools.cache
 def _watch_imports() -> None:
-    for module, kind in _IMPORTED_IN_CALLS:
+    for module, kind in (*_IMPORTED_IN_CALLS, _DEEPSPEED):
         when_imported(module, functools.partial(_join_call, kind))
 
 
@@ -155,6 +164,10 @@ def declare(objects: dict[str, Any]) -> dict[str, Any]:
     for adapter in active():
         objects = adapter.declare(objects)
     return with_parts(objects)
+
+
+def find_models(module: nn.Module, keys: Collection[str]) -> dict[str, ModelFiles]:
+    return next(filter(None, (adapter.find_models(module, keys) for adapter in active())), {})
 
 
 def unwrap(value: Any, first_world_size: int) -> Any:

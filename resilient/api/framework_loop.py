@@ -17,6 +17,8 @@ from resilient.core.devices import nccl
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.protect import protect
 from resilient.core.loop.sections import Section
+from resilient.core.protocol import events as ev
+from resilient.core.protocol import wire
 from resilient.core.protocol.model import ResumeKind
 from resilient.core.state.committed_step.settings import differences
 from resilient.core.stderr import say
@@ -166,6 +168,11 @@ class FrameworkLoop:
 
     def leave_out(self, *objects: Any) -> None:
         self._call.leave_out(*objects)
+
+    def keep_size(self, why: str) -> None:
+        # A job of a fixed size reports this, too, because a standby node may have more slots.
+        context, generation = self._call.context, self._call.generation_context.generation
+        context.client.send(ev.SizeFixed(wire.SELF, generation, why * context.may_resize))
 
     def end_at_abort(self, back_end: str) -> None:
         self._call.context.client.ends_at_abort = True

@@ -1,4 +1,4 @@
-"""Our adapters for training frameworks. Begin to read at deepspeed.py.
+"""Our adapters for training frameworks. Begin to read at fsdp1.py.
 
 An adapter protects the state of its framework, and makes the framework continue with the right step
 when the train function is called again. It uses only the public interface in resilient/adapter.

@@ -19,6 +19,7 @@ RELEASES = {
 """The oldest release that is supported, and the first one that is not tested."""
 
 DEEPSPEED: Names = {
+    "deepspeed/runtime/config": "_configure_train_batch_size _param_dict",
     "deepspeed/runtime/engine": "_config _is_gradient_accumulation_boundary global_samples "
     "global_steps micro_steps skipped_steps",
     "deepspeed/runtime/fp16/loss_scaler": "cur_scale cur_iter last_overflow_iter cur_hysteresis",
@@ -28,8 +29,13 @@ DEEPSPEED: Names = {
     "deepspeed/runtime/zero/stage_1_and_2": "allgather_bucket_size bit16_groups_flat "
     "nccl_start_alignment_factor parallel_partitioned_bit16_groups real_dp_process_group "
     "round_robin_bit16_groups single_partition_of_fp32_groups",
-    "deepspeed/runtime/zero/partition_parameters": "ds_id ds_numel ds_tensor",
+    "deepspeed/runtime/zero/partition_parameters": "ds_id ds_numel ds_shape ds_tensor",
     "deepspeed/utils/mixed_precision_linkage": "_hp_mapping",
+}
+FSDP1: Names = {
+    "torch/distributed/fsdp/_flat_param": "_local_shard _param_infos _params _shapes "
+    "_shard_param_infos _shared_param_infos _shared_params",
+    "torch/distributed/fsdp/_runtime_utils": "_handle",
 }
 TORCHTITAN: Names = {
     "torchtitan/components/checkpointer/base": "_create_checkpoint_id _find_load_step _should_save",
@@ -69,6 +75,7 @@ SUMS_OF_TRL = Feature(
     "the values that TRL logs may begin again after a recovery",
     {"trl/trainer/sft_trainer": "_metrics _total_train_tokens"},
 )
+EXPORT_OF_MODELS = Feature("`resilient export` cannot write a directory for this model", {})
 FILES_OF_LLAMA_FACTORY = Feature(
     "LLaMA-Factory may begin its log again after a recovery",
     {

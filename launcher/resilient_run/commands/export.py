@@ -1,9 +1,12 @@
 """Writes a protected object in a checkpoint as a plain state dict, for use without `resilient`.
 
 The result is what `load_state_dict()` of the object expects. Any other object becomes its content,
-without classes. If the checkpoint is from a job with `parallel=`, each shard has only a part of
-each tensor, and these parts are joined. If an object differs between the ranks, the result is that
-of the first rank which has it, because a script would save that one.
+without classes. If a mesh or a framework has divided a tensor among the shards, its parts are
+joined. If an object differs between the ranks, the result is that of the first rank which has it,
+because a script would save that one.
+
+A model of a library can also become the directory that this library loads. The job has stored its
+keys and its configuration; see `Adapter.find_models`. So an export runs no code of the model.
 """
 
 from __future__ import annotations
@@ -11,22 +14,32 @@ from __future__ import annotations
 import os
 import secrets
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy
 import torch
+from msgspec.structs import replace
 from safetensors.torch import save_file
 
 from resilient.core.state.encoding import Node, encode, unpack
-from resilient.core.state.manifest import Manifest, OptimizerMetadata, StateDivision
+from resilient.core.state.manifest import (
+    Manifest,
+    Metadata,
+    ModelFiles,
+    OptimizerMetadata,
+    StateDivision,
+)
+from resilient.core.state.moving import flat
 from resilient.core.state.moving.reshard import first_names, join
 from resilient.core.state.objects.nested import SEPARATOR
 from resilient.core.state.objects.optimizer_values import TAG
 from resilient.core.state.objects.values import content_of, load
 from resilient.core.state.owners import object_of
+from resilient.core.state.parts import Part
 from resilient.core.state.small_state.record import record_of
 from resilient.core.state.snapshot import Tensors
 from resilient.core.stderr import say
@@ -44,9 +57,12 @@ from resilient.ext.storage.checkpoint_reader import (
 from resilient.ext.storage.places import Location, Place, is_url, place_of
 from resilient.ext.trainings.messages import place_of_training
 
+_SUFFIXES = (".safetensors", ".pt", ".pth")
+
 
 def export(checkpoint: str, out: str, name: str = "") -> str:
-    """Write the state of a protected object to a `.safetensors` or `.pt` file.
+    """Write the state of a protected object to a `.safetensors` or `.pt` file. Any other path
+    becomes the directory of a model.
 
     Args:
         checkpoint: the directory of one step, or a checkpoint directory, of which the newest step
@@ -61,19 +77,48 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
     """
     if is_url(out):
         raise ConfigError(f"{out} must be a local file: upload it afterwards")
-    if Path(out).suffix not in (".safetensors", ".pt", ".pth"):
-        raise ConfigError(f"{out} must end with .safetensors, .pt or .pth")
     path = place_of(checkpoint if is_url(checkpoint) else Path(checkpoint).resolve())
     try:
         if folder := folder_at(path):
             check(path := folder.place)
         else:
             path = _newest_in(path)
+        if Path(out).suffix not in _SUFFIXES:
+            return _export_model(_Checkpoint(path), name, Path(out))
         name, state = read_object(path, name)
     except (CheckpointError, UnsupportedFormat) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from None
     _write(state, name, Path(out))
     return f"{out}: {len(_tensors_in(state, name))} tensors of {name!r} from {path}"
+
+
+def _export_model(checkpoint: _Checkpoint, name: str, out: Path) -> str:
+    """Write the only model of a library in the object with this name, and return a line."""
+    inside = [
+        path
+        for path in checkpoint.models
+        if not name or f"{path}.".startswith((f"{name}.", name + SEPARATOR))
+    ]
+    if not inside:
+        raise ConfigError(
+            f"{out} must end with .safetensors, .pt or .pth. A directory needs a model of "
+            f"transformers or PEFT, and {name or 'this checkpoint'} has none"
+        )
+    if len(inside) > 1:
+        raise ConfigError(f"choose a model with --object: {', '.join(inside)}")
+    files, tensors = checkpoint.models[inside[0]], checkpoint.read_model(inside[0])
+    if any(
+        Path(file).name != file or not file.strip(".") for file in (files.weights, *files.texts)
+    ):
+        raise CheckpointCorrupt("its manifest names a file in another directory")
+    try:
+        out.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"{out} cannot be written: {error.strerror}") from None
+    _write_whole(out / files.weights, partial(_save_tensors, tensors))
+    for file, text in files.texts.items():
+        _write_whole(out / file, partial(Path.write_text, data=text, encoding="utf-8"))
+    return f"{out}: {len(tensors)} tensors of {inside[0]!r} from {checkpoint.path}"
 
 
 def _newest_in(directory: Place) -> Place:
@@ -129,22 +174,28 @@ class _Checkpoint:
 
     Attributes:
         modules: see `Manifest.state_dicts`.
+        models: see `Manifest`.
         names: of all objects of the script.
     """
 
     def __init__(self, path: Place) -> None:
-        self._path, self._index = path, check_files(path)
+        self.path, self._index = path, check_files(path)
         shards = range(self._index.num_shards)
         self._manifests = [read_manifest(path, self._index, shard) for shard in shards]
         self._metadata = [read_metadata(path, self._index, shard) for shard in shards]
         self._placement = self._manifests[0].placement
-        if self._placement.main.division is StateDivision.FIXED:
+        if self._placement.main.division is StateDivision.FIXED and not self._manifests[0].ranges:
             raise ConfigError(
                 "only the framework can join the shards of this checkpoint: start the job again, "
                 "and let the framework save the model"
             )
         self.modules: dict[str, dict[str, str]] = {}
+        self.models: dict[str, ModelFiles] = {}
         for manifest in self._manifests:  # a pipeline stage has a part of the module's names
+            for key, files in manifest.models.items():
+                self.models[key] = replace(
+                    files, keys=self.models.get(key, files).keys | files.keys
+                )
             for module, names in manifest.state_dicts.items():
                 self.modules.setdefault(module, {}).update(names)
         others = {key for metadata in self._metadata for key in metadata.names if "." not in key}
@@ -162,6 +213,12 @@ class _Checkpoint:
                 return self._unpack(metadata.objects[name], shard)
         return self._read_fields(name)
 
+    def read_model(self, path: str) -> Tensors:
+        """Return the tensors of one of the `models`, by their keys in its file."""
+        names = self.modules.get(object_of(path), {})
+        keys = self.models[path].keys
+        return self._read_whole({key: names.get(own, own) for key, own in keys.items()}, 0)
+
     def _read_whole(self, sources: dict[str, str], first: int) -> Tensors:
         """Return a whole tensor in place of each name.
 
@@ -172,17 +229,23 @@ class _Checkpoint:
         for shard, manifest in sorted(
             enumerate(self._manifests), key=lambda numbered: numbered[0] != first
         ):
-            entries = {key: manifest.entries[key] for key in wanted & manifest.entries.keys()}
-            wanted -= {key for key, entry in entries.items() if not entry.axes}
+            found = flat.by_parameter(Part(manifest, Metadata(), {})).manifest.entries
+            entries = {key: found[key] for key in wanted & found.keys()}
+            wanted -= {key for key, entry in entries.items() if not entry.is_cut}
             chosen[shard] = Manifest(entries=entries)
 
         def read(shard: int) -> Tensors:
             manifest = self._manifests[shard]
-            return read_tensors(self._path, self._index, manifest, chosen[shard].entries)
+            stored = set(map(flat.sources_in(manifest).__getitem__, chosen[shard].entries))
+            tensors = read_tensors(self.path, self._index, manifest, stored)
+            return flat.by_parameter(Part(manifest, Metadata(), tensors)).tensors
 
         tensors = join(chosen, read)
         if missing := sorted(wanted - tensors.keys()):
             raise CheckpointCorrupt(f"{missing[0]} is missing")
+        lists = (ranges for manifest in self._manifests for ranges in manifest.ranges.values())
+        shapes = {piece.name: piece.shape for ranges in lists for piece in ranges}
+        tensors |= {key: tensors[key].view(shapes[key]) for key in tensors.keys() & shapes.keys()}
         return {key: tensors[source] for key, source in sources.items()}
 
     def _content_of(self, plain: Any, shard: int) -> Any:
@@ -198,7 +261,7 @@ class _Checkpoint:
         return content_of(plain, (self._read_whole(sources, shard) if sources else {}).get)
 
     def _read_optimizer(self, name: str, saved: OptimizerMetadata) -> dict[str, Any]:
-        if self._placement.main.num_shards > 1:
+        if self._placement.main.num_shards > 1 or self._manifests[0].ranges:
             raise ConfigError(
                 f"the state of {name} is divided among the ranks, and cannot be exported: save it "
                 "in the script, as without resilient"
@@ -229,13 +292,13 @@ class _Checkpoint:
             (i for i in shards if name in map(object_of, self._metadata[i].fields)), shards[0]
         )
         record = records[shard]
-        if record.rank != rank and (saved := read_record(self._path, self._index, rank)):
+        if record.rank != rank and (saved := read_record(self.path, self._index, rank)):
             record = record_of(saved)
         values = {key: item for key, item in record.values.items() if object_of(key) == name}
         large = self._metadata[shard].fields
         is_lost = any(not data and key not in large for key, data in values.items())
         if is_lost or (record.rank != rank and name in self._placement.owners):
-            raise ConfigError(f"{self._path} lacks {name} of rank {rank}: choose another step")
+            raise ConfigError(f"{self.path} lacks {name} of rank {rank}: choose another step")
         fields = {
             key.partition(".")[2]: self._content_of(
                 load(data) if data else self._unpack(large[key], shard), shard
@@ -284,17 +347,24 @@ def _tensors_in(state: Any, name: str) -> Tensors:
 
 
 def _write(state: Any, name: str, out: Path) -> None:
-    """Write the file under another name first, so that `out` is always complete."""
+    if out.suffix == ".safetensors":
+        _write_whole(out, partial(_save_tensors, _tensors_in(state, name)))
+    else:
+        _write_whole(out, partial(torch.save, state))
+
+
+def _save_tensors(tensors: Tensors, path: Path) -> None:
+    # The format has no shared memory, so tied parameters are written once for each name.
+    num_names = Counter(map(id, tensors.values()))
+    copies = {k: t.clone() if num_names[id(t)] > 1 else t for k, t in tensors.items()}
+    save_file(copies, path, {"format": "pt"})
+
+
+def _write_whole(out: Path, write: Callable[[Path], object]) -> None:
+    """Write a file under another name first, so that `out` is always complete."""
     unfinished = out.with_name(f".{out.name}-{secrets.token_hex(4)}")
     try:
-        if out.suffix != ".safetensors":
-            torch.save(state, unfinished)
-        else:
-            # The format has no shared memory, so tied parameters are written once for each name.
-            tensors = _tensors_in(state, name)
-            num_names = Counter(map(id, tensors.values()))
-            copies = {k: t.clone() if num_names[id(t)] > 1 else t for k, t in tensors.items()}
-            save_file(copies, unfinished)
+        write(unfinished)
         os.replace(unfinished, out)
     except Exception as error:  # torch and safetensors raise classes of their own for a full disk
         reason = str(error).partition("\n")[0]

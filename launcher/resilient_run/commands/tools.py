@@ -106,7 +106,8 @@ def _parser() -> argparse.ArgumentParser:
         "export",
         help="write the trained module, or another protected object, to a .safetensors or .pt file",
         description="Write a protected object in a checkpoint to one file, which its "
-        "load_state_dict() accepts. By default, this is the only module.",
+        "load_state_dict() accepts. By default, this is the only module. A model of transformers "
+        "or PEFT can also become a directory for from_pretrained().",
     )
     export.add_argument(
         "checkpoint",
@@ -115,7 +116,10 @@ def _parser() -> argparse.ArgumentParser:
         help="a --checkpoint-dir, of which the latest step is used, or a step-* directory in it",
     )
     export.add_argument(
-        "out", type=values.path, metavar="OUT", help="a .safetensors, .pt or .pth file"
+        "out",
+        type=values.path,
+        metavar="OUT",
+        help="a .safetensors, .pt or .pth file, or a directory",
     )
     export.add_argument(
         "--object",

@@ -69,6 +69,7 @@ def protect(call: TrainCall, objects: Objects, loop: Loop, *, has_unnamed: bool 
     # Restore them.
     _meet_other_ranks(call)
     generators = call.context.random_state.read()
+    call.context.protected.context.find_models = adapters.find_models
     for extension in extensions:
         extension.before_restore(objects, mesh)
     step = _restore_and_compare(call, objects, mesh)
@@ -184,11 +185,12 @@ def _end_set_up(call: TrainCall, objects: Objects) -> None:
 
 
 def _check_shards_keep_size(call: TrainCall, objects: Objects) -> None:
-    """Raise ConfigError if the job has a `Shard`, and an option that would change its layout."""
+    """Raise ConfigError if the job has a `Shard`, and an option that it cannot follow."""
     context = call.context
-    if context.resizing_option and (shards := shards_in(objects)):
+    fixed = [name for name, shard in shards_in(objects).items() if not shard.can_reshard]
+    if context.resizing_option and fixed:
         raise ConfigError(
-            f"the framework cannot divide {min(shards)} among another number of ranks: remove "
+            f"the framework cannot divide {min(fixed)} among another number of ranks: remove "
             f"{context.resizing_option}, and add standby nodes"
         )
     if context.parallel:

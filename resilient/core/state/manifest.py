@@ -61,6 +61,7 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
         is_frozen: this is a parameter that is not expected to change; see frozen.py.
         dim_order: the order of the dims in memory, for optimizer state that has an unusual one.
             The result of a sum depends on it. A file always has the contiguous order.
+        span: the elements that the rank has of a flattened tensor, if no axis describes them.
     """
 
     kind: Kind
@@ -77,12 +78,18 @@ class Entry(Struct, frozen=True, omit_defaults=True, gc=False):
     is_attribute: bool = False
     is_offloaded: bool = False
     made_as: str = ""
+    span: Span | None = None
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether the rank may have only some of the elements."""
+        return bool(self.axes or self.span)
 
     @property
     def spans(self) -> tuple[tuple[Span, ...], ...]:
         """For each dim, the spans of the whole tensor that the rank has. Each combination of them
         is one of its boxes."""
-        return spans_of(self.shape, self.axes)
+        return ((self.span,),) if self.span else spans_of(self.shape, self.axes)
 
     @property
     def num_bytes(self) -> int:
@@ -173,6 +180,7 @@ class Placement(Struct, frozen=True):
         was_resized: the division is BY_RANK, and the number of ranks has changed at some time.
         owners: the ranks of each object that only some ranks protect; see owners.py.
         divided_step: the step at which the ranks have last found other components, or -1.
+        is_flat: the division is FIXED, but `Manifest.ranges` lets the job cut the shards again.
     """
 
     mesh: Mesh = (1, 1, 1)
@@ -184,6 +192,7 @@ class Placement(Struct, frozen=True):
     was_resized: bool = False
     owners: dict[str, tuple[int, ...]] = {}
     divided_step: int = -1
+    is_flat: bool = False
 
     @property
     def world_size(self) -> int:
@@ -234,6 +243,38 @@ class Placement(Struct, frozen=True):
         return StateCopy(step, source, self.generation, *shard, num_sections)
 
 
+_Index = Annotated[int, Meta(ge=0)]
+
+
+class FlatRange(Struct, frozen=True, array_like=True, gc=False):
+    """The elements start..stop-1 of a flattened tensor in a partition; see moving/flat.py.
+
+    Attributes:
+        name, shape: those of the whole tensor.
+        offset: the index of the first of these elements in the partition.
+    """
+
+    name: str
+    shape: Shape
+    start: _Index
+    stop: _Index
+    offset: _Index
+
+
+class ModelFiles(Struct, frozen=True):
+    """The directory from which a library loads a model. `resilient export` writes it.
+
+    Attributes:
+        weights: the name of the safetensors file.
+        keys: for each key in this file, that in the `state_dict()` of the protected module.
+        texts: the content of each further file, by its name.
+    """
+
+    weights: str
+    keys: dict[str, str]
+    texts: dict[str, str]
+
+
 class Manifest(Struct, frozen=True):
     """The description of one part of the state; see parts.py.
 
@@ -241,9 +282,11 @@ class Manifest(Struct, frozen=True):
         step: the number of committed steps.
         entries: of all tensors, by name.
         aliases: for each further name of a tied parameter, its name in `entries`.
-        state_dicts: for each protected module, the name in `entries` for each key of its
-            `state_dict()`. It is empty if the job has no checkpoint directory.
+        state_dicts: for each protected module, the name in `entries` or `ranges` for each key of
+            its `state_dict()`. It is empty if the job has no checkpoint directory.
         frozen_id: a digest of the frozen parameters, or 0 if they are not stored apart.
+        ranges: those of each flat partition, by its name in `entries`.
+        models: the models of libraries in these modules, by paths such as "task.backbone".
     """
 
     step: int = 0
@@ -252,6 +295,8 @@ class Manifest(Struct, frozen=True):
     aliases: dict[str, str] = {}
     state_dicts: dict[str, dict[str, str]] = {}
     frozen_id: int = 0
+    ranges: dict[str, list[FlatRange]] = {}
+    models: dict[str, ModelFiles] = {}
 
 
 class ParameterGroup(Struct, frozen=True):

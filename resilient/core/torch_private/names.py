@@ -57,7 +57,7 @@ NEEDED: Names = {
     # tensors.py
     "torch:": "_assert_async _disable_dynamo",
     "torch:autograd": "_engine_run_backward _profiler_enabled",
-    "torch:Tensor": "_backward_hooks _lazy_clone _make_wrapper_subclass "
+    "torch:Tensor": "_backward_hooks _base _lazy_clone _make_wrapper_subclass "
     "_indices _post_accumulate_grad_hooks _values _version",
     "torch:UntypedStorage": "_cdata",
     "torch:_C": "DisableTorchFunction _current_autograd_node "
@@ -74,6 +74,8 @@ NEEDED: Names = {
     "torch/amp/grad_scaler": "_device _growth_tracker _init_growth_tracker _init_scale "
     "_lazy_init_scale_growth_tracker _scale",
     "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper": "_checkpoint_wrapped_module",
+    "torch/distributed/fsdp/_flat_param": "_is_flat_param",
+    "torch/distributed/fsdp/fully_sharded_data_parallel": "_fsdp_wrapped_module _handle",
     "torch/distributed/fsdp/_fully_shard/_fsdp_state": "_fsdp_param_groups",
     "torch/distributed/fsdp/_fully_shard/_fully_shard": "_get_fsdp_state",
     "torch/distributed/tensor/_api": "_local_tensor _spec",

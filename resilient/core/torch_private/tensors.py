@@ -147,10 +147,10 @@ def take_marks(tensors: list[Tensor]) -> list[int]:
 
 
 def unwrapped(module: torch.nn.Module) -> torch.nn.Module:
-    """Return the module inside wrappers of DDP, `torch.compile` and activation checkpointing."""
+    """Return the module inside wrappers of DDP, FSDP1, `torch.compile` and checkpointing."""
     if isinstance(module, torch.nn.parallel.DistributedDataParallel):
         return unwrapped(module.module)
-    for name in ("_orig_mod", "_checkpoint_wrapped_module"):
+    for name in ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module"):
         if name in module._modules and (inner := module._modules[name]) is not None:
             return unwrapped(inner)
     return module
@@ -422,6 +422,20 @@ def sharded_parameters(module: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
     for part in fsdp_modules(module):
         part.reshard()
     return parameters_in(module)
+
+
+def flat_parameters(module: nn.Module) -> list[Any]:
+    """Return the parameters into which FSDP1 has joined those of a module."""
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
+    wrappers: list[Any] = [part for part in module.modules() if isinstance(part, kind)]
+    return [wrapper._handle.flat_param for wrapper in wrappers if wrapper._handle]
+
+
+def flat_views(module: nn.Module) -> list[str]:
+    """Return the attributes that FSDP1 has put in place of the parameters of a module. They are
+    views of a gathered parameter, which has no memory between two steps."""
+    tensors = (item for item in vars(module).items() if isinstance(item[1], Tensor))
+    return [name for name, tensor in tensors if hasattr(tensor._base, "_is_flat_param")]
 
 
 def fsdp_modules(module: nn.Module) -> list[Any]:

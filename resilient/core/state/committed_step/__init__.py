@@ -2,6 +2,7 @@
 
 Each of them uses only those above it. Their methods are called from the training thread.
 
+    names.py        finds the names under which an export writes the tensors
     context.py      knows the rank, its peers and its options
     live.py         keeps the last committed step, and knows whether it is intact
     settings.py     reads and writes the hyperparameters

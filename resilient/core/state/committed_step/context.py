@@ -11,6 +11,7 @@ from typing import Any
 from resilient.core.protocol.mesh.axes import Axes
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.page import Page
+from resilient.core.state.committed_step.names import FindModels
 from resilient.core.state.copies.held_image import ImageHolder
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.schedule import AUTOMATIC
@@ -38,6 +39,7 @@ class RankContext:
         local_group: is set if groups of ranks train on their own between two commits. It is a
             number that the ranks with the same optimizer state share.
         has_own_comparison: an extension compares the replicas, and asks for each checkpoint.
+        find_models: see `Adapter.find_models`.
         group: returns the process group of all ranks, or None. It is a weak reference, because the
             group must not outlive its generation.
         node, rack: see `wire.Start`.
@@ -62,6 +64,7 @@ class RankContext:
     needs_first_weights: bool | None = None
     local_group: int | None = None
     has_own_comparison: bool = False
+    find_models: FindModels = lambda module, keys: {}
     # The current generation.
     resume_point: ResumePoint = field(default=ResumePoint(ResumeKind.INITIAL, 0))
     rank: int = 0

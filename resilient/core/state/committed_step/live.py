@@ -28,6 +28,7 @@ from resilient.core.protocol.model import ResumeKind, SourceName, StateCopy
 from resilient.core.state.committed import PARAMETERS, CommittedState, KnownWrites
 from resilient.core.state.committed_step.context import RankContext
 from resilient.core.state.committed_step.late_writes import LateWrites
+from resilient.core.state.committed_step.names import for_export
 from resilient.core.state.copies.frozen import FrozenParameters
 from resilient.core.state.encoding import bytes_or_hole, encode
 from resilient.core.state.fingerprint import checksum, hash_of
@@ -486,9 +487,9 @@ class LiveState:
     def _keep_names(self) -> None:
         """Keep the names that a manifest contains, because a part outlives the objects."""
         assert self.registry is not None
-        has_disk = self._context.stores_checkpoints
-        state_dicts = self.registry.state_dict_names() if has_disk else {}
-        self._names = Manifest(aliases=self.registry.aliases, state_dicts=state_dicts)
+        self._names = Manifest(aliases=self.registry.aliases, ranges=self.registry.ranges)
+        if self._context.stores_checkpoints:
+            self._names = for_export(self._names, self.registry, self._context.find_models)
 
     def _record(
         self, step: int, of_rank: RankSnapshot, hashes: Hashes | None = None

@@ -104,6 +104,8 @@ class Resumption:
         )
         holdings = self._sources.holdings(point)
         if on_disk is not None:
+            if registry.shards and not (restoration.is_divided_alike or on_disk.is_flat):
+                raise ConfigError(OTHER_DIVISION)
             shards = restoration.shards_to_read(on_disk.num_shards)
             holdings.copies = copies_in(
                 LoadedParts("disk", self._stored().read(point.step, shards))

@@ -39,7 +39,7 @@ from resilient.core.state.boxes import Box, cut, shape_of, size_of, within
 from resilient.core.state.copies.file_names import manifest_name, metadata_name, tensors_name
 from resilient.core.state.encoding import decode, dtype_of, encode
 from resilient.core.state.fingerprint import is_in_host_memory, views_at
-from resilient.core.state.manifest import Entry, Manifest, Metadata, Placement, Scope
+from resilient.core.state.manifest import Entry, FlatRange, Manifest, Metadata, Placement, Scope
 from resilient.core.state.parts import Hashes, Part
 from resilient.core.state.snapshot import StateSnapshot, Tensors, narrow
 from resilient.core.state.watch import addresses_of
@@ -203,9 +203,17 @@ def decode_manifest(data: bytes) -> Manifest:
             is_possible &= 0 <= dim < len(entry.shape) and min(size, position + 1, factor) > 0
         is_possible &= prod(axis.size for axis in entry.axes) <= _MAX_RANKS
         is_possible &= prod(axis.split_factor for axis in entry.axes) <= _MAX_SPLIT_FACTOR
-        if not is_possible or not entry.is_consistent():
+        if not is_possible or entry.span or not entry.is_consistent():  # only views have a span
             raise CheckpointCorrupt(f"its manifest gives {name} an impossible shape")
+        for piece in manifest.ranges.get(name, ()):
+            fits = (piece.offset + piece.stop - piece.start,) <= entry.local_shape
+            if not (fits and len(entry.shape) == 1) or not _is_possible(piece):
+                raise CheckpointCorrupt(f"its manifest gives {name} an impossible range")
     return manifest
+
+
+def _is_possible(piece: FlatRange) -> bool:
+    return piece.start <= piece.stop <= prod(piece.shape) < 2**60
 
 
 # ---------------------------------------------------------------- images

@@ -1,7 +1,8 @@
 """Builds the part of a rank from old parts that were divided in another way.
 
-This serves a new mesh, and also the change between a job with a mesh and one without. The objects
-first get the tensors that they create only during the training. reshard.py then fills all tensors.
+This serves a new mesh, the change between a job with a mesh and one without, and the new partitions
+of a framework (flat.py). The objects first get the tensors that they create only during the
+training. reshard.py then fills all tensors.
 
 A tensor with the scope OWN does not say which elements it has. So it moves only if all shards have
 the same bits, as with a step counter. Otherwise a buffer begins again, and any other tensor is
@@ -11,7 +12,7 @@ refused.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
@@ -30,6 +31,7 @@ from resilient.core.state.manifest import (
     Scope,
     with_parameter,
 )
+from resilient.core.state.moving import flat
 from resilient.core.state.moving.reshard import first_names, reshard
 from resilient.core.state.moving.shard_checks import undivided_declared
 from resilient.core.state.moving.sharding import Layouts, exchange
@@ -41,18 +43,25 @@ from resilient.core.state.objects.optimizers import (
     undivided_values,
 )
 from resilient.core.state.objects.registry import ProtectedObjects
+from resilient.core.state.objects.shard import without_derived_checksums
 from resilient.core.state.parts import Part, as_part
 from resilient.core.state.snapshot import StateSnapshot, Tensors, local_of, on_device
 from resilient.errors import CheckpointCorrupt, ConfigError
 
 
 class _Undivided(msgspec.Struct, frozen=True, array_like=True):
-    """The state that all ranks take from one part. `others` has results of `node_of_tensor`."""
+    """The state that all ranks take from one part.
+
+    Attributes:
+        others: results of `node_of_tensor`.
+        of_partitions: the entries of the optimizer state of its flat partitions.
+    """
 
     step: int
     placement: Placement
     metadata: Metadata
     others: dict[str, Node]
+    of_partitions: dict[str, Entry]
 
 
 class _OwnTensor(NamedTuple):
@@ -65,7 +74,7 @@ class _PartReport(msgspec.Struct, frozen=True, array_like=True):
 
     Attributes:
         own: the tensors with the scope OWN.
-        cut: the tensors that a mesh axis divides.
+        cut: the tensors of which a rank may have only some elements.
         states: `OptimizerMetadata.state` of each optimizer.
         undivided: the state of the optimizers that belongs to no parameter, by path.
         hyperparameters, made_as: those of all optimizers, by path; see `OptimizerMetadata`.
@@ -98,6 +107,7 @@ def assemble(
     nodes: Sequence[int],
     give_up: Callable[[], None],
     note: Callable[[str], None],
+    place: Placement = Placement(),  # noqa: B008
 ) -> StateSnapshot:
     """Fill the tensors of the objects from the old parts, and return the new state. Collective.
 
@@ -107,6 +117,7 @@ def assemble(
             the data, schedulers and learning rates. It has a main shard.
         group, nodes, give_up: see `reshard`.
         note: is called with each line that the user should read.
+        place: the new placement of this rank, if it has flat partitions.
 
     Raises:
         ConfigError: the objects have other names or shapes than before, or nothing says how some
@@ -118,6 +129,7 @@ def assemble(
     registry.check_names(metadata)
     if common.placement.mesh[0] == 1:  # else the groups have the parameters of only one stage
         registry.fit_groups(metadata)
+    parts.update({shard: flat.by_parameter(part) for shard, part in parts.items()})
     old = exchange({shard: _placed(part.manifest) for shard, part in parts.items()}, group)
     own = [(_report_of(registry, part), shard) for shard, part in parts.items()]
     found = gather_grouped(own, int, group)
@@ -134,16 +146,24 @@ def assemble(
     made_as = dict(pair for report, _ in reports for pair in report.made_as.items())
     for optimizer in registry.optimizers:
         saved, state = metadata.optimizers[optimizer.name], _merged_state(optimizer.name, reports)
-        _make_state(optimizer, replace(saved, state=state, made_as=made_as), old)
+        if registry.ranges.keys().isdisjoint(optimizer.names):
+            _make_state(optimizer, replace(saved, state=state, made_as=made_as), old)
+        else:
+            _make_flat_state(registry, optimizer, saved, old, common.of_partitions)
     new = registry.read_tensors()
     new.buffers = {name: tensor for name, tensor in new.buffers.items() if name not in left_out}
     held = {shard: dict(parts.pop(shard).tensors) for shard in list(parts)}
-    target = as_part(new, Manifest(aliases=registry.aliases))
-    reshard(old, held, target, group, nodes=nodes, link=link, give_up=give_up)
+    target = as_part(
+        new, Manifest(placement=place, aliases=registry.aliases, ranges=registry.ranges)
+    )
+    reshard(old, held, flat.by_parameter(target), group, nodes=nodes, link=link, give_up=give_up)
+    flat.clear_padding(target)
     new.step, new.metadata = common.step, replace(metadata, optimizers=new.metadata.optimizers)
-    new.metadata = _with_gradients(new.metadata, reports, old)
+    if not registry.shards:  # else each rank keeps the same parameters outside of the partitions
+        new.metadata = _with_gradients(new.metadata, reports, old)
     new.buffers = {}  # they are in place
-    new.others = {name: tensor_of_node(node) for name, node in common.others.items()}
+    others = without_derived_checksums(registry.objects, common.others)
+    new.others = {name: tensor_of_node(node) for name, node in others.items()}
     return new
 
 
@@ -161,7 +181,9 @@ def _broadcast(part: Part | None, group: Any) -> _Undivided:
     if part is not None:
         manifest = part.manifest
         others = {name: node_of_tensor(tensor) for name, tensor in part.snapshot().others.items()}
-        own = [(encode(_Undivided(manifest.step, manifest.placement, part.metadata, others)), 0)]
+        states = {k: one for k, one in manifest.entries.items() if one.parameter in manifest.ranges}
+        undivided = _Undivided(manifest.step, manifest.placement, part.metadata, others, states)
+        own = [(encode(undivided), 0)]
     (data,) = gather_grouped(own, int, group)
     common: _Undivided = decode(data, _Undivided)
     return common
@@ -187,7 +209,7 @@ def _report_of(registry: ProtectedObjects, part: Part) -> bytes:
             name: _OwnTensor(entries[name], checksum)
             for name, checksum in sorted(checksums_of(own).items())
         },
-        dict.fromkeys(name for name, entry in entries.items() if entry.axes),
+        dict.fromkeys(name for name, entry in entries.items() if entry.is_cut),
         {name: saved.state for name, saved in part.metadata.optimizers.items()},
         undivided_values(part.metadata),
         hyperparameters_in(part.metadata),
@@ -251,7 +273,7 @@ def _refusal(name: str, has_cut_parameter: bool) -> ConfigError:
         return ConfigError(
             f"{name} is a plain tensor that differs between the shards of its parameter, so it "
             "cannot be resharded: continue on the same mesh, or let the optimizer create a "
-            "DTensor, as torch.zeros_like(parameter) does"
+            "tensor like its parameter, as torch.zeros_like(parameter) does"
         )
     return ConfigError(
         f"{name} differs between the ranks, so it cannot be resharded: continue with the same "
@@ -283,21 +305,48 @@ def _merged_state(optimizer: str, reports: _Reports) -> dict[str, Node]:
     return merged
 
 
-def _check_groups(optimizer: str, now: OptimizerMetadata, saved: OptimizerMetadata) -> None:
-    """Raise ConfigError if a parameter would get the hyperparameters of another group."""
+def _check_groups(
+    optimizer: str, now: OptimizerMetadata, saved: OptimizerMetadata, *, has_names: bool = True
+) -> None:
+    """Raise ConfigError if a parameter would get the hyperparameters of another group.
+
+    Args:
+        has_names: a name stands for the same parameter in both. Partitions have only numbers.
+    """
     if len(saved.groups) != len(now.groups):
         raise ConfigError(
             f"{optimizer} has {len(now.groups)} parameter groups, but its saved state has "
             f"{len(saved.groups)}: create the same groups on every rank. If a pipeline stage has "
             "no parameters for a group, leave the group empty"
         )
-    known = set(saved.parameters)
+    known = set(saved.parameters if has_names else ())
     for old, new in zip(saved.groups, now.groups, strict=True):
         if moved := known.intersection(new.parameters).difference(old.parameters):
             raise ConfigError(
                 f"{min(moved)} is in another parameter group of {optimizer} than in its saved "
                 "state: create the same groups, in the same order"
             )
+
+
+def _make_flat_state(
+    registry: ProtectedObjects,
+    optimizer: ProtectedOptimizer,
+    saved: OptimizerMetadata,
+    old: Layouts,
+    entries: Mapping[str, Entry],
+) -> None:
+    """Like `_make_state`, for an optimizer of flat partitions. Its views cannot be hollow."""
+    groups = [group.parameters for group in optimizer.state_dict().groups]
+    _check_groups(optimizer.name, optimizer.state_dict(), saved, has_names=False)
+    saved, made = flat.for_partitions(saved, entries, groups, registry.parameters)
+
+    def make(parameter: str, name: str, device: str) -> Tensor:
+        return optimizer.new_tensor(
+            name, replace(made.get(name) or old.entries[name], device=device)
+        )
+
+    optimizer.load_state_dict(saved)
+    optimizer.write_state(saved, make, {})
 
 
 def _make_state(optimizer: ProtectedOptimizer, saved: OptimizerMetadata, old: Layouts) -> None:

@@ -16,6 +16,8 @@ from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.parts import Part
 from resilient.migration import items_in
 
+_ENGINES = "resilient.frameworks.deepspeed.shard"
+
 
 def digest_in_5(data: bytes) -> int:
     """Return the hash that format 5 has in place of `digest_of`."""
@@ -69,7 +71,7 @@ def part(saved: Part, registry: ProtectedObjects) -> Part:
 
 def _engines_in(registry: ProtectedObjects) -> dict[str, Any]:
     shards = registry.shards.items()
-    return {k: v for k, v in shards if type(v).__module__ == "resilient.frameworks.deepspeed"}
+    return {k: v for k, v in shards if type(v).__module__ == _ENGINES}
 
 
 def _scalars_of(name: str, shard: Any) -> dict[str, Any]:

@@ -15,7 +15,6 @@ import heapq
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
-from itertools import product
 from math import prod
 from operator import attrgetter
 from typing import NamedTuple, TypeAlias
@@ -182,14 +181,14 @@ def overlaid(grids: Sequence[Grid]) -> Grid:
             Holders([sorted({r for ranks in column for r in ranks}) for column in columns]),
         )
     splits = [_overlaid_split(grids, dim) for dim in range(len(first.shape))]
-    cells = []
-    for spans in product(*([s.span(i) for i in range(s.parts)] for s in splits)):
-        ranks: set[int] = set()
-        if size_of(spans):
-            for grid in grids:
-                ranks.update(*(grid.holders.cells[cell] for cell in grid.touched(spans)))
-        cells.append(sorted(ranks))
-    return Grid(splits, Holders(cells))
+    cells: list[set[int]] = [set() for _ in range(prod(split.parts for split in splits))]
+    finest = Grid(splits, Holders([()] * len(cells)))
+    for grid in grids:
+        for cell, ranks in enumerate(grid.holders.cells):
+            if ranks and size_of(box := grid.box(cell)):
+                for inner in finest.touched(box):
+                    cells[inner].update(ranks)
+    return Grid(splits, Holders(map(sorted, cells)))
 
 
 def _overlaid_split(grids: Sequence[Grid], dim: int) -> Split:

@@ -244,10 +244,13 @@ class Restoration:
         digests = self._gather_word(digest_of(encode([numbers, form])))
         pieces, digest = pieces_of(digests), digest_of(encode(digests))
         self.shard_map = ShardMap.of(self._place.mesh, StateDivision.FIXED, pieces, digest)
+        if is_flat := all(shard.can_reshard for shard in declared):
+            on_demand.load(assembly)
+            self._place = msgspec.structs.replace(self._place, is_flat=True)
         if self._old_id not in (None, self.shard_map.sharding_id):
             digests = self._gather_word(format_5.declared_digest_in_5(registry, numbers))
             self._migrate_id(self.shard_map, encode(digests))
-            if not self.is_divided_alike:
+            if not (self.is_divided_alike or is_flat):
                 raise ConfigError(OTHER_DIVISION)
 
     def _gather_word(self, own: int) -> list[int]:
@@ -290,7 +293,7 @@ class Restoration:
     @property
     def _has_new_boxes(self) -> bool:
         has_mesh = StateDivision.MESH in (self._old_division, self._division)
-        return has_mesh and not self.is_divided_alike
+        return (has_mesh or self._place.is_flat) and not self.is_divided_alike
 
     @property
     def heirs(self) -> dict[int, int]:
@@ -531,7 +534,8 @@ class Restoration:
             for param in registry.parameters.values():
                 allocate(param)  # a survivor without a mesh expects to keep its old memory
         world = self._group, self._link, self._nodes
-        part = as_part(assembly.assemble(registry, parts, source, *world, give_up, note))
+        place = self.placements[0]
+        part = as_part(assembly.assemble(registry, parts, source, *world, give_up, note, place))
         if not self._old.owners:
             return part
         having: dict[int, list[int]] = {}

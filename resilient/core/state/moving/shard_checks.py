@@ -80,7 +80,7 @@ def undivided_declared(registry: ProtectedObjects, entries: Mapping[str, Entry])
     return [
         key
         for key, entry in entries.items()
-        if entry.kind == "parameters" and object_of(key) in registry.declared and not entry.axes
+        if entry.kind == "parameters" and object_of(key) in registry.declared and not entry.is_cut
     ]
 
 

@@ -11,7 +11,7 @@ whole model ("layers.7.weight"), a parameter can move to another pipeline stage.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping, Sequence
-from itertools import product
+from itertools import pairwise, product
 from math import prod
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeAlias
@@ -146,17 +146,21 @@ def exchange(manifests: Mapping[int, Manifest], group: Any, orders: Sequence[int
         aliases = table.aliases | aliases
         of_holders |= dict.fromkeys((holder.number for holder in holders), tuple(table.orders))
         for name, (entry, index) in table.entries.items():
-            found.setdefault(name, []).append((entry, grids.grid(entry.shape, index)))
+            found.setdefault(name, []).append((entry, grids.of_entry(entry, index)))
             if outside := grids.outsiders.get(index):
                 outsiders[name] = outsiders.get(name, frozenset()) | outside
     return Layouts(
         _merge(found),
-        {name: layout[0][0] for name, layout in found.items()},
+        {name: _whole(layout[0][0]) for name, layout in found.items()},
         {alias: name for alias, name in aliases.items() if alias not in found},
         encode(tables),
         of_holders,
         outsiders,
     )
+
+
+def _whole(entry: Entry) -> Entry:
+    return replace(entry, span=None) if entry.span else entry
 
 
 def _table_of(manifest: Manifest, number: int, orders: Sequence[int]) -> tuple[bytes, _Holder]:
@@ -221,6 +225,17 @@ class _Grids:
         self.outsiders: dict[int, set[int]] = {}
         self._grids: dict[Any, Grid] = {}
         self._assigned: dict[Any, Holders] = {}
+
+    def of_entry(self, entry: Entry, index: int) -> Grid:
+        """Return the grid of a tensor whose axes have this index."""
+        if entry.span is None:
+            return self.grid(entry.shape, index)
+        if (key := (entry.shape, entry.span)) not in self._grids:
+            edges = sorted({0, *entry.span, *entry.shape})
+            ranks = sorted({holder.number for holder in self._holders})
+            cells = (ranks if span == entry.span else () for span in pairwise(edges))
+            self._grids[key] = Grid([Edges(tuple(edges))], Holders(cells))
+        return self._grids[key]
 
     def grid(self, shape: tuple[int, ...], index: int) -> Grid:
         """Return the grid of a tensor that has the axes with this index."""

@@ -81,6 +81,7 @@ from resilient.core.state.objects.walk import (
 from resilient.core.torch_private.ddp import wrappers_in
 from resilient.core.torch_private.tensors import (
     derived_attributes,
+    flat_views,
     forward_hooks,
     is_dtensor,
     module_dicts,
@@ -973,6 +974,7 @@ def fields_of(name: str, value: Any) -> Fields:
 
 def _of_zero(module: nn.Module) -> list[str]:
     """Return the attributes that ZeRO 3 gives to a module. One is the table of parameters that it
-    replaces, and the other has the parameters that it has learned to gather in advance."""
+    replaces, and the other has the parameters that it has learned to gather in advance. FSDP1 gives
+    it views."""
     is_divided = belongs_to(type(module_dicts(module)[0]), ["deepspeed"])
-    return ["_original_parameters", "_external_params"] if is_divided else []
+    return ["_original_parameters", "_external_params"] if is_divided else flat_views(module)

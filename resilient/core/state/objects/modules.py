@@ -23,7 +23,6 @@ from resilient.core.torch_private.tensors import (
     submodules,
     unwrapped,
 )
-from resilient.errors import ConfigError
 
 
 class BufferSlot(NamedTuple):
@@ -58,17 +57,9 @@ class ProtectedModule(Protectable):
 
     Args:
         earlier: the other modules so far. A shared submodule belongs to the first one.
-
-    Raises:
-        ConfigError: the module uses FSDP1.
     """
 
     def __init__(self, module: nn.Module, earlier: Iterable[ProtectedModule] = ()) -> None:
-        if any(type(part).__name__ == "FullyShardedDataParallel" for part in module.modules()):
-            raise ConfigError(
-                "FSDP1 (FullyShardedDataParallel) is not supported: use fully_shard(), or choose "
-                "version 2 in the FSDP options of your framework"
-            )
         self._module = module
         self._parameters = dict(sharded_parameters(module))
         self._submodules = submodules(module)

@@ -121,7 +121,7 @@ class ProtectedOptimizer(Protectable):
         self,
         name: str,
         optimizer: Optimizer,
-        parameters: Tensors,
+        parameters: Mapping[str, Tensor],
         names: Mapping[int, str],
         *,
         is_sharded: bool,

@@ -8,6 +8,7 @@ other objects may differ between the ranks, so `RankState` reads them.
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import reduce
@@ -33,7 +34,7 @@ from resilient.core.state.objects.protectable import (
     tensors_of,
 )
 from resilient.core.state.objects.schedulers import ProtectedScheduler
-from resilient.core.state.objects.shard import derived_ids, shards_in
+from resilient.core.state.objects.shard import derived_ids, ranges_in, shards_in
 from resilient.core.state.objects.values import why_too_large
 from resilient.core.state.owners import object_of
 from resilient.core.state.parts import Part, as_part
@@ -45,6 +46,7 @@ from resilient.core.state.snapshot import (
 )
 from resilient.core.state.tensor_memory import allocate, take_over
 from resilient.core.torch_private.tensors import (
+    flat_parameters,
     init_scale,
     is_dtensor,
     local_tensor,
@@ -84,6 +86,7 @@ class ProtectedObjects:
         shards: those of them that are a `Shard`.
         entries: of the parameters, and of the buffers as they were at `job.protect`.
         aliases: for each further name of a tied parameter, its name in `parameters`.
+        ranges: see `Manifest`.
         of_rank: the objects that may differ between the ranks, by name.
         of_some: the names of the objects that only some ranks have, now or in the state to be
             restored; see owners.py. A part may have or lack them.
@@ -118,6 +121,7 @@ class ProtectedObjects:
         self._unlimited: set[str] = set()  # what a checkpoint holds must continue
         self.schedulers: dict[str, ProtectedScheduler] = {}
         self._claimed = derived_ids(objects)
+        self._derived: Tensors = {}  # those that an optimizer has, as with FSDP1
         for name, value in self.objects.items():
             if isinstance(value, nn.Module):
                 self._add_module(name, value)
@@ -139,6 +143,7 @@ class ProtectedObjects:
         self._name_trained()
         self._find_attributes(before)
         self.entries: dict[str, Entry] = self._describe(before)
+        self.ranges = ranges_in(self.objects, self._names)
 
     def _describe(self, before: ProtectedObjects | None) -> dict[str, Entry]:
         params = (param for entry in self.optimizers for param in entry.params)
@@ -213,6 +218,11 @@ class ProtectedObjects:
     # ------------------------------------------------------------ registering
 
     def _add_module(self, name: str, module: nn.Module) -> None:
+        if not self._claimed.issuperset(map(id, flat_parameters(module))):
+            raise ConfigError(
+                f"{name} has FSDP1 (FullyShardedDataParallel), but lies inside another object: "
+                "pass this module itself to job.protect()"
+            )
         self._modules[name] = ProtectedModule(module, self._modules.values())
         self._add_parameters(name, self._modules[name])
         for path, slot in self._modules[name].buffers():
@@ -273,9 +283,8 @@ class ProtectedObjects:
             )
         if any(other is optimizer for other in self.hooked):
             return  # given twice under two names
-        entry = ProtectedOptimizer(
-            name, optimizer, self.parameters, self._names, is_sharded=self.is_sharded
-        )
+        known = ChainMap(self.parameters, self._derived) if self.shards else self.parameters
+        entry = ProtectedOptimizer(name, optimizer, known, self._names, is_sharded=self.is_sharded)
         if before is not None:
             entry.first_groups = before.optimizers[len(self.optimizers)].first_groups
         self.optimizers.append(entry)
@@ -287,6 +296,10 @@ class ProtectedObjects:
                 self._claimed.add(id(param))
                 self._names[id(param)] = key
                 self.parameters[key] = param
+            elif (
+                id(param) not in self._names
+            ):  # its shard has the values, but its state needs a name
+                self._names[id(param)], self._derived[key] = key, param
 
     def _check_groups(self) -> None:
         """Raise ConfigError if `fit_groups` could not give a new optimizer its current groups."""

@@ -4,16 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from resilient.core.patches import patch
+from resilient.core.state.manifest import FlatRange
 from resilient.core.state.objects.protectable import Protectable
 from resilient.core.state.snapshot import Tensors
 from resilient.core.state.watch import WriteWatch
+from resilient.core.torch_private.tensors import unwrapped
+
+
+class Range(NamedTuple):
+    """The elements start..stop-1 of a flattened parameter, which lie in a flat partition.
+
+    Attributes:
+        keys: those of the parameter in the `state_dict()` of the model. A tied one has several.
+        shape: that of the whole parameter.
+        offset: the index of the first of these elements in the partition.
+    """
+
+    keys: Sequence[str]
+    shape: Sequence[int]
+    start: int
+    stop: int
+    offset: int
 
 
 class Shard(Protectable):
@@ -21,14 +39,17 @@ class Shard(Protectable):
 
     Protect such an object on every rank. All protected objects of a rank then form its shard. They
     may have flat partitions, or DTensors on any mesh. The job keeps a shard by reference, and
-    copies it to the memory of the nodes and to disk, but never cuts it. So the number of ranks is
-    fixed. The framework averages the gradients itself.
+    copies it to the memory of the nodes and to disk as it is. So the number of ranks is fixed,
+    unless the shard describes its `partitions`. The framework averages the gradients itself.
 
     Attributes:
         number: ranks with the same number are replicas, and can give each other their state. None
             means that this rank has no replica.
         layout: the settings on which the division depends, in any words. A checkpoint with another
-            layout is refused.
+            layout is refused, or resharded.
+        model: the protected module whose parameters lie in the `partitions`.
+        can_reshard: the `partitions` are all tensors that differ between the ranks. Each of them
+            with optimizer state is a parameter of an optimizer. The number of ranks may change.
         derives_late: the framework completes the derived parameters only after the commit.
             Otherwise the job suspects those that differ from the commit after `restored`.
     """
@@ -36,6 +57,8 @@ class Shard(Protectable):
     number: int | None = None
     layout: str = ""
     derives_late: bool = False
+    model: nn.Module | None = None
+    can_reshard: bool = False
 
     def parts(self) -> Mapping[str, Any]:
         """Return further objects to protect by name, such as modules, optimizers and schedulers.
@@ -43,6 +66,15 @@ class Shard(Protectable):
         The trained tensors may change only from the step of one of these optimizers to the commit.
         """
         return {}
+
+    def partitions(self) -> Iterable[tuple[Tensor, Sequence[Range]]]:
+        """Return each protected flat tensor with a range for each of its parameters, also for one
+        of which this rank has no element. The elements outside of all ranges are padding.
+
+        `resilient export` joins the weights from them. A partition that only an optimizer has
+        contains master weights.
+        """
+        return ()
 
     def derived(self) -> Iterable[Tensor]:
         """Return the parameters of protected modules that the job must neither save nor write, such
@@ -148,6 +180,40 @@ def shards_in(objects: Mapping[str, Any]) -> dict[str, Shard]:
 def derived_ids(objects: Mapping[str, Any]) -> set[int]:
     """Return the identities of all results of `Shard.derived`."""
     return {id(tensor) for shard in shards_in(objects).values() for tensor in shard.derived()}
+
+
+def ranges_in(objects: Mapping[str, Any], names: Mapping[int, str]) -> dict[str, list[FlatRange]]:
+    """Return `Manifest.ranges`. A weight has the name that it would have without partitions.
+
+    Args:
+        names: those of the protected tensors, by id.
+    """
+    found = {}
+    for shard in shards_in(objects).values():
+        for tensor, ranges in shard.partitions():
+            name, prefix = names[id(tensor)], name_of_model(objects, shard)
+            if isinstance(objects[owner := name.partition(".")[0]], Optimizer):
+                prefix = f"{owner}.param.{prefix}"
+            # A partition of ZeRO 2 has few of the parameters. One without any still needs a name.
+            filled = [piece for piece in ranges if piece.start < piece.stop] or ranges[:1]
+            found[name] = [
+                FlatRange(f"{prefix}.{keys[0]}", (*shape,), *place)
+                for keys, shape, *place in filled
+            ]
+    return found
+
+
+def name_of_model(objects: Mapping[str, Any], shard: Shard) -> str:
+    """Return the name under which `Shard.model` is protected, with or without its wrappers."""
+    assert shard.model is not None
+    modules = (item for item in objects.items() if isinstance(item[1], nn.Module))
+    return next(name for name, module in modules if unwrapped(module) is unwrapped(shard.model))
+
+
+def without_derived_checksums[T](objects: Mapping[str, Any], saved: dict[str, T]) -> dict[str, T]:
+    """Leave out the results of `derived_checksums`, whose order may depend on the partitions."""
+    own = _complete_derived(objects)
+    return {key: value for key, value in saved.items() if key not in own}
 
 
 def derived_checksums(objects: Mapping[str, Any]) -> Tensors:

@@ -116,6 +116,13 @@ def test_the_tools_read_it(tmp_path, capsys, version, case):
         torch.testing.assert_close(old, new, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("case", [pytest.param("zero3", marks=marks_of("zero3"))])
+def test_shards_without_ranges_need_their_own_number_of_ranks(launcher, tmp_path, case):
+    saved = unpack(OLDEST_VERSION, case, tmp_path)
+    job = run(launcher, case, f"--checkpoint-dir={saved}", "--nproc-per-node=1")
+    assert job.status == 2 and "divided in another way" in job.stderr, job.stderr
+
+
 # ---------------------------------------------------------------- changes of a form
 
 

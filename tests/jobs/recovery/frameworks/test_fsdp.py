@@ -40,8 +40,10 @@ MIXED = {
         on_gpus("trainer", [options(**MIXED)]),
         pytest.param("accelerate", ["--accumulate=2", "--precision=bf16"], marks=SAMPLE_ON_GPUS),
         ("lightning", []),
+        on_gpus("trainer", [options(fsdp_config={"version": 1})]),
+        on_gpus("accelerate", ["--fsdp-version=1", "--accumulate=2", "--precision=bf16"]),
     ],
-    ids=["trainer", "trainer with bf16", "accelerate", "lightning"],
+    ids=["trainer", "trainer with bf16", "accelerate", "lightning", "trainer 1", "accelerate 1"],
 )
 def test_killed_ranks_change_no_bit(launch, unbroken, name, arguments):
     expected = reference(unbroken, name, "--fsdp", *arguments)
@@ -84,15 +86,7 @@ def test_a_checkpoint_of_the_framework(launch, unbroken, name, step, checkpoint)
     assert_close(run, expected)
 
 
-@pytest.mark.parametrize(
-    "name, argument, line",
-    [
-        on_gpus("trainer", options(fsdp_config={"version": 1}), "FSDP1"),
-        on_gpus("accelerate", "--fsdp-version=1", "FSDP1"),
-        ("lightning", "--default-mesh", "job.adapt() does not support tensor parallelism"),
-    ],
-    ids=["trainer", "accelerate", "lightning"],
-)
-def test_other_kinds_of_sharding_are_refused(launch, name, argument, line):
-    run = finish(launch, name, "--fsdp", argument, code=2)
+def test_tensor_parallelism_is_refused(launch):
+    run = finish(launch, "lightning", "--fsdp", "--default-mesh", code=2)
+    line = "job.adapt() does not support tensor parallelism"
     assert line in run.stderr and "Traceback" not in run.stderr, run.text()

@@ -49,8 +49,8 @@ def first_steps(run: Run) -> list[int]:
 class Case:
     """A script with its arguments, on a number of ranks."""
 
-    def __init__(self, script: str, arguments: str, num_ranks: int = 2, env=None) -> None:
-        self._script, self._arguments = Path(__file__).with_name(script), tuple(arguments.split())
+    def __init__(self, script: str | Path, arguments: str, num_ranks: int = 2, env=None) -> None:
+        self._script, self._arguments = Path(__file__).parent / script, tuple(arguments.split())
         self._place = {"num_ranks": num_ranks, "env": env}
 
     def plain(self, references: References) -> Path:

@@ -78,7 +78,7 @@ def test_a_stopped_job_continues_only_with_the_same_shards(launcher, references,
     first = case.run(launcher, options, "--stop-after=6")
     assert first.code == 75, first.text()
     other = case.run(launcher, options, "--stage=3")
-    assert other.code == 2 and "divided in another way" in other.stderr, other.text()
+    assert other.code == 2 and "go back to the old settings" in other.stderr, other.text()
     case.assert_as_plain(references, first, second := case.run(launcher, options))
     assert first_steps(second) == [7]
 
@@ -105,7 +105,7 @@ def test_the_gradients_of_padding_do_not_count(launcher, stage):
 @pytest.mark.parametrize(
     ("options", "arguments", "advice"),
     [
-        ("--replace=no", "", "remove --replace no, and add standby nodes"),
+        ("--replace=no", "--experts", "remove --replace no, and add standby nodes"),
         ("--verify-every=2", "", "--verify-every does not support"),
         ("", "--offload --nvme", 'offload_optimizer to "cpu"'),
         ("", '--zero={"zero_quantized_nontrainable_weights":true}', "their scales"),
@@ -117,5 +117,7 @@ def test_the_gradients_of_padding_do_not_count(launcher, stage):
     ],
 )
 def test_what_could_not_recover_is_refused_at_the_start(launcher, options, arguments, advice):
-    run = deepspeed(f"--stage=2 {arguments}", 1, ON_CPU).run(launcher, options)
+    run = deepspeed(f"--stage=2 {arguments}", 1 + ("--experts" in arguments), ON_CPU).run(
+        launcher, options
+    )
     assert (run.code, run.generations) == (2, 1) and advice in run.stderr, run.text()

@@ -1,0 +1,106 @@
+"""Measures the time that DeepSpeed with ZeRO 3 needs to go from two CPU ranks to one.
+
+DeepSpeed's own way saves a checkpoint, converts it to a universal one, and starts again with
+torchrun. With resilient-run, a rank is killed without a notice. The time lost is that between the
+last step on two ranks and the first one on one rank, less one usual step there.
+
+    .venv-emulator-large/bin/python -m bench.comparisons.deepspeed_resize
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import statistics
+import sys
+import time
+from itertools import pairwise
+from pathlib import Path
+
+from bench.harness import command_of, logged_steps, parser_for, run, scratch
+
+WIDTH, NUM_LAYERS, GLOBAL_BATCH, CHANGE_STEP, NUM_STEPS = 1024, 12, 128, 30, 40
+ON_CPU = {"CUDA_VISIBLE_DEVICES": "", "DS_ACCELERATOR": "cpu"}
+
+
+def train(job, out: Path) -> None:
+    import deepspeed
+    import torch
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo")
+    size = dist.get_world_size()
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH) for _ in range(NUM_LAYERS)))
+    config = {
+        "train_micro_batch_size_per_gpu": GLOBAL_BATCH // size,
+        "optimizer": {"type": "AdamW", "params": {"torch_adam": True}},
+        "zero_optimization": {"stage": 3, "reduce_bucket_size": 4 * WIDTH**2},
+        "checkpoint": {"load_universal": job is None and size == 1},
+    }
+    engine, *_ = deepspeed.initialize(model=model, config=config)
+    if job:
+        job.protect(engine=engine)
+    elif size == 1:
+        engine.load_checkpoint(out, "universal")
+        assert engine.global_steps == CHANGE_STEP
+    with (out / f"steps-{os.getpid()}.txt").open("w", buffering=1) as log:
+        for step in range(engine.global_steps + 1, NUM_STEPS + 1):
+            inputs = torch.randn(GLOBAL_BATCH // size, WIDTH)
+            engine.backward((engine(inputs) - 1).square().mean())
+            engine.step()
+            log.write(f"{time.monotonic_ns()} {step} {2 - size} 0\n")
+            if job:
+                job.commit()
+            elif step == CHANGE_STEP:
+                engine.save_checkpoint(out, "saved")
+                return
+
+
+def report(name: str, out: Path) -> None:
+    steps = logged_steps(out)
+    last = max((its for its in steps if not its.generation), key=lambda its: its.num_steps)
+    later = [its for its in steps if its.generation and its.num_steps > last.num_steps]
+    usual_s = statistics.median(b.ns - a.ns for a, b in pairwise(later)) / 1e9
+    lost_s = (later[0].ns - last.ns) / 1e9 - usual_s
+    repeated = sum(its.generation for its in steps) - len(later)
+    print(f"{name}: a step takes {usual_s:.2f} s; lost {lost_s:.1f} s; repeated {repeated} steps")
+
+
+def compare(directory: Path) -> None:
+    out = directory / "torchrun"
+    script = __file__, f"--out={out}"
+    folders = f"--input_folder={out}/saved", f"--output_folder={out}/universal"
+    for command in (
+        [*command_of("torchrun"), "--nproc-per-node=2", *script],
+        [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal", *folders],
+        [*command_of("torchrun"), "--nproc-per-node=1", *script],
+    ):
+        run(command, out, timeout_s=600, **ON_CPU)
+    report("save, convert and restart", out)
+    out = directory / "resilient-run"
+    options = "--nproc-per-node=2", "--replace=no", f"--inject=kill:rank=1,step={CHANGE_STEP}"
+    command = [*command_of("resilient-run"), *options, __file__, f"--out={out}"]
+    run(command, out, timeout_s=600, **ON_CPU)
+    report("resilient-run", out)
+
+
+def main() -> None:
+    parser = parser_for(__doc__)
+    parser.add_argument("--out", type=Path, help=argparse.SUPPRESS)
+    if (out := parser.parse_args().out) is None:
+        print(f"{NUM_LAYERS * WIDTH**2 / 1e6:.0f}M parameters")
+        with scratch() as directory:
+            return compare(directory)
+    import deepspeed
+
+    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it would be compiled first
+    if out.name == "torchrun":
+        return train(None, out)
+    import resilient
+
+    return resilient.train(train)(out)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,91 @@
+"""A model in `FullyShardedDataParallel` (FSDP1) as a `Shard`, on a fixed number of ranks.
+
+FSDP1 joins the parameters of each wrapped module to one flat parameter, and each rank keeps a
+partition of it. The shard has these partitions. The parameters in the modules are only views, of
+the partition or of a gathered copy, so the job neither saves nor writes them. The optimizer is
+protected as usual. The wrappers keep process groups and streams, so no process runs them twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.distributed.fsdp import FullyShardedDataParallel
+
+from resilient.adapter import Adapter, Range, Shard, require, submodules
+from resilient.frameworks.names import FSDP1
+
+
+class Fsdp1Support(Adapter):
+    """Adds a shard for each protected module that has FSDP1 in it."""
+
+    _has_run = False
+
+    def needs_new_process(self) -> bool:
+        return self._has_run
+
+    def declare(self, objects: dict[str, Any]) -> dict[str, Any]:
+        shards, taken = {}, set[nn.Module]()
+        modules = [item for item in objects.items() if isinstance(item[1], nn.Module)]
+        for name, module in modules:
+            if not taken.issuperset(wrappers := FullyShardedDataParallel.fsdp_modules(module)):
+                require(FSDP1)
+                self._has_run = True
+                own = [wrapper for wrapper in wrappers if wrapper not in taken]
+                shards[f"{name}/fsdp"] = FlatShard(module, own)
+                taken.update(wrappers)
+        return objects | shards
+
+
+class FlatShard(Shard):
+    """The partitions of these wrappers in a module. The outer wrappers come first."""
+
+    derives_late = True  # there is nothing to derive, and a gathered view has no memory later
+
+    def __init__(self, module: nn.Module, wrappers: Sequence[Any]) -> None:
+        for wrapper in wrappers:
+            wrapper.check_is_root()  # this creates the partitions, as the first forward pass would
+        self.model = module
+        self._handles = [wrapper._handle for wrapper in wrappers if wrapper._handle]
+        flats = [handle.flat_param for handle in self._handles]
+        self._flats = nn.ParameterList(flats)
+        self._tensors = {f"weights.{index}": flat._local_shard for index, flat in enumerate(flats)}
+        paths = {inner: path for path, inner in submodules(module).items()}
+        self._ranges = [list(_ranges_of(flat, paths)) for flat in flats]
+        self.layout = str([[piece.keys for piece in ranges] for ranges in self._ranges])
+
+    def parts(self) -> dict[str, Any]:
+        return {"flat": self._flats}  # their gradients need the weights of the batches
+
+    def tensors(self) -> dict[str, Tensor]:
+        return self._tensors
+
+    def partitions(self) -> Iterable[tuple[Tensor, Sequence[Range]]]:
+        return zip(self._tensors.values(), self._ranges, strict=True)
+
+    def derived(self) -> Iterable[Tensor]:
+        lists = (
+            (flat, *(flat._params or ()), *(flat._shared_params or ())) for flat in self._flats
+        )
+        return [param for params in lists for param in params]
+
+    def restored(self) -> None:
+        for handle in self._handles:
+            # After a forward pass of the set-up, the outermost wrapper keeps what it has gathered.
+            handle.reshard(handle.uses_sharded_strategy)
+
+
+def _ranges_of(flat: Any, paths: dict[nn.Module, str]) -> Iterator[Range]:
+    def key_of(owner: nn.Module, attribute: str) -> str:
+        return f"{paths[owner]}.{attribute}".removeprefix(".")
+
+    keys = {(key := key_of(info.module, info.param_name)): [key] for info in flat._param_infos}
+    for tied in flat._shared_param_infos:
+        first = key_of(tied.prim_module, tied.prim_param_name)
+        keys[first].append(key_of(tied.module, tied.param_name))
+    for own, shape, place in zip(keys.values(), flat._shapes, flat._shard_param_infos, strict=True):
+        start = place.intra_param_start_idx or 0
+        stop = start + (place.numel_in_shard or 0)
+        yield Range(own, shape, start, stop, place.offset_in_shard or 0)

@@ -1,0 +1,104 @@
+"""`resilient export` writes the directory from which transformers and PEFT load a model."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch import nn
+
+from resilient.adapter import registry as adapters
+from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient_run.commands import tools
+from tests.components.state.writing import disk_of, with_disk
+from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
+
+pytestmark = [*NEEDS_FRAMEWORKS, pytest.mark.slow]
+TOKENS = torch.arange(8).view(2, 4)
+
+
+def language_model(base: Path, family: str = "llama", **more: int):
+    """Return a model that was loaded from this directory."""
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    sizes = {"vocab_size": 31, "hidden_size": 16, "intermediate_size": 8, "num_hidden_layers": 1}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+    config = AutoConfig.for_model(family, tie_word_embeddings=True, **sizes, **heads, **more)
+    AutoModelForCausalLM.from_config(config).save_pretrained(base)
+    return AutoModelForCausalLM.from_pretrained(base)
+
+
+def train_and_save(directory: Path, model: nn.Module, /, **objects: nn.Module) -> None:
+    optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], 0.1)
+    state = with_disk(directory)
+    state.context.find_models = adapters.find_models
+    point = ResumePoint(ResumeKind.INITIAL, 0)
+    state.protect(objects | {"optimizer": optimizer}, resume_point=point, rank=0, world_size=1)
+    model(input_ids=TOKENS, labels=TOKENS).loss.backward()
+    optimizer.step()
+    state.commit(1)
+    disk_of(state, directory).persist(1)
+
+
+def export(*arguments: object) -> int:
+    return tools.main(["export", *map(str, arguments)])
+
+
+def assert_same_logits(loaded: nn.Module, model: nn.Module) -> None:
+    found, expected = (one.eval()(input_ids=TOKENS).logits for one in (loaded, model))
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("family", ["llama", "mixtral"])
+def test_a_model_inside_of_wrappers_loads(tmp_path, capsys, family):
+    """The experts of Mixtral have other keys in memory than in its files."""
+    from transformers import AutoModelForCausalLM
+
+    model, teacher = (language_model(tmp_path / name, family) for name in ("base", "teacher"))
+    task = nn.ModuleDict({"student": torch.compile(model, backend="eager"), "teacher": teacher})
+    train_and_save(tmp_path / "disk", model, task=task)
+    out = tmp_path / "tuned-0.5b"
+    assert export(tmp_path / "disk", out) == 2
+    assert "--object: task.student, task.teacher" in capsys.readouterr().err and not out.exists()
+    assert export(tmp_path / "disk", out, "--object=task.student") == 0
+    loaded, info = AutoModelForCausalLM.from_pretrained(out, output_loading_info=True)
+    assert not any(info.values()) and loaded.lm_head.weight is loaded.model.embed_tokens.weight
+    assert_same_logits(loaded, model)
+    for name in "config.json", "generation_config.json":
+        assert (out / name).read_text() == (tmp_path / "base" / name).read_text()
+
+
+@pytest.mark.parametrize("kind", ["wrapper", "resized", "in place"])
+def test_lora_has_the_files_of_peft(tmp_path, kind):
+    from peft import LoraConfig, PeftModel, get_peft_model
+    from transformers import AutoModelForCausalLM
+
+    def base():
+        model = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
+        model.resize_token_embeddings(31 + (kind == "resized"), mean_resizing=False)
+        return model
+
+    language_model(tmp_path / "base")
+    config = LoraConfig(
+        target_modules=["q_proj", "v_proj"], modules_to_save=["norm"], use_dora=True
+    )
+    if kind == "in place":
+        (model := base()).add_adapter(config)
+    else:
+        model = get_peft_model(base(), config)
+    train_and_save(tmp_path / "disk", model, model=model)
+    out = tmp_path / "tuned"
+    assert export(tmp_path / "disk", out) == 0
+    assert_same_logits(PeftModel.from_pretrained(base(), out), model)
+
+    model.save_pretrained(own := tmp_path / "own")
+    found, expected = (load_file(one / "adapter_model.safetensors") for one in (out, own))
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
+    if kind != "in place":  # transformers leaves out what only PEFT reads
+        found, expected = (
+            json.loads((one / "adapter_config.json").read_text()) for one in (out, own)
+        )
+        assert found == expected | {"target_modules": sorted(expected["target_modules"])}

@@ -1,0 +1,85 @@
+"""Trains with FSDP1, and notes its results. --plain leaves the job out."""
+
+import argparse
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.fsdp import CPUOffload, MixedPrecision, ShardingStrategy
+from torch.distributed.fsdp import FullyShardedDataParallel as FSDP
+from torch.distributed.fsdp.wrap import ModuleWrapPolicy
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+
+import resilient
+from tests.jobs.recovery.large import probe
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--out", type=Path)
+parser.add_argument("--strategy", default="FULL_SHARD")
+parser.add_argument("--stop-after", type=int)
+for flag in "plain", "orig-params", "bf16", "offload", "nested":
+    parser.add_argument(f"--{flag}", action="store_true")
+args = parser.parse_args()
+
+
+class Block(nn.Sequential):
+    def __init__(self) -> None:
+        super().__init__(nn.Linear(37, 37), nn.Tanh(), nn.Dropout(0.1), nn.Linear(37, 37))
+        self[3].weight = self[0].weight
+        self.register_buffer("offset", torch.randn(37))
+
+    def forward(self, x):
+        return super().forward(x) + self.offset
+
+
+def main(job=None) -> None:
+    probe.join()
+    torch.manual_seed(0)
+    device = torch.device("cpu")
+    if torch.cuda.is_available():
+        device = torch.device("cuda", torch.cuda.current_device())
+    inputs = torch.randn(20 * dist.get_world_size(), 31)
+    data = TensorDataset(inputs, inputs[:, :5].argmax(1))
+    model = nn.Sequential(nn.Linear(31, 37), Block(), Block(), nn.Linear(37, 5))
+    model[0].bias.requires_grad_(not args.orig_params)
+    model = FSDP(
+        model, device_id=device, auto_wrap_policy=ModuleWrapPolicy([Block]),
+        sharding_strategy=ShardingStrategy[args.strategy], use_orig_params=args.orig_params,
+        mixed_precision=MixedPrecision(torch.bfloat16 if args.bf16 else None),
+        cpu_offload=CPUOffload(args.offload),
+    )  # fmt: skip
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+
+    def evaluate(name: str) -> None:
+        with torch.no_grad():
+            probe.note(args.out, name, model.eval()(inputs[:4].to(device)).sum().item())
+        model.train()
+
+    evaluate("before")  # the outermost wrapper now keeps its gathered parameter
+    if job is None:
+        loader = DataLoader(data, 4, sampler=DistributedSampler(data, shuffle=False))
+    else:
+        loader, held = job.loader(data, 4), resilient.State(model=model) if args.nested else model
+        job.protect(model=held, optimizer=optimizer, scheduler=scheduler, loader=loader)
+    for epoch in job.epochs(2) if job else range(2):
+        for x, y in loader:
+            loss = nn.functional.cross_entropy(model(x.to(device)).float(), y.to(device))
+            loss.backward()
+            model.clip_grad_norm_(1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+            probe.note(args.out, step := scheduler.last_epoch, loss.item())
+            scheduler.step()
+            if step == args.stop_after:
+                job.stop()
+        evaluate(f"epoch {epoch}")
+    weights = {key: tensor.cpu() for key, tensor in model.state_dict().items()}
+    moments = [tensor for state in optimizer.state.values() for tensor in state.values()]
+    probe.note_tensors(args.out, [*weights.values(), *moments])
+    if dist.get_rank() == 0:
+        torch.save(weights, args.out / "end.pt")
+
+
+main() if args.plain else resilient.train(main)()

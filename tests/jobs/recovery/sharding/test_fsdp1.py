@@ -1,0 +1,52 @@
+"""FSDP1 recovers on a fixed number of ranks, with the bits that it has under plain torchrun."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+
+from resilient_run.commands.export import export
+from tests.jobs.recovery.large.runs import FAULTS, Case, first_steps
+
+pytestmark = [pytest.mark.slow, pytest.mark.any_device]
+fsdp1 = partial(Case, Path(__file__).with_name("fsdp1_script.py"))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "num_ranks"),
+    [
+        ("", 2),
+        ("--orig-params", 3),
+        ("--orig-params --bf16 --strategy=SHARD_GRAD_OP", 2),
+        pytest.param("--offload", 2, marks=pytest.mark.gpu),
+    ],
+    ids=["flat", "orig", "bf16", "offload"],
+)
+def test_faults_and_a_stop_change_no_bit(launcher, references, tmp_path, arguments, num_ranks):
+    case, saved = fsdp1(arguments, num_ranks), f"--checkpoint-dir={tmp_path / 'disk'}"
+    first = case.run(launcher, f"{saved} {FAULTS}", "--stop-after=8")
+    assert (first.code, first.generations) == (75, 4), first.text()
+    assert min(first_steps(first)[2:]) > 0, first.text()
+    case.assert_as_plain(references, first, second := case.run(launcher, saved))
+    assert first_steps(second) == [9] and "a new process cannot" not in first.stderr, first.text()
+
+    export(str(tmp_path / "disk"), str(tmp_path / "model.pt"))
+    expected = torch.load(case.plain(references) / "end.pt")
+    torch.testing.assert_close(
+        torch.load(tmp_path / "model.pt"), expected, rtol=0, atol=0, check_dtype=False
+    )
+
+
+@pytest.mark.parametrize(
+    ("options", "arguments", "advice"),
+    [
+        ("--replace=no", "", "remove --replace no, and add standby nodes"),
+        ("", "--nested", "pass this module itself to job.protect()"),
+    ],
+)
+def test_what_could_not_recover_is_refused_at_the_start(launcher, options, arguments, advice):
+    run = fsdp1(arguments).run(launcher, options)
+    assert (run.code, run.generations) == (2, 1) and advice in run.stderr, run.text()
