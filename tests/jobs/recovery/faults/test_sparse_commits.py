@@ -33,7 +33,7 @@ def assert_right(unbroken):
         plain = unbroken("--plain", *arguments, script=SCRIPT, num_ranks=2)
         for name in "final-0.pt", "final-1.pt":
             (*found, seen), (*expected, right) = (
-                torch.load(one.out / name) for one in (run, plain)
+                torch.load(one.out / name, "cpu") for one in (run, plain)
             )
             torch.testing.assert_close(found, expected, rtol=0, atol=0)
             assert seen == right
