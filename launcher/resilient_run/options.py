@@ -380,7 +380,7 @@ TABLE = {
            "rank. Each takes as much memory as the script needs before its train function.",
            default=1),
     Option("--arena {auto,yes,no}", NODE, "Whether sharded state lives in memory that outlives its "
-           "process, so that a killed rank repeats no steps. With auto, this applies only on CPUs, "
+           "process, so that a killed rank loses no commit. With auto, this applies only on CPUs, "
            "because it has not run on real GPUs yet.", default="auto"),
     Option("--new-processes", NODE, "Give every rank a new process after a fault, so that no "
            "global state carries over. The training state still comes from memory. DeepSpeed and "

@@ -177,3 +177,8 @@ class ProcessContext:
         """Raise Interrupted if the agent has aborted this generation."""
         if self.client.is_aborted(generation):
             raise Interrupted(f"generation {generation} has ended")
+
+    def wait(self, generation: int, timeout_s: float) -> None:
+        """Sleep, but raise Interrupted as soon as this generation is aborted."""
+        self.client.wait_abort(generation, timeout_s)
+        self.check(generation)

@@ -7,8 +7,8 @@ checkpoint is still a committed step, so the result is the same in both modes.
 
 **Only the end of the loop body can leave a step uncommitted.** Code of the script runs after that,
 so no later moment has the state of this step. All that needs a step therefore says so in advance,
-with `StepHooks.needs_commit`. `job.commit` and `job.section` always commit. If an epoch ends
-without notice, the commit at its end also has the counted steps.
+with `StepHooks.needs_commit`. `job.commit` always commits, and so does a `job.section` after the
+optimizer. If an epoch ends without notice, the commit at its end also has the counted steps.
 
 **All ranks commit the same steps,** because a commit has votes. A rank that needs one for a reason
 of its own, such as a pause, raises the flag in its vote. The ranks commit each step as long as

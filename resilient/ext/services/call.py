@@ -25,6 +25,8 @@ class Services(CallExtension):
     def __init__(self, call: TrainCall) -> None:
         self._call, self.orders = call, call.context.extensions[ServicesWorker].orders
         self.waits = ServiceWaits(call.context, call.steps, call.thread)
+        # A stop may come in a long wait, and then needs the step before. Only some ranks may wait.
+        call.steps.sparse.wishes.append(lambda: True)
         self._created: list[Versions] = []
         self._attached: list[Versions] = []
 
@@ -82,8 +84,7 @@ class Services(CallExtension):
             versions.take_if_due(self._call.context, self._call.steps)
 
     def needs_commit(self, step: int) -> bool:
-        """The services keep the answers of only a few steps, and get the weights of each one."""
-        return bool(self._attached or self.orders.services)
+        return bool(self._attached)  # only committed weights are published
 
     def after_commit(self) -> None:
         if self.orders.services:

@@ -10,7 +10,6 @@ import gc
 import os
 import sys
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +17,7 @@ import torch.distributed as dist
 
 from resilient.core.data import libraries
 from resilient.core.devices import timeouts
+from resilient.core.devices.meeting import all_arrive
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import ProcessContext
 from resilient.core.process import exits, run, worker
@@ -38,7 +38,6 @@ from resilient.ext.trainings.messages import NextTraining, TrainingAsked
 from resilient.ext.trainings.sequence import IN_TRAINER, Behind, Trainings
 
 _ARRIVAL_S = 30.0
-_NUM_ARRIVED, _VERDICT = "resilient/unmodified/arrived", "resilient/unmodified/verdict"
 
 
 class TrainingSequence:
@@ -205,14 +204,11 @@ def _is_between_trainings() -> bool:
 def _all_arrive(running: WorkerLoop) -> bool:
     """Return whether all ranks call this within `_ARRIVAL_S`. They all get the same answer."""
     assert running.generation is not None
-    start, until_s = running.generation.start, time.monotonic() + _ARRIVAL_S
+    start = running.generation.start
     check = functools.partial(running.context.check, start.generation)
     store = connect_to_store(running.process.client, start, check)
-    are_all = store.add(_NUM_ARRIVED, 1) == start.world_size
-    while not are_all and time.monotonic() < until_s and not store.check([_VERDICT]):
-        running.process.client.wait_abort(start.generation, 0.01 * start.world_size**0.5)
-        check()
-    return store.compare_set(_VERDICT, "", "all" if are_all else "some") == b"all"
+    wait = functools.partial(running.context.wait, start.generation)
+    return all_arrive(store, "unmodified", start.world_size, _ARRIVAL_S, wait)
 
 
 def _finish_early(running: WorkerLoop) -> None:

@@ -409,7 +409,7 @@ class LightningAdapter:
             state.is_step_open = True
             is_timed = trainer.val_check_batch is None  # each rank would read its own clock
             loop = trainer.fit_loop.epoch_loop
-            self._job.commit(is_needed=not is_timed and loop._should_check_val_fx(data_fetcher))
+            self._job.commit(is_needed=is_timed or loop._should_check_val_fx(data_fetcher))
         try:
             self._end_step(data_fetcher)
             state.is_step_open = False

@@ -6,17 +6,19 @@ import os
 import sys
 import threading
 import time
+from functools import partial
 
 import torch.distributed as dist
 
 from resilient.core.devices.generation import GenerationContext
+from resilient.core.devices.meeting import all_arrive
 from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.epochs import AlreadyReturned, Epochs
 from resilient.core.loop.extension import CallExtensions, StepHooks
 from resilient.core.loop.steps import Steps
 from resilient.core.state.gather import distinct_words, group_of, maxima, reduce_words
 
-_SAME_STEP_S, _POLL_S = 2.0, 0.01
+_SAME_STEP_S = 2.0
 """How long a rank that has called `job.stop` waits for the others to end the same step."""
 
 
@@ -94,14 +96,9 @@ class Stopping(StepHooks):
         self._has_asked_others, place = True, self._generation_context
         if not place.has_peers:
             return True
-        store, key = group_of(None).get_group_store(), f"resilient/stop/{place.generation}/{step}"
-        answer, deadline_s = f"{key}/answer", time.monotonic() + _SAME_STEP_S
-        if store.add(key, 1) == place.world_size:
-            store.compare_set(answer, "", "all")
-        while not store.check([answer]) and time.monotonic() < deadline_s:
-            self._context.client.wait_abort(place.generation, _POLL_S)
-            self._steps.check()
-        return bool(store.compare_set(answer, "", "some") == b"all")
+        store, name = group_of(None).get_group_store(), f"stop/{place.generation}/{step}"
+        wait = partial(self._context.wait, place.generation)
+        return all_arrive(store, name, place.world_size, _SAME_STEP_S, wait)
 
     def after_body(self) -> None:
         self.stop_if_due()

@@ -21,12 +21,13 @@ from torch.nn.parallel import DistributedDataParallel
 import resilient
 from tests.support.waiting import must_leave, wait_at_gate
 
-WIDTH, BATCH_SIZE, NUM_STEPS = 8, 4, 16
+WIDTH, BATCH_SIZE = 8, 4
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--layout", choices=["ddp", "fsdp", "mesh"], required=True)
 parser.add_argument("--hold", type=int, nargs="*", default=[])
+parser.add_argument("--steps", type=int, default=16)
 ARGS = parser.parse_args()
 PARALLEL = {
     "fsdp": resilient.Parallel(shard_data=True, copy_every=4),
@@ -58,7 +59,7 @@ def main(job: resilient.Job) -> None:
     model = build(job)
     forward = model[0][f"stage{job.rank // 2}"] if ARGS.layout == "mesh" else model
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    loader = job.loader(torch.randn(2 * NUM_STEPS * BATCH_SIZE, WIDTH), BATCH_SIZE)
+    loader = job.loader(torch.randn(2 * ARGS.steps * BATCH_SIZE, WIDTH), BATCH_SIZE)
     stats = resilient.State(total=0.0)
     torch.manual_seed(50 + job.rank)
     random.seed(job.rank)

@@ -95,6 +95,32 @@ def test_nodes_are_replaced(launcher, etcd, unbroken, tmp_path, layout):
     assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=2 * num_slots))
 
 
+@pytest.mark.parametrize("layout", [slow("ddp"), slow("fsdp")])
+def test_nodes_are_replaced_with_sparse_commits(launcher, etcd, unbroken, tmp_path, layout):
+    """A lost node repeats the steps since the copy. A node that is asked to leave repeats none."""
+    arguments = f"--layout={layout}", "--steps=120"
+    options = "--nnodes=2:2", "--commits=sparse", "--memory-checkpoint-every=10", "--spares=0"
+    job = HeldNodes(
+        launcher, etcd.endpoint, tmp_path / "out", *arguments, "--hold", "27", "47",
+        script=SCRIPT, options=(*options, "--hang-timeout=off"),
+    )  # fmt: skip
+    first, second = job.start(), job.start()
+    job.wait_held(0)
+    if "this node leads" not in first.stderr:
+        first, second = second, first
+    job.kill(second)
+    third = job.start()
+    job.wait_held(1)
+    job.start_standby(leader=first)
+    os.kill(third.pid, signal.SIGTERM)
+    assert third.wait() == 75, job.seen()
+    run = Run.of_agents([first, job.agents[-1]], job.out)
+    assert run.code == 0 and len(run.events("CommitsChosen")) >= 2, job.seen()
+    _, lost, handed_over = (plan.resume_point.step for plan in run.plans())
+    assert 10 <= lost < 27 and handed_over >= 47, job.seen()
+    assert_same_state(run, unbroken(*arguments, script=SCRIPT, num_ranks=2))
+
+
 def test_each_fault_costs_the_steps_that_the_status_has_named(launcher, etcd, tmp_path, capsys):
     """Four nodes have one shard each. The nodes of a rack have neighbouring ranks."""
     job = HeldNodes(
