@@ -45,9 +45,10 @@ def test_one_is_asked_to_leave_and_a_standby_takes_over(
     assert sizes(history) == [2, 2]
 
 
-@pytest.mark.parametrize("num_asked", [1, pytest.param(2, marks=pytest.mark.slow)])
-def test_without_those_who_leave_there_are_too_few(make_job, etcd, alpha, beta, num_asked):
-    """A signal stops the job, and each agent says so by its exit code. `resilient drain` does not.
+@pytest.mark.parametrize("signum", [signal.SIGINT, pytest.param(15, marks=pytest.mark.slow)])
+def test_without_those_who_leave_there_are_too_few(make_job, etcd, alpha, beta, signum):
+    """Ctrl-C or a signal to all nodes stops the job, and each agent says so by its exit code.
+    `resilient drain` does not.
     The record of a machine comes with its node."""
     job = make_job(etcd, arguments=RUN)
     job.options = ("--machine-file", str(job.out / "machines.txt"))
@@ -57,8 +58,8 @@ def test_without_those_who_leave_there_are_too_few(make_job, etcd, alpha, beta, 
     code, line = job.drain("beta", alpha)
     assert code == 1 and "node beta stays, because without it" in line, line
     job.wait_progress()
-    for agent in agents[:num_asked]:
-        agent.signal(signal.SIGTERM)
+    for agent in agents[:1] if signum == signal.SIGINT else agents:
+        agent.signal(signum)
     job.wait(*agents, code=75)
     job.nothing_left(etcd)
 

@@ -52,6 +52,7 @@ nav:
       - operate/multi-node.md
       - operate/slurm.md
       - operate/kubernetes.md
+      - operate/spot.md
       - operate/launch.md
       - operate/gpu.md
       - operate/security.md

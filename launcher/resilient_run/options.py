@@ -87,6 +87,7 @@ class Options(AgentOptions):
     metrics: tuple[str, int] | None = None
     slow_ranks: str = "report"
     rehearse: bool = False
+    notice: str = ""
     farewell_path: str = ""
     arena: str = "auto"
     earlier_copies: tuple[tuple[str, str], ...] = ()
@@ -511,6 +512,9 @@ TABLE = {
     Option("--shutdown-timeout TIME", JOB, "How long the job may take to stop after SIGTERM before "
            "all workers are killed. The default is TORCH_ELASTIC_SHUTDOWN_TIMEOUT, or else 30.",
            read=time_s),
+    Option("--notice COMMAND", NODE, "A shell command that runs in each second. If the machine is "
+           "about to be preempted, it prints the remaining seconds and exits with 0. Otherwise it "
+           "exits with 1."),
     Option("--last-write-timeout TIME", JOB, "How long a finished job retries writing its last "
            "checkpoint before ending with exit code 74.", default=1200, read=positive_time_s),
   ),

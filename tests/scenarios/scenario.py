@@ -36,6 +36,8 @@ of each that is inside on these nodes (on all, if none is named).
     update new                   `resilient update` with this code; "later": --at-next-fault
     obtained n0                  the node has the code of the update; "not": it cannot get it
     drain 15 node=n1 unfit       the node leaves because of a health check
+    held n1                      the node keeps a signal from its script
+    kept w0                      this heir has answered; copy=: with a further copy
     node-left n1                 its agent is gone; "uncertain": only its lease has ended. inc=: of
                                  that incarnation, without it the one that is there
     exited w1 -11 at=train.py:7  it has crashed at this place; "raised": an exception has ended it
@@ -320,6 +322,13 @@ def show_effect(effect: ev.Effect) -> str:
             return f"update {update.code}: {update.stage.value}" + ", held up" * bool(
                 update.obstacle
             )
+        case ev.GiveState(worker, bequest):
+            what = "step" if bequest.has_shards else "small state of step"
+            return f"give {show_worker(worker)}: {what} {bequest.resume_point.step}"
+        case ev.KeepState(worker, _, donors):
+            return f"keep {show_worker(worker)}: from {' '.join(f'w{number}' for number in donors)}"
+        case ev.NotifyScripts(nodes):
+            return f"notify {' '.join(nodes)}"
         case ev.Release(node):
             return f"release {node}"
         case ev.Finish(outcome, cause):
@@ -418,6 +427,18 @@ def _copies(line: Line, step: int) -> tuple[StateCopy, ...]:
     if "none" in line.words or "dirty" in line.words:
         return ()
     return (StateCopy(step, "live"),)
+
+
+def _kept(line: Line, state: JobState) -> ev.StateKept:
+    assert state.plan is not None
+    worker = parse_worker(line.words[0])
+    known = state.worker(worker)
+    assert known is not None
+    copies = (
+        *known.state_copies,
+        *(_of_shard(line, _copies(line, 0)) if "copy" in line.options else ()),
+    )
+    return ev.StateKept(worker, state.plan.generation, copies)
 
 
 def _error(line: Line) -> ErrorInfo:
@@ -682,6 +703,8 @@ EVENTS: dict[str, Callable[[Line, JobState], ev.Event]] = {
         float(line.options.get("spent", 0)),
         extras(DrainEvidence("bad" * ("unfit" in line.words))),
     ),
+    "held": lambda line, _: ev.SignalHeld(line.words[0]),
+    "kept": _kept,
     "command": lambda line, _: ev.ReleaseRequested(line.words[0], NODE, line.number("id", 0)),
     "update": _update,
     "obtained": lambda line, state: CodeObtained(

@@ -28,6 +28,7 @@ ENDS_WAIT: dict[WaitKind, type[ev.Event]] = {
     WaitKind.WORKERS: ev.WorkerReady,
     WaitKind.READERS: ev.WorkerReady,
     WaitKind.RETURNED: ev.WorkerInterrupted,
+    WaitKind.HAND_OVER: ev.StateKept,
     WaitKind.SCAN: Persisted,
     WaitKind.STORE: ev.StoreOpened,
     WaitKind.RESTORE: ev.WorkerRestored,

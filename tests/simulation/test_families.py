@@ -11,6 +11,7 @@ from tests.support.forms import nightly
 EXPECTED = {
     "arenas": (12, (" arena", "wrong checksums")),
     "drains": (12, ("AnswerRelease", "stays, because")),
+    "notices": (16, ("KeepState", "the job waits for more nodes")),
     "roll-backs": (12, ("Spike", "SkipSteps")),
     "updates": (12, ("stage=done", "the new code has failed")),
     "suspicions": (12, ("to verify the recovery", "repeats them once more")),

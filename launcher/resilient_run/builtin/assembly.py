@@ -51,6 +51,10 @@ def create_services(options: Options, agent: AgentContext, console: Console) -> 
 
         services.append(DashboardService(options, agent, survey))
     services += StatusService(agent), survey, MeshPreloader(options, agent)
+    if options.notice:
+        from resilient_run.builtin.notice import NoticeService
+
+        services.append(NoticeService(options, agent))
     if "RESILIENT_SRUN" in os.environ:
         from resilient_run.builtin.srun import SrunService
 

@@ -87,6 +87,14 @@ PRESETS = {
         {"node_mttf": "10h", "repair": "15m", "total_loss_every": "1d", "price": "0.7"},
     ),
 }
+_SPOT_OPTIONS = (
+    "--nnodes {least}:{nodes} --nproc-per-node {gpus} --max-restarts 10 "
+    '--rdzv-backend etcd3 --rdzv-endpoint "$ETCD:2379" --rdzv-id "$JOB" '
+    "--rdzv-conf join_timeout=86400 "
+    '--checkpoint-dir "$BUCKET/$JOB" --notice "python examples/spot/notice.py $CLOUD"'
+)
+"""Those of docs/operate/spot.md. Any machine may go, so the rendezvous and the checkpoints are
+elsewhere, and the market may have no replacement for hours."""
 
 
 class _Value(NamedTuple):
@@ -136,6 +144,10 @@ def _plan(arguments: argparse.Namespace) -> int:
         f"--rdzv-conf join_timeout={wait_s} "
         f"--checkpoint-dir checkpoints --checkpoint-every {short_time(ours.interval_s)}"
     )
+    if arguments.preset == "spot":
+        options = _SPOT_OPTIONS.format(
+            nodes=job.nodes, least=ours.min_nodes, gpus=job.gpus_per_node
+        )
     if arguments.plot:
         _plot(arguments.plot, job)
     if arguments.json:

@@ -230,6 +230,8 @@ class Console:
         old, new = before, decision.state
         if isinstance(event, ev.SizeFixed) and event.why and new.keeps_size > old.keeps_size:
             self.say(decision.reason)
+        if (new.sizes.min_ranks, new.sizes.max_nodes) != (old.sizes.min_ranks, old.sizes.max_nodes):
+            self.say(decision.reason)
         is_abort = before.phase is not Phase.STOPPING and decision.state.phase is Phase.STOPPING
         if (
             isinstance(event, ev.WorkerFailed)

@@ -48,6 +48,7 @@ from resilient.core.data.interfaces import Way
 from resilient.core.data.kinds import iterator_of
 from resilient.core.data.lookahead import as_lists
 from resilient.core.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads
+from resilient.core.data.same_samples.augmentation import has_random_workers
 from resilient.core.data.same_samples.probe import has_same_samples
 from resilient.core.gradients.batches import GlobalBatch, Microbatch
 from resilient.core.state.committed_step.settings import differences
@@ -398,12 +399,22 @@ class KeptLoader(StandIn, BaseLoader):
             (highest,), (lowest,) = self._extremes(word)
             return highest == lowest
 
-        def check() -> None:
-            self._hooks.progress()
-            self._hooks.check_interrupted()
-
-        if has_same_samples(self.iterable, are_equal, check):
+        if has_same_samples(self.iterable, are_equal, self._keep_waiting):
             self._refuse_same("samples")
+
+    def _keep_waiting(self) -> None:
+        self._hooks.progress()
+        self._hooks.check_interrupted()
+
+    def _name_random_workers(self) -> None:
+        if not is_group_fake() and has_random_workers(self._parts, self._keep_waiting):
+            warn(
+                "random persistent workers",
+                "each recovery and each check of --verify-every would read all earlier epochs "
+                f"again, because the persistent data workers of {self._name} draw random numbers. "
+                f"To avoid this, pass {self._REBUILD}. With persistent_workers=False, they read "
+                "only the current epoch",
+            )
 
     def _refuse_same(self, what: str) -> None:
         if any(getattr(part, "num_replicas", 0) == 1 for part in self._parts):
@@ -464,6 +475,8 @@ class KeptLoader(StandIn, BaseLoader):
             pass  # it may be an evaluation, even on one rank
         elif self._num_shared < NUM_SHARED and hooks.has_peers and not is_group_fake():
             self._refuse_same_samples()
+        if not hooks.step and not hooks.is_tentative and self._context.rank == 0:
+            self._name_random_workers()
         if (trained := reader.trained) is not None:
             if hooks.passes.is_cycled:
                 reader.collect_batches()

@@ -154,6 +154,8 @@ class WorkerLoop:
                 return order, page
             if isinstance(order, wire.Donate):
                 self._donate(order)
+            elif isinstance(order, ev.GiveState | ev.KeepState):
+                self._pass_on(order)
             else:
                 for extension in self.extensions:
                     extension.carry_out(order, page)
@@ -225,6 +227,23 @@ class WorkerLoop:
         finally:
             client.leave()
             client.page.act(Activity.WAITING)
+
+    def _pass_on(self, order: ev.GiveState | ev.KeepState) -> None:
+        """Give or receive the state of a node that leaves. After a failure, the job has the same
+        copies as before."""
+        client, state = self._client, self.context.protected
+        state.borrow_records(client.take_lent_records())
+        try:
+            if isinstance(order, ev.GiveState):
+                idle_rank_transfer.bequeath(order, state, client.has_order)
+            else:
+                idle_rank_transfer.inherit(order, state, client.has_order)
+        except (RuntimeError, Interrupted, ResilientError) as error:
+            if not client.has_order():
+                say(f"the state of a node that leaves was not handed over: {error}")
+        if isinstance(order, ev.KeepState):
+            copies, _ = state.sources.describe()
+            client.send(ev.StateKept(wire.SELF, order.bequest.generation, copies))
 
     # ------------------------------------------------------------ the end of the job
 

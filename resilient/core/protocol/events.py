@@ -10,11 +10,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from resilient.core.protocol import installed
 from resilient.core.protocol.mesh.parallel import Parallel
-from resilient.core.protocol.messages import Audience, FromWorker
+from resilient.core.protocol.messages import Audience, FromAgent, FromWorker
 from resilient.core.protocol.messages import Effect as Effect
 from resilient.core.protocol.messages import Event as Event
 from resilient.core.protocol.model import (
@@ -25,6 +26,7 @@ from resilient.core.protocol.model import (
     Outcome,
     Plan,
     RankStack,
+    ResumePoint,
     Slot,
     StateCopy,
     Worker,
@@ -89,11 +91,12 @@ class NodeLeft(Event, frozen=True):
 
 
 class StoreOpened(Event, frozen=True):
-    """The TCPStore listens that OpenStore has asked for."""
+    """The TCPStore listens that OpenStore has asked for. node: the leader, with which it ends."""
 
     generation: int
     host: str
     port: int
+    node: str = ""
 
 
 class WorkerReady(Event, FromWorker, frozen=True):
@@ -392,9 +395,10 @@ class DrainRequested(Event, FromWorker, frozen=True):
     Attributes:
         signum: the signal. 0: the script has called `job.stop()`.
         force: the request came twice, so everything is killed at once.
-        node: the node that was asked. If the other nodes are enough, it leaves alone. "": the whole
-            job ends.
-        spent_s: the part of the grace period that the script has had to react to the signal.
+        node: the node that was asked. If another node stays, it leaves alone. "": the whole job
+            ends.
+        spent_s: the part of the grace period that is over, for example because the script has had
+            it to react to the signal. It is negative if a notice gives more time than this period.
     """
 
     signum: int
@@ -402,6 +406,21 @@ class DrainRequested(Event, FromWorker, frozen=True):
     node: str = ""
     spent_s: float = 0.0
     extras: installed.Extras = ()
+
+
+class SignalHeld(Event, frozen=True):
+    """This node has got a signal to which its script reacts. The script would stop the whole job,
+    so it hears of the signal only if the other nodes get one, too; see NotifyScripts."""
+
+    node: str
+
+
+class StateKept(Event, FromWorker, frozen=True):
+    """The answer to KeepState, with all copies that the worker has now."""
+
+    worker: Worker
+    generation: int
+    state_copies: tuple[StateCopy, ...]
 
 
 class ReleaseRequested(Event, frozen=True):
@@ -470,6 +489,55 @@ class WorkerOrder(Effect, frozen=True):
 
     def shares(self) -> Iterable[tuple[str, Effect]]:
         return [(self.worker.node, self)]
+
+
+class Bequest(Struct, frozen=True):
+    """The state that the workers of leaving nodes give to other workers between two generations.
+
+    Attributes:
+        generation: the one that has ended.
+        number: differs between two bequests of a worker after that generation.
+        store: (host, port) of the TCPStore at which each pair meets.
+        resume_point: names the version of the state.
+        has_shards: False: the others lack only the small state of the ranks.
+        timeout_s: the workers give up after this time.
+    """
+
+    generation: int
+    number: int
+    store: tuple[str, int]
+    resume_point: ResumePoint
+    has_shards: bool
+    timeout_s: float
+
+
+class GiveState(WorkerOrder, FromAgent, frozen=True):
+    """Let this waiting worker send its state to the one that names it in KeepState."""
+
+    bequest: Bequest
+
+
+class KeepState(WorkerOrder, FromAgent, frozen=True):
+    """Let this waiting worker receive the state of others, and keep it in host memory until the
+    next restore. It answers with StateKept, also after a failure.
+
+    Attributes:
+        donors: the numbers of the workers that give it.
+        num_on_node: the number of donors whose state goes to this node.
+    """
+
+    bequest: Bequest
+    donors: tuple[int, ...]
+    num_on_node: int
+
+
+class NotifyScripts(Effect, frozen=True):
+    """Let these nodes pass on the signal of their SignalHeld, because the whole job has got it."""
+
+    nodes: tuple[str, ...]
+
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return [(node, NotifyScripts((node,))) for node in self.nodes]
 
 
 class OpenStore(Effect, frozen=True):

@@ -972,6 +972,7 @@ class WaitKind(Enum):
     WORKERS = "workers"  # workers have not reached the train function yet
     READERS = "readers"  # workers start on nodes without ranks, whose memory has a newer step
     RETURNED = "returned"  # the workers of a node that is back are still in their old generation
+    HAND_OVER = "hand-over"  # the workers of leaving nodes give their state to other workers
     SCAN = "scan"  # a worker looks for the newest checkpoint on disk
     STORE = "store"  # the TCPStore of the next generation is not open yet
     RESTORE = "restore"  # the ranks restore the state

@@ -156,7 +156,7 @@ class NextNode(FromAgent, frozen=True):
 class LendRecords(FromAgent, frozen=True):
     """The attached page has small state of this step, which any rank may lack.
 
-    `Start` or `Donate` follows.
+    `Start`, `Donate` or `GiveState` follows.
     """
 
     step: int

@@ -22,7 +22,7 @@ from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.steps import Steps
 from resilient.core.protocol.node_memory.images import DiskTurn
 from resilient.core.protocol.setbacks import disk_interval_s, is_time_for_disk
-from resilient.ext.storage.messages import MayPersist, StorageSettings
+from resilient.ext.storage.messages import MayPersist, StoragePoint, StorageSettings
 from resilient.ext.storage.state import WRITE_TIMEOUT_S, DiskSaver, DiskSurvey
 from resilient.notices import warn
 
@@ -44,7 +44,11 @@ class DiskTrigger(DurableCopies):
         # A fault may have cancelled the newest checkpoint that was due.
         self._may_lack_checkpoint = generation_context.generation > 0
         self._deferred_step: int | None = None  # see `write_deferred`
-        self._is_overdue = False  # the newest checkpoint lacks a section, or it is time
+        # The newest checkpoint lacks a section, or it is time, or a node was preempted.
+        is_regular = self._options is not None and self._options.is_regular
+        self._is_overdue = (
+            is_regular and StoragePoint.of(generation_context.resume_point).is_overdue
+        )
         self._timer: _Timer | None = None  # None: only steps count
         self._only_every = 0
 

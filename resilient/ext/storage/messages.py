@@ -222,13 +222,15 @@ class StorageInfo(ErrorExtra, frozen=True):
 
 
 class StoragePoint(PointExtra, frozen=True):
-    """The checkpoints that a generation must avoid.
+    """The checkpoints that a generation must avoid or write.
 
     Attributes:
         damaged_steps: newer checkpoints on disk that cannot be used.
+        is_overdue: a node was preempted. Others may follow, so a checkpoint is written at once.
     """
 
     damaged_steps: tuple[int, ...] = ()
+    is_overdue: bool = False
 
 
 class StorageSettings(Extra[WorkerSettings], frozen=True):

@@ -20,6 +20,7 @@ from resilient.core.data import kept, kinds
 from resilient.core.data.contents import BatchChecksum
 from resilient.core.data.interfaces import Way
 from resilient.core.data.reader import END, LoaderReader
+from resilient.core.data.same_samples.augmentation import has_random_workers
 from resilient.errors import ConfigError
 from tests.components.data.loaders import KeptTraining
 from tests.components.data.test_prefetch import Noisy, Preloading, Priming, Threaded, Wrapper
@@ -352,3 +353,17 @@ def test_only_the_plain_classes_of_torch_are_rebuilt_without_a_request():
     others = sampled(Reshuffling), DataLoader(range(8)), Wrapper(sampled()), patched
     assert kinds.is_standard(sampled(), (0, 1)) and not kinds.is_standard(sampled(), (0, 2))
     assert not any(kinds.is_standard(loader, (0, 1)) for loader in others)
+
+
+@pytest.mark.parametrize("draw", [int, random.random, numpy.random.rand, lambda: torch.rand(1)])
+@pytest.mark.parametrize("is_persistent", [False, True])
+def test_persistent_workers_that_draw_random_numbers_are_found(draw, is_persistent) -> None:
+    class Samples:
+        def __len__(self) -> int:
+            return 4
+
+        def __getitem__(self, index: int) -> object:
+            return draw()
+
+    loader = DataLoader(Samples(), num_workers=1, persistent_workers=is_persistent)
+    assert has_random_workers([loader], lambda: None) == (is_persistent and draw is not int)

@@ -34,6 +34,7 @@ class NodeChecks:
         # By agent: when it was asked to stop, when it last heard that it has a lease, and when it
         # last tried to get one.
         self._asked_s: dict[SimulatedAgent, float] = {}
+        self._grace_s: dict[SimulatedAgent, float] = {}  # of the first request
         self._leased_s: dict[SimulatedAgent, float] = {}
         self._tried_s: dict[SimulatedAgent, float] = {}
         self._signalled_s: dict[SimulatedAgent, float] = {}  # the first signal
@@ -85,7 +86,9 @@ class NodeChecks:
             self._asked_twice.add(agent)
         config = self.cluster.settings.config
         kill_s = config.kill_timeout_s * (4 if self.cluster.settings.has_devices else 1)
-        within_s = (0.0 if twice else config.grace_s + 2 * kill_s) + SLACK_S
+        grace_s = event.within_s if isinstance(event, nm.Preempted) else config.grace_s
+        self._grace_s.setdefault(agent, grace_s)
+        within_s = (0.0 if twice else self._grace_s[agent] + 2 * kill_s) + SLACK_S
         text = f"{agent.name} still runs {within_s:g} s after it was asked to stop"
         agent.host.later(within_s, lambda: self._check_ended(agent, text))
 
@@ -107,7 +110,7 @@ class NodeChecks:
             # A node with workers first gives the leader time to save their state.
             has_workers = any(process.stage != "gone" for process in agent.processes.values())
             may_hurry = agent in self._asked_twice or not has_workers
-            patience_s = 0.0 if may_hurry else config.grace_s / 2 - SLACK_S
+            patience_s = 0.0 if may_hurry else self._grace_s.get(agent, 0.0) / 2 - SLACK_S
             return agent in self._asked_s and now_s - self._asked_s[agent] >= patience_s
         without_s = now_s - self._leased_s[agent] + SLACK_S
         if end.outcome is not Outcome.NODE_LOST:

@@ -32,6 +32,11 @@ class PauseChecks:
         kinds = set(map(type, decision.effects))
         if isinstance(event, PLANNED) or ev.PauseGeneration in kinds:
             self._asked_s.setdefault(term, clock_s)
+        if (
+            isinstance(event, ev.DrainRequested)
+            and event.spent_s > decision.state.config.grace_s / 2
+        ):
+            self._asked_s[term] = -inf  # a notice that is too short
         if before is None or before.phase is not Phase.RUNNING or not before.committed_step:
             return
         is_timeout = isinstance(event, ev.TimePassed) and before.waits_for(WaitKind.PAUSE)

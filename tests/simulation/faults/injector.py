@@ -418,6 +418,27 @@ class FaultInjector:
             for after_s in [(0.0,), (0.0, 0.1), (0.0, 1.0)][fault.arg % 3]:
                 self._ask(host, nm.Signalled(15), after_s)
 
+    def _notice(self, fault: InjectedFault) -> None:
+        """Preempt up to `arg` neighbouring nodes, which lose their power after `duration_s`. At
+        least one node gets no notice."""
+        cluster, hosts = self._cluster, self._cluster.hosts
+        cluster.notices.has_come = True
+        stops = [host.agent.state.stop for host in hosts if host.agent is not None and host.is_up]
+        num_staying = sum(not (stop.asked or stop.notice) for stop in stops)
+        for offset in range(min(fault.arg, num_staying - 1)):
+            host = hosts[(fault.node + offset) % len(hosts)]
+            if host.agent is None or host.agent.state.stop.asked or host.agent.state.stop.notice:
+                continue
+            after_s = cluster.rng.choice([0.0, 0.0, 0.2, 2.0])
+            self._ask(host, nm.Preempted(fault.duration_s), after_s)
+
+            def cut(host: SimulatedHost = host, agent: object = host.agent) -> None:
+                if host.is_up and host.agent is agent:
+                    self._down(host, silent=True)
+                    cluster.on_ended_alone(host)
+
+            cluster.timeline.after(after_s + fault.duration_s, cut)
+
     def _unfit(self, fault: InjectedFault) -> None:
         """Let a whole node fail its health checks for a while."""
         host = self._cluster.hosts[fault.node % len(self._cluster.hosts)]

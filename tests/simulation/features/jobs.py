@@ -57,6 +57,21 @@ def with_drains(seed: int, num_nodes: int) -> Job:
     return _with_faults(seed, rng, dataclasses.replace(chosen, config=config), events, "signal")
 
 
+def with_notices(seed: int, num_nodes: int) -> Job:
+    """Return a job that loses one or several nodes with a notice. Half of the jobs have a fixed
+    size. Only the notices of an odd seed may be too short."""
+    rng, chosen = Random(f"{seed}/notices"), settings(seed, num_nodes)
+    max_nodes = chosen.config.max_nodes
+    min_nodes = rng.choice([max_nodes, rng.randint(1, max_nodes)])
+    config = replace(chosen.config, min_nodes=min_nodes, min_nodes_timeout_s=600.0)
+    events = []
+    for at_s in _times_s(rng):
+        within_s = rng.choice([30.0, 120.0, *[0.5, 5.0] * (seed % 2)])
+        node, number = rng.randrange(num_nodes), rng.choice([1, 1, 2, 3])
+        events.append(InjectedFault("notice", at_s, node, 0, within_s, number))
+    return _with_faults(seed, rng, dataclasses.replace(chosen, config=config), events, "signal")
+
+
 def with_roll_backs(seed: int, num_nodes: int) -> Job:
     """Return a job whose script calls `job.roll_back`. Some jobs also go back at their start."""
     rng, chosen = Random(f"{seed}/roll-backs"), settings(seed, num_nodes)

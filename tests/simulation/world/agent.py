@@ -336,6 +336,10 @@ class SimulatedAgent:
             case Persist(worker):
                 self.cluster.checks.on_persist(self)
                 self._with(worker, lambda process: process.persist(effect))
+            case ev.GiveState(worker):
+                self._with(worker, lambda process: self.cluster.notices.give(process, effect))
+            case ev.KeepState(worker):
+                self._with(worker, lambda process: self.cluster.notices.keep(process, effect))
             case ScanCheckpoints(worker):
                 self._with(worker, lambda process: process.scan_checkpoints(effect))
             case ev.AnswerRelease():
@@ -629,7 +633,7 @@ class SimulatedAgent:
             self.host.at_clock(self._leader_wake_s, self._on_leader_timer)
 
     def _store_opened(self, generation: int) -> None:
-        self.feed_leader(leader.Local(ev.StoreOpened(generation, self.name, 1)))
+        self.feed_leader(leader.Local(ev.StoreOpened(generation, self.name, 1, self.name)))
 
     def _write(self, record: leader.Record) -> None:
         incarnation, state = self.incarnation, self.leader

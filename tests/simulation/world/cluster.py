@@ -22,6 +22,7 @@ from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings
 from tests.simulation.features.arenas import Arenas
 from tests.simulation.features.completion import Completion
 from tests.simulation.features.drains import Drains
+from tests.simulation.features.notices import Notices
 from tests.simulation.features.recomputations import Recomputations
 from tests.simulation.features.roll_backs import SimulatedRollBacks
 from tests.simulation.features.updates import Updates
@@ -155,6 +156,7 @@ class Cluster:
         self.arenas = Arenas(self)
         self.completion = Completion(self)
         self.drains = Drains(self)
+        self.notices = Notices(self)
         self.updates = Updates(self)
         self.roll_backs = SimulatedRollBacks(self)
         self.recomputations = Recomputations(self)
@@ -308,6 +310,7 @@ class Cluster:
         self.updates.on_change(change)
         self.checks.on_change(change)
         self.drains.on_change(change)
+        self.notices.on_change(change)
 
     def starts(self, process: Process) -> None:
         """Decide how a new process starts."""

@@ -76,6 +76,7 @@ class Process:
     Attributes:
         stage: starting, ready, entered, joined, training, finished or gone.
         live: the current state; None if there is no complete one.
+        inherited: what the workers of leaving nodes have given to it, until its next restore.
         prepared: the state after the section for which the process votes.
         dirty: the optimizer has begun, but the step is not committed.
         is_open: the body of the loop goes on after the commit of the step.
@@ -104,6 +105,7 @@ class Process:
         self.model: GenerationModel | None = None
         self.live: SimulatedCopy | None = None
         self.prepared: SimulatedCopy | None = None
+        self.inherited: list[SimulatedCopy] = []
         self.dirty = False
         self.is_open = False
         self.open_generation = -1
@@ -313,7 +315,7 @@ class Process:
 
     def restored(self, copy: SimulatedCopy) -> None:
         self.step = self.cluster.lineage.steps[copy.content]
-        self.live, self.dirty = copy, False
+        self.live, self.dirty, self.inherited = copy, False, []
         self.stage, self._has_trained = "training", True
         self.progress()
         if self.model is not None and not UpdatePoint.of(self.model.plan.resume_point).only_keeps:
@@ -407,14 +409,17 @@ class Process:
 
     def state_copies(self) -> tuple[StateCopy, ...]:
         """Return the copies that the process would report if it left its generation now."""
-        own = self.live, self.prepared
+        own = self.live, self.prepared, *self.inherited
         labels = (label for label, copy in self.readable().items() if copy in own)
         return tuple(label for label in labels if label.source != "memory")
 
     def readable(self) -> dict[StateCopy, SimulatedCopy]:
         """Return the copies in the process and in the memory of its node, by their labels."""
         steps = self.cluster.lineage.steps
-        found = {its.report(steps, "live"): its for its in self.copies()}
+        found = {
+            its.report(steps, "copy" if its in self.inherited else "live"): its
+            for its in self.copies()
+        }
         if self.prepared is not None:
             found[self.prepared.report(steps, "prepared")] = self.prepared
         return found | {copy.report(steps, "memory"): copy for copy in self.agent.held}
@@ -422,8 +427,8 @@ class Process:
     def copies(self) -> list[SimulatedCopy]:
         """Return the complete copies that the process really has."""
         if self.live is None or self.dirty or self.cluster.updates.withholds(self):
-            return []
-        return [self.live]
+            return [*self.inherited]
+        return [self.live, *self.inherited]
 
     # ------------------------------------------------------------ the way out
 

@@ -12,6 +12,7 @@ import pytest
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.setbacks import best_interval
+from resilient_run.commands import tools
 from resilient_run.commands.plan import poisson_interval
 from resilient_run.commands.tools import main
 from resilient_run.report.cost_model import goodput, in_repair, quantile
@@ -251,3 +252,12 @@ def test_short_steps_get_sparse_commits_unless_faults_are_frequent(plan):
     rare, frequent = (plan(f"{job} --node-mttf {time}")["resilient"] for time in ("100d", "5m"))
     assert rare["is_sparse"] and not frequent["is_sparse"]
     assert rare["healthy_cost"] < 0.01 < frequent["healthy_cost"]
+
+
+def test_the_spot_preset_recommends_the_command_of_the_manual(capsys) -> None:
+    assert tools.main(["plan", "--preset=spot", "--nodes=8", "--json"]) == 0
+    name, size, *options = json.loads(capsys.readouterr().out)["options"].split()
+    assert name == "--nnodes" and size.endswith(":8")
+    for path in ("docs/operate/spot.md", "examples/spot/skypilot.yaml"):
+        words = (Path(__file__).parents[3] / path).read_text().replace("\\\n", "").split()
+        assert " ".join(options) in " ".join(words), path

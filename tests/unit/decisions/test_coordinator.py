@@ -98,6 +98,8 @@ EXAMPLES: dict[type[Any], ev.Event] = {
         ev.ReleaseRequested("n0", "n0", 1),
         UpdateRequested(Update(7, "new", "n0", False, 20, 60.0)),
         CodeObtained("n0", 7),
+        ev.SignalHeld("n0"),
+        ev.StateKept(W0, 0, LIVE),
         ev.OrdersDelayed(4.0),
         ev.TimePassed(),
         ev.Alike(ev.WorkerInterrupted(W0, 0, 5, LIVE), ((0, 1),)),

@@ -99,10 +99,10 @@ def test_nodes_join_at_once() -> None:
     assert noted(state, [*joined[1:], restarted]).state.racks == {"n0": "r", "n2": "r"}
 
 
-def test_signalled_nodes_leave_until_too_few_would_stay() -> None:
+def test_signalled_nodes_leave_until_none_would_stay() -> None:
     first, *others = (ev.DrainRequested(15, node=worker.node) for worker in W)
     state = noted(after(on_devices(min_nodes=3), first), others).state
-    assert state.records.asked == {"n0", "n1", "n2"} and state.drain is not None
+    assert state.records.asked == {worker.node for worker in W[:-1]} and state.drain is not None
 
 
 def test_the_first_script_that_fails_after_the_training_is_the_cause() -> None:

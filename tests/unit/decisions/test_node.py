@@ -932,13 +932,34 @@ def notified() -> Agent:
     agent.enter(plan(0, "n0", "n0", "n1"))
     agent.tell(nm.ScriptHandles((15,)))
     agent.now_s = 100.0
-    assert nm.NotifyScript((W0, W1), 15) in agent.tell(nm.Signalled(15))
-    assert agent.tell(nm.Seen(ev.DrainRequested(15))) == [], "a rank has got the signal, too"
+    assert nm.NotifyScript((W0, W1), 15) not in agent.tell(nm.Signalled(15))
+    assert nm.NotifyScript((W0, W1), 15) in agent.tell(nm.Seen(ev.DrainRequested(15)))
+    assert agent.tell(nm.Seen(ev.DrainRequested(15))) == [], "the other rank has got it, too"
     return agent
 
 
 def outbox(agent: Agent) -> list[ev.Event]:
-    return [report.event for report in agent.state.outbox.reports]
+    events = (report.event for report in agent.state.outbox.reports)
+    return [event for event in events if not isinstance(event, ev.SignalHeld)]
+
+
+def test_a_script_does_not_hear_of_a_signal_that_the_other_nodes_have_not_got() -> None:
+    agent = Agent()
+    agent.enter(plan(0, "n0", "n1"))
+    agent.tell(nm.ScriptHandles((15,)))
+    agent.now_s = 100.0
+    effects = [*agent.tell(nm.Signalled(15)), *agent.at(105.0)]
+    assert not any(isinstance(effect, nm.NotifyScript) for effect in effects)
+    assert outbox(agent) == [ev.DrainRequested(15, node="n0", spent_s=5.0)]
+
+
+def test_a_notice_brings_its_own_deadline_and_the_signal_after_it_is_the_first() -> None:
+    agent = Agent()
+    agent.enter(plan(0, "n0", "n1"))
+    assert nm.LimitCheckpoints(120.0) in agent.tell(nm.Preempted(120.0))
+    assert outbox(agent) == [ev.DrainRequested(15, node="n0", spent_s=-90.0)]
+    agent.now_s += 2.0
+    assert not ends(agent.tell(nm.Signalled(15)))
 
 
 def test_a_process_that_does_not_die_does_not_turn_a_stop_into_a_success() -> None:
@@ -947,7 +968,7 @@ def test_a_process_that_does_not_die_does_not_turn_a_stop_into_a_success() -> No
     agent.tell(LEFT)  # the second worker never leaves
     agent.tell(published(plan(1, "n0")))
     agent.tell(nm.ScriptHandles((15,)))
-    agent.tell(nm.Signalled(15))
+    agent.tell(nm.Seen(ev.DrainRequested(15)))
     assert ev.DrainRequested(15) not in outbox(agent)
     agent.tell(nm.Seen(ev.WorkerFinished(W0, 1, 9, (StateCopy(9),))))
     assert ev.DrainRequested(15) in outbox(agent)
@@ -970,6 +991,7 @@ def test_after_the_notice_only_an_exit_code_of_the_script_is_a_failure(exit_code
 
 def test_a_script_that_ignores_the_notice_is_stopped_after_half_of_the_grace_period() -> None:
     agent = notified()
+    agent.tell(nm.ReportsStored(agent.state.outbox.reports[-1].number))
     assert agent.wake_s == 115.0 and agent.at(114.9) == []
     agent.at(115.0)
     assert outbox(agent) == [ev.DrainRequested(15, node="n0", spent_s=15.0)]

@@ -242,4 +242,4 @@ class Leading:
         except (ConfigError, OSError) as error:
             self._fail(error)
         else:
-            self.feed(leader.Local(ev.StoreOpened(generation, host, port)))
+            self.feed(leader.Local(ev.StoreOpened(generation, host, port, self.state.node)))

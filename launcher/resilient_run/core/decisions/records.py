@@ -27,7 +27,7 @@ class Departure(IntEnum):
     earlier ones."""
 
     NONE = 0
-    ASKED = 1  # it was asked to leave, and the other nodes are enough to continue
+    ASKED = 1  # it was asked to leave, and the job continues without it
     LEAVING = 2  # it gets no rank any more, and its workers only hand over their state
     RELEASED = 3  # it may end now
 
@@ -182,3 +182,8 @@ class NodeRecords(Struct, frozen=True, dict=True):
     def drained(self) -> frozenset[str]:
         """The nodes that only `resilient drain` has asked to leave."""
         return self.where(lambda record: record.commands)
+
+    @cached_property
+    def preempted(self) -> frozenset[str]:
+        """The nodes that a signal or a notice has asked to leave, and that are not released."""
+        return self.asked - self.drained - self.released

@@ -175,6 +175,26 @@ class Roster(Struct, frozen=True):
         return f"Roster({'; '.join(shown)})"
 
 
+class Sizes(Struct, frozen=True, omit_defaults=True):
+    """What the job has learned about its size; see faults/sizes.py. 0 stands for nothing.
+
+    Attributes:
+        trained_ranks, trained_nodes: the size of the last generation that has made a step.
+        min_ranks, max_nodes: the script has failed just beyond these limits.
+    """
+
+    trained_ranks: int = 0
+    trained_nodes: int = 0
+    min_ranks: int = 0
+    max_nodes: int = 0
+
+    def limit(self, config: Config) -> Config:
+        """Return the options with these limits. Dead ranks are replaced if the job needs them."""
+        if self.min_ranks:
+            config = replace(config, min_world_size=self.min_ranks, replace=True)
+        return replace(config, max_nodes=self.max_nodes) if self.max_nodes else config
+
+
 class Durable(Struct, frozen=True, kw_only=True):
     """The facts about a job that no node could report again. They are published with each plan.
 
@@ -216,6 +236,7 @@ class Durable(Struct, frozen=True, kw_only=True):
         distrusted_generation: the newest generation whose state may be wrong, or -1. Of the copies
             that it and the older ones have made, only the checkpoints count.
         keeps_size: all further plans have the size and the mesh of this one; see `SizeFixed`.
+        sizes: those on which the script has trained and failed.
         rereading_way: the largest `Rereading.way` since the last committed step.
         errors_seen: (step, class, frame) of errors that were a root cause, since this step was last
             reached. For a hang it is (step, "hang", where it began), and for a crash it is (step,
@@ -253,6 +274,7 @@ class Durable(Struct, frozen=True, kw_only=True):
     resumed_from: tuple[tuple[int, Version], ...] = ()
     distrusted_generation: int = -1
     keeps_size: bool = False
+    sizes: Sizes = Sizes()
     rereading_way: int = 0
     errors_seen: frozenset[Symptom] = frozenset()
     deaths: Mapping[Slot, int] = {}
@@ -331,11 +353,20 @@ class RecoveryState(Struct, frozen=True):
         faults: the faults, in the order in which they were noticed.
         stacks: the stacks of the ranks, which were read because of a fault.
         are_workers_late: the replacements have had their time, although other waits came between.
+        signalled: the nodes that leave after a signal or a notice, including those that have left.
+        bequests: their workers that were told to give state to others, each with `has_shards`.
+        heirs, heirs_by_s: the workers that still receive such state, and their time limit.
+        is_saved: the job has tried to save its state since the last of these signals.
     """
 
     faults: tuple[Fault, ...] = ()
     stacks: tuple[RankStack, ...] = ()
     are_workers_late: bool = False
+    signalled: frozenset[str] = frozenset()
+    bequests: frozenset[tuple[Worker, bool]] = frozenset()
+    heirs: frozenset[Worker] = frozenset()
+    heirs_by_s: float = -inf
+    is_saved: bool = False
     extras: tuple[Extra[Any], ...] = ()
 
 
@@ -475,6 +506,7 @@ class JobState(Durable, frozen=True):
         unranked: living workers without a rank: spares, and replacements that are not ready yet.
         full_nodes: the nodes whose memory has no room for spares.
         stores: address of the TCPStore of each later generation, as far as it is open.
+        store_node: the node that serves them.
         cut_off_s: when the last of the unreachable nodes was lost. The waits for these nodes are
             counted from this time.
         root_cause: the root cause of the latest recovery, or of the end of the job.
@@ -485,6 +517,7 @@ class JobState(Durable, frozen=True):
         avoided_nodes: those whose place a standby node has taken after faults of such a script, the
             oldest first. `--max-restarts` does not count these restarts either.
         node_drains: the first request of each node to stop, if this leader has got it.
+        holding_nodes: the nodes that keep a signal from their scripts; see `SignalHeld`.
     """
 
     config: Config
@@ -496,6 +529,7 @@ class JobState(Durable, frozen=True):
     unranked: Mapping[Worker, WorkerState] = {}
     full_nodes: frozenset[str] = frozenset()
     stores: Mapping[int, tuple[str, int]] = {}
+    store_node: str = ""
     cut_off_s: float = -inf
     root_cause: Fault | None = None
     last_call_over: bool = False
@@ -507,6 +541,7 @@ class JobState(Durable, frozen=True):
     recovery: RecoveryState = RecoveryState()
     drain: Drain | None = None
     node_drains: Mapping[str, Drain] = {}
+    holding_nodes: frozenset[str] = frozenset()
     ending: Ending | None = None
 
     def __getitem__[Part: Extra[Any]](self, kind: type[Part]) -> Part:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
-from resilient.core.protocol.model import ResumeKind, StateCopy
+from resilient.core.protocol.model import ResumeKind, StateCopy, Worker
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient.core.protocol.resume_point import in_runs
@@ -87,6 +87,11 @@ class MemoryKeeper:
         if workers and point.kind is ResumeKind.MEMORY:
             for page in (*self.rank_pages.outside(plan), *self.peer_pages.of_step(point.step)):
                 self._processes.send(workers[0], wire.LendRecords(point.step), (page.fd,))
+
+    def lend_all_records(self, worker: Worker, step: int) -> None:
+        """Give a worker all rank-local state of a step that would be lost with this node."""
+        for page in (*self.rank_pages.of_step(step), *self.peer_pages.of_step(step)):
+            self._processes.send(worker, wire.LendRecords(step), (page.fd,))
 
     def report(self) -> None:
         """Report the checkpoints and the orphans of this node, if they have changed."""

@@ -196,6 +196,8 @@ class WorkerPool:
             ev.KillWorker: self._kill,
             ev.Close: self.close_workers,
             ev.Stop: self._stop_workers,
+            ev.GiveState: self._give_state,
+            ev.KeepState: lambda order: self.processes.send(order.worker, order),
             nm.NotifyScript: self._notify,
         }
 
@@ -214,6 +216,10 @@ class WorkerPool:
             asyncio.get_running_loop().call_later(order.after_s, self._kill, at_once)
         elif not self.starter.cancel(order.worker):
             self.processes.kill(order.worker)
+
+    def _give_state(self, order: ev.GiveState) -> None:
+        self.memory.lend_all_records(order.worker, order.bequest.resume_point.step)
+        self.processes.send(order.worker, order)
 
     def close_workers(self, order: ev.Close) -> None:
         """Let the workers return from the train function."""
@@ -383,7 +389,13 @@ class WorkerPool:
             case ev.WorkerJoined(has_device=True):
                 self._see(message)
                 table.footprint = table.footprint.with_device(True)
-            case ev.WorkerJoined() | ev.SizeFixed() | ev.CommitsChosen() | ev.ScriptStepped():
+            case (
+                ev.WorkerJoined()
+                | ev.SizeFixed()
+                | ev.CommitsChosen()
+                | ev.ScriptStepped()
+                | ev.StateKept()
+            ):
                 self._see(message)
             case ev.WorkerRestored():
                 self.memory.rank_pages.restored(process.worker)

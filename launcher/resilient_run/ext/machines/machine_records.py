@@ -145,7 +145,7 @@ def _note_loss(draft: DecisionDraft, before: JobState) -> None:
         return
     faults = (*before.recovery.faults, *draft.noted)
     lost = {fault.worker.node for fault in faults if fault.kind is FaultKind.NODE_LOST}
-    if len(lost) == 1 and not lost & before.records.asked:
+    if len(lost) == 1 and not lost & (before.records.asked | before.recovery.signalled):
         faulty = _names(before, lost)
         if faulty and (others := _names(before, before.plan.nodes) - faulty):
             draft.do(CountFault(faulty.pop(), tuple(sorted(others))))

@@ -167,7 +167,7 @@ def before_attempt(state: JobState, now_s: float) -> Wait | Act | None:
         give_up = partial(end, outcome=Outcome.OUTAGE, reason=reason, has_time=True)
         return Act(give_up, asks_again=False)
     # A node that leaves has little time, and needs a generation to hand its state over.
-    is_urgent = state.records.asked - state.records.released - state.records.drained
+    is_urgent = state.records.preempted
     until_s = back_off.failed_s + min(back_off.back_off_s, FIRST_BACK_OFF_S if is_urgent else inf)
     text = f"the next attempt in an outage ({outage.text})"
     return Wait(WaitKind.OUTAGE, text, until_s) if now_s < until_s else None

@@ -150,7 +150,9 @@ def _last_step(state: JobState, nodes: Iterable[str]) -> _LastStep | None:
         workers = [(readers[node], i) for node, i in places.items() if node in readers]
         of_workers = [i for i in holders if i < first_node]
         if workers := workers or _workers_among(state, of_workers, outside):
-            writer, holder = min(workers)
+            writer, holder = min(
+                workers, key=lambda its: (its[0].node in state.records.leaving, its)
+            )
             last.writers.append((writer, newest.copy_of(shard, holder)))
         else:
             last.unread.add(min(places))

@@ -24,7 +24,7 @@ class WriteNarrator(Narrator):
         elif (
             before.ending and before.ending.is_precaution and not after.ending and now_s >= old.by_s
         ):
-            yield "the write has not ended within --last-write-timeout, so the job continues"
+            yield "the write has not ended in time, so the job continues"
 
     def has_told(self, effect: Effect, after: JobState) -> bool:
         return isinstance(effect, Persist) and bool(after[LastWrite].problem)

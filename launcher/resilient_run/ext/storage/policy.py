@@ -73,7 +73,13 @@ class StoragePolicy(Policy):
         return scans.look_up(state, search, now_s)
 
     def annotate_plan(self, draft: DecisionDraft, plan: Plan) -> Plan:
-        return with_point_extra(plan, StoragePoint(draft.state[DamagedCheckpoints].steps))
+        state = draft.state
+        assert state.plan is not None
+        is_preempted = not state.recovery.signalled.isdisjoint(state.plan.nodes)
+        if not state.generation.stepped:
+            is_preempted |= StoragePoint.of(state.plan.resume_point).is_overdue
+        is_overdue = is_preempted and plan.resume_point.step > (state.persisted_step or 0)
+        return with_point_extra(plan, StoragePoint(state[DamagedCheckpoints].steps, is_overdue))
 
     def leave_by_s(self, state: JobState) -> float:
         return last_write.leave_by_s(state)

@@ -52,3 +52,13 @@ def test_one_line_names_a_learning_rate_that_changes_with_the_loss_of_rank_0(lau
     run = launch(*options, script=launcher.script(SCRIPT), num_ranks=3).wait()
     assert (run.code, run.stdout.split()) == (0, ["3"] * 5), run.text()
     assert run.stderr.count(CHANGED) == 1, run.text()
+
+
+@pytest.mark.slow
+def test_a_size_on_which_the_set_up_fails_costs_no_step(launch, launcher):
+    script = SCRIPT.replace("    model = torch", "    assert job.world_size > 1\n    model = torch")
+    options = ("--replace=no", "--inject=kill:rank=1,step=4")
+    run = launch(*options, script=launcher.script(script), num_ranks=2).wait()
+    assert run.code == 0 and "the job avoids a world size of 1" in run.stderr, run.text()
+    last = run.plans()[-1]
+    assert (last.world_size, last.resume_point.step) == (2, 4), run.text()

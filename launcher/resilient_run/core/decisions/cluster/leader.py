@@ -86,6 +86,7 @@ class LeaderState(Struct, frozen=True):
         scripts_go_on: that leader has let the scripts run their code after the training.
         signum: that leader was asked to stop the job with this signal.
         answers: those that older leaders have given to `resilient drain`.
+        released: the nodes that older leaders have released after a signal.
         announcements: those of older leaders, in their order.
         backlog: reports that came before every node had reported its workers. They end with the
             incarnation of their node.
@@ -115,6 +116,7 @@ class LeaderState(Struct, frozen=True):
     scripts_go_on: bool = False
     signum: int | None = None
     answers: tuple[ev.AnswerRelease, ...] = ()
+    released: tuple[str, ...] = ()
     announcements: tuple[ev.Effect, ...] = ()
     backlog: Sequence[ch.Reported] = ()
     job: JobState | None = None
@@ -514,6 +516,8 @@ def _ordered(turn: _Turn, change: ch.Ordered) -> None:
             turn.set(newest_worker=max(turn.state.newest_worker, effect.worker.number))
         elif isinstance(effect, ev.AnswerRelease):
             turn.set(answers=(*turn.state.answers, effect))
+        elif isinstance(effect, ev.Release) and not effect.by_command:
+            turn.set(released=(*turn.state.released, effect.node))
         elif effect.audience is Audience.ANNOUNCEMENT:
             turn.set(announcements=(*turn.state.announcements, effect))
         elif isinstance(effect, (ev.Close, ev.Stop)):
@@ -619,6 +623,7 @@ def _take_over(turn: _Turn, inventories: list[ev.NodeJoined]) -> None:
         tuple(sorted(state.dead.items())),
         state.scripts_go_on,
         answers=state.answers,
+        released=state.released,
         extras=extras(*filter(None, inherited)),
     )
     resumed = failover.resume(state.config, inputs, turn.now_s)

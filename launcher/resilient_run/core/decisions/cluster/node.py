@@ -133,6 +133,7 @@ _HANDLERS: dict[type[Any], Handler] = {
     nm.PeersSilent: node_lease.on_peers_silent,
     nm.Restarting: node_reports.on_restarting,
     nm.Signalled: node_stop.on_signalled,
+    nm.Preempted: node_stop.on_preempted,
     nm.ScriptHandles: node_stop.on_script_handles,
     nm.Broke: node_stop.on_broke,
     ev.TimePassed: _time_passed,
@@ -153,7 +154,7 @@ def _wake_s(state: NodeState, now_s: float) -> float | None:
     if state.stop.asked is not None:
         times += node_stop.stop_times(state, state.stop.asked)
     if state.stop.notice is not None:
-        times.append(state.stop.notice.at_s + state.config.grace_s / 2)
+        times.append(node_stop.notice_due_s(state, state.stop.notice))
     if state.attempts.due_s is not None:
         times.append(state.attempts.due_s)
     for policy in node_policies(state.config):

@@ -159,6 +159,12 @@ class Signalled(Struct, frozen=True):
     signum: int
 
 
+class Preempted(Struct, frozen=True):
+    """The machine will be taken away after this time, and no signal has said so."""
+
+    within_s: float
+
+
 class ScriptHandles(Struct, frozen=True):
     """The script reacts to these signals by itself."""
 
@@ -195,6 +201,7 @@ NodeEvent = (
     | PeersSilent
     | Restarting
     | Signalled
+    | Preempted
     | ScriptHandles
     | Broke
     | PolicyEvent

@@ -271,7 +271,7 @@ class StopRequest(NamedTuple):
 
     Attributes:
         at_s: when the grace period has begun.
-        spent_s: the part of it that the script has had, before the leader was told.
+        spent_s: the part of it that was over when the leader was told; see `events.DrainRequested`.
         extras: those of its `events.DrainRequested`.
     """
 
@@ -289,6 +289,7 @@ class NodeStop(Struct, frozen=True):
         asked: the first request to stop, by a signal, a worker or a health check.
         script_signums: the signals to which the script reacts by itself.
         notice: a request to stop that the leader does not know yet, because the script may react.
+        is_held: the script does not know it either; see `events.SignalHeld`.
         signalled_s: when the agent got the last signal that counts.
         has_forwarded: the signal of the request was sent to the processes of an unmodified script.
     """
@@ -296,6 +297,7 @@ class NodeStop(Struct, frozen=True):
     asked: StopRequest | None = None
     script_signums: frozenset[int] = frozenset()
     notice: StopRequest | None = None
+    is_held: bool = False
     signalled_s: float | None = None
     has_forwarded: bool = False
 

@@ -42,6 +42,9 @@ def count_step(draft: DecisionDraft, step: int) -> None:
         newer = frozenset(key for key in draft.state.errors_seen if key[0] >= step - 1)
         draft.set_generation(stepped=True, entry_s=draft.now_s - generation.began_s)
         draft.set(deaths={}, errors_seen=newer, rereading_way=0)
+        if (plan := draft.state.plan) is not None:
+            size = {"trained_ranks": plan.world_size, "trained_nodes": plan.num_nodes}
+            draft.set(sizes=replace(draft.state.sizes, **size))
         draft.why(f"step {step - 1} is committed in this generation")
         tell(draft, news.FirstStep())
 
@@ -116,6 +119,6 @@ def _has_ended_on_request(state: JobState) -> bool:
     return (
         state.is_distrusted  # a step is wrong only twice before the job draws a conclusion
         or state.rereading_way > state.plan.resume_point.precautions.way  # there are only a few
-        or bool(state.records.leaving & state.plan.nodes)
+        or bool((state.records.leaving | state.recovery.signalled) & state.plan.nodes)
         or any(policy.has_requested_end(state) for policy in policies(state))
     )

@@ -30,6 +30,7 @@ from resilient.core.protocol.model import (
 )
 from resilient_run.core.decisions.draft import describe_status
 from resilient_run.core.decisions.faults import hangs, progress
+from resilient_run.core.decisions.faults.sizes import avoid_failed_size
 from resilient_run.core.decisions.members.waits import describe_nodes
 from resilient_run.core.decisions.news import Repetition
 from resilient_run.core.decisions.policy import (
@@ -83,6 +84,10 @@ def judge(state: JobState) -> FaultVerdict:
         return FaultVerdict(state, Outcome.DRAINED, state.drain.reason)
     if verdict := first_answer(policy.judge(state) for policy in policies(state)):
         return verdict
+    return avoid_failed_size(_judge_cause(state, cause))
+
+
+def _judge_cause(state: JobState, cause: Fault | None) -> FaultVerdict:
     error = cause.error if cause is not None and cause.kind in _RAISED else None
     if error is not None and error.type_name in CONFIG_ERRORS:
         return FaultVerdict(state, Outcome.MISCONFIGURED, config_error_text(error))

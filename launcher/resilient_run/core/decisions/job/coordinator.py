@@ -129,7 +129,7 @@ from resilient_run.core.decisions.faults.verdict import (
     root_cause,
     with_victims,
 )
-from resilient_run.core.decisions.job import completion, invariants, late_workers
+from resilient_run.core.decisions.job import completion, departures, invariants, late_workers
 from resilient_run.core.decisions.job.ending import note_successes
 from resilient_run.core.decisions.job.orders import (
     SIGTERM,
@@ -146,6 +146,9 @@ from resilient_run.core.decisions.job.script import avoid_node, note_optimizer_s
 from resilient_run.core.decisions.job.stop_requests import (
     handle_command,
     handle_requests,
+    note_held_signals,
+    note_left,
+    notify_scripts,
     release_asked,
 )
 from resilient_run.core.decisions.job.transitions import advance, is_held_outside
@@ -156,7 +159,6 @@ from resilient_run.core.decisions.policy import (
     policies,
     tell,
 )
-from resilient_run.core.decisions.records import Departure
 from resilient_run.core.decisions.state import (
     Decision,
     JobState,
@@ -168,7 +170,14 @@ from resilient_run.core.decisions.state import (
 LOST_DEVICE = "it can no longer use its device"
 ENDS_WITHIN_S = 1.0  # the time that such a process has to write its last messages
 
-_FACTS = (ev.WorkerReady, ev.CheckpointsInMemory, ev.StacksRead, ev.PaceMeasured, ev.Warned)
+_FACTS = (
+    ev.WorkerReady,
+    ev.CheckpointsInMemory,
+    ev.StacksRead,
+    ev.PaceMeasured,
+    ev.Warned,
+    ev.SignalHeld,
+)
 _OUT = (ev.WorkerFailed, ev.WorkerExited)
 
 
@@ -198,6 +207,7 @@ def step(state: JobState, event: Event, now_s: float) -> Decision:
     _handler_of(state, event)(draft, event)
     advance(draft)
     release_asked(draft)
+    notify_scripts(draft)
     return _conclude(draft, state, event, has_more=False)
 
 
@@ -417,15 +427,15 @@ def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
         in_memory={n: held for n, held in state.in_memory.items() if n != node},
         full_nodes=state.full_nodes - {node},
         node_drains=without(state.node_drains, [node]),
+        holding_nodes=state.holding_nodes - {node},
     )
     tell(draft, event)
-    record = state.records[node]
-    num_losses = record.num_losses + (record.departure is not Departure.RELEASED)
-    draft.mark([node], departure=Departure.NONE, commands=(), num_losses=num_losses)
+    is_released = node in state.records.released
+    note_left(draft, node)
     ranks = _ranks_on(draft, node)
     roster = draft.state.roster
     lost = draft.state.workers_of(ranks & roster.alive)
-    if draft.state.phase is not Phase.CLOSED:
+    if draft.state.phase is not Phase.CLOSED and not is_released:
         draft.faults(FaultKind.NODE_LOST, lost, draft.state.committed_step, note=event.note)
     unranked = [w for w in draft.state.unranked if w.node == node]
     has_copies = state.memory_of(node) or any(state.unranked[w].may_hold for w in unranked)
@@ -439,23 +449,23 @@ def _node_left(draft: DecisionDraft, event: ev.NodeLeft) -> None:
     draft.set(roster=replace(roster, lost=roster.lost | ranks))
     draft.drop([*lost, *unranked])
     if lost:
-        _lose_ranks(draft, node)
+        _lose_ranks(draft, f"node {node} " + ("has left" if is_released else "is lost"))
     else:
         _abort_without_donors(draft, unranked)
 
 
-def _lose_ranks(draft: DecisionDraft, node: str) -> None:
-    """End the generation, because ranks have gone with this node."""
+def _lose_ranks(draft: DecisionDraft, reason: str) -> None:
+    """End the generation, because ranks have gone with their node."""
     state = draft.state
     # The lost ranks may have written a checkpoint that no remaining rank knows of.
     tell(draft, news.CheckpointsInDoubt())
     if state.phase in (Phase.RUNNING, Phase.RESTORING):
-        abort(draft, f"node {node} is lost")
+        abort(draft, reason)
     elif state.phase is Phase.FORMING and not state.managed:
         # An unmodified script cannot continue without some of its ranks. End all of them, so that
         # the script can start again.
         draft.set(root_cause=root_cause(state.recovery.faults))
-        stop_script(draft, f"node {node} is lost")
+        stop_script(draft, reason)
 
 
 def _is_dead(draft: DecisionDraft, node: str) -> None:
@@ -479,7 +489,7 @@ def _ranks_on(draft: DecisionDraft, node: str) -> Ranks:
 
 def _store_opened(draft: DecisionDraft, event: ev.StoreOpened) -> None:
     stores = {**draft.state.stores, event.generation: (event.host, event.port)}
-    draft.set(stores=stores)
+    draft.set(stores=stores, store_node=event.node)
 
 
 def _pace(draft: DecisionDraft, event: ev.PaceMeasured) -> None:
@@ -1117,6 +1127,8 @@ TABLE: dict[type[Any], dict[Phase, Handler]] = {
     ev.CommitsChosen: _always(_no),
     ev.ScriptStepped: _always(_no),
     ev.DrainRequested: _always(AtOnce(handle_requests)),
+    ev.SignalHeld: _always(AtOnce(note_held_signals)),
+    ev.StateKept: _always(departures.note_kept),
     ev.ReleaseRequested: _always(handle_command),
     ev.OrdersDelayed: _always(_delayed),
     ev.TimePassed: _always(_no),

@@ -47,19 +47,19 @@ def end(draft: DecisionDraft, outcome: Outcome, reason: str, *, has_time: bool =
     ending = draft.state.ending or Ending(outcome)
     draft.set(ending=replace(ending, outcome=outcome, reason=reason))
     draft.enter(Phase.COLLECTING)
-    has_time = has_time or outcome is Outcome.DONE or ending.is_precaution
+    has_time = has_time or outcome is Outcome.DONE
     tell(draft, news.EndBegun(has_time, ending.is_precaution))
     advance_ending(draft)
 
 
-def save_first(draft: DecisionDraft, reason: str) -> None:
+def save_first(draft: DecisionDraft, reason: str, *, has_time: bool = True) -> None:
     """Try once to save the newest step as at the end of the job, and then continue the recovery.
 
     For example, the state of a rank is lost if its new process crashes or hangs in the preamble. So
     an attempt with new processes could lose steps that an end without it would have saved.
     """
     draft.set(ending=Ending(Outcome.TRAIN_FUNCTION_FAILED, is_precaution=True))
-    end(draft, Outcome.TRAIN_FUNCTION_FAILED, reason)
+    end(draft, Outcome.TRAIN_FUNCTION_FAILED, reason, has_time=has_time)
 
 
 def advance_ending(draft: DecisionDraft) -> None:

@@ -36,10 +36,16 @@ from resilient_run.core.decisions.cluster.log import Published
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.faults.progress import count_step
 from resilient_run.core.decisions.job.ending import close
-from resilient_run.core.decisions.job.stop_requests import forget_unsent_releases, note_answer
+from resilient_run.core.decisions.job.stop_requests import (
+    forget_unsent_releases,
+    note_answer,
+    take_ranks_away,
+)
+from resilient_run.core.decisions.members.waits import describe_nodes
 from resilient_run.core.decisions.policy import (
     tell,
 )
+from resilient_run.core.decisions.records import Departure
 from resilient_run.core.decisions.state import (
     Durable,
     GenerationState,
@@ -83,6 +89,7 @@ class FailoverInputs(Struct, frozen=True):
         dead: nodes whose processes are known to be gone, each with its incarnation.
         answers: those that older leaders have given to `resilient drain` since that plan.
         extras: see `Policy.inherit`.
+        released: the nodes that older leaders have released after a signal since that plan.
     """
 
     published: Published | None
@@ -95,6 +102,7 @@ class FailoverInputs(Struct, frozen=True):
     scripts_go_on: bool = False
     answers: tuple[ev.AnswerRelease, ...] = ()
     extras: of_policies.Extras = ()
+    released: tuple[str, ...] = ()
 
     @property
     def has_predecessor(self) -> bool:
@@ -146,6 +154,8 @@ def resume(config: Config, inputs: FailoverInputs, now_s: float) -> Resumed:
         note_answer(draft, answer)
     lost: list[ev.Event] = []
     if plan is not None:
+        _see_departures(draft, plan, (plan.nodes & {*inputs.released}) - same)
+        backlog = _with_inherited_copies(backlog)
         _see_workers(draft, plan, reports, backlog, has_ended=ended is not None)
         lost += _unreported_ends(plan, same, reports, backlog)
         if not same & plan.nodes:
@@ -187,10 +197,33 @@ def _inherited(
     if published is None:
         return JobState(config, managed=managed)
     durable, plan = published.archive or Durable(managed=managed), published.plan
+    config = durable.sizes.limit(config)
     config = config.fixed_to(plan) if durable.keeps_size else config
     generation = GenerationState(now_s, durable.committed_step)
     return JobState(
         config, plan=plan, parallel=plan.parallel, generation=generation, **asdict(durable)
+    )
+
+
+def _see_departures(draft: DecisionDraft, plan: Plan, nodes: set[str]) -> None:
+    """Note that these nodes with ranks have left in order, so that their loss is no fault."""
+    if nodes:
+        take_ranks_away(draft, nodes)
+        draft.set(records=draft.state.records.at_least(nodes, Departure.RELEASED))
+        draft.set_generation(
+            pause_reason=f"{describe_nodes(nodes)} left generation {plan.generation}"
+        )
+
+
+def _with_inherited_copies(backlog: Sequence[ev.Event]) -> tuple[ev.Event, ...]:
+    """Return the backlog in which each heir leaves its generation with all copies that it has now.
+    The report of the last rank can lead to the next plan."""
+    kept = {(e.worker, e.generation): e for e in backlog if isinstance(e, ev.StateKept)}
+    return tuple(
+        replace(event, state_copies=kept[event.worker, event.generation].state_copies)
+        if isinstance(event, _LEAVING) and (event.worker, event.generation) in kept
+        else event
+        for event in backlog
     )
 
 

@@ -38,7 +38,7 @@ WAITS: dict[Phase, set[WaitKind | None]] = {
         WaitKind.EXIT,
         WaitKind.KILL,
     },
-    Phase.COLLECTING: {WaitKind.LAST_WRITE, *_FOR_PLAN},
+    Phase.COLLECTING: {WaitKind.LAST_WRITE, WaitKind.HAND_OVER, *_FOR_PLAN},
     Phase.CLOSED: {WaitKind.EXIT, WaitKind.KILL, WaitKind.ORPHANS},
 }
 """The waits that each phase may have, besides those of the policies."""

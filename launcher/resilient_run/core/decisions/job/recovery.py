@@ -56,7 +56,7 @@ from resilient_run.core.decisions.faults.verdict import (
     root_cause,
     why_no_start,
 )
-from resilient_run.core.decisions.job import completion
+from resilient_run.core.decisions.job import completion, departures
 from resilient_run.core.decisions.job.ending import end, end_drain
 from resilient_run.core.decisions.job.late_workers import extend_wait, worker_timeout_s
 from resilient_run.core.decisions.job.orders import (
@@ -200,6 +200,8 @@ def carry_out(draft: DecisionDraft, action: Action) -> None:
         case Wait():
             _begin_wait(draft, action)
         case Plan():
+            if departures.delays_plan(draft, action):
+                return
             if not any(policy.before_plan(draft, action) for policy in policies(draft.state)):
                 _publish(draft, _with_racks(draft.state, action))
         case Drain():
@@ -250,8 +252,7 @@ def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
     """Yield what the job must do now. The last action is a Wait, a Plan, a Drain or an Ending, or
     one after which the question is asked again."""
     assert state.plan is not None
-    is_leaving = state.records.leaving - state.records.released
-    if is_leaving and not state.plan.nodes & (state.nodes.keys() - state.records.leaving):
+    if _is_deserted(state):
         yield _stop(state, now_s)
         return
     for policy in policies(state):
@@ -259,6 +260,15 @@ def next_actions(state: JobState, now_s: float) -> Iterator[Action]:
             yield action
             return
     yield from _get_members(state, now_s)
+
+
+def _is_deserted(state: JobState) -> bool:
+    """Return whether all nodes leave, or all nodes with ranks although some of them could stay."""
+    assert state.plan is not None
+    records, staying = state.records, state.nodes.keys() - state.records.leaving
+    if records.drained - records.released:
+        return not state.plan.nodes & staying
+    return bool(records.leaving - records.released) and not staying - records.asked
 
 
 def _can_do_without_late(state: JobState) -> bool:
@@ -294,7 +304,7 @@ def _get_members(state: JobState, now_s: float) -> Iterator[Action]:
 
 
 def _stop(state: JobState, now_s: float) -> Drain:
-    """Stop the whole job, because the nodes that stay cannot take over from those that leave."""
+    """Stop the whole job, unless some of the nodes that leave can stay."""
     return Drain(SIGTERM, now_s, now_s + state.config.grace_s)
 
 
@@ -341,7 +351,7 @@ def _get_more(
         return
     if act := find_nodes(state):
         yield act
-    elif state.records.leaving - state.records.released:
+    elif state.records.drained - state.records.released:
         yield _stop(state, now_s)
     else:
         yield _for_more_nodes(state, now_s, shortage)
@@ -522,6 +532,7 @@ def _has_had_no_copy(state: JobState) -> bool:
     assert state.plan is not None
     faults = state.recovery.faults
     lost = {fault.worker.node for fault in faults if fault.kind is FaultKind.NODE_LOST}
+    lost |= state.recovery.signalled - state.records.asked
     has_witness = bool(state.plan.nodes & (state.nodes.keys() - lost))
     has_had_copy = state.doubts_disk or state.has_memory_checkpoint
     return state.config.makes_copies and state.is_young and has_witness and not has_had_copy

@@ -1,15 +1,17 @@
 """Requests to stop the job or one of its nodes, by a signal, a notice or `resilient drain`.
 
-A node leaves alone if the other nodes are enough to continue. Otherwise the whole job stops after
-the current step and writes its state to disk. A second request kills everything at once.
+**A signal to some nodes is never worse than their loss.** They leave, and the others continue or
+wait for replacements. Only a signal to all nodes, or Ctrl-C, stops the whole job, which then writes
+its state to disk. A second request kills everything at once.
 
 A scheduler that stops a job signals all nodes, and their requests come one after the other. So the
 first ones look like single nodes that leave. No state is lost in this case, because a node leaves
 in three steps:
 
-1. When the job trains, the generation is paused. From now on, the node is *leaving*.
-2. The next plan gives it no rank. If only its workers have a shard, they are donors.
-3. It is *released* when no rank needs its state any more.
+1. The generation is paused, unless it has ended anyway. From now on, the node is *leaving*.
+2. The next plan gives it no rank. If only its workers have a shard, they are donors. If this plan
+   has to wait, they give their state to other workers at once (departures.py).
+3. It is *released* when the job does not need its state any more.
 
 If the whole job stops before the third step, the node stays, and writes its part of the last step.
 If no other copy and no checkpoint is left while the node is still there, it gets ranks for one more
@@ -27,7 +29,7 @@ from collections.abc import Sequence, Set
 from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev
-from resilient.core.protocol.model import Outcome, Phase, Plan
+from resilient.core.protocol.model import Outcome, Phase
 from resilient_run.core.decisions import news
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.job.ending import end
@@ -49,13 +51,13 @@ from resilient_run.core.decisions.records import Departure
 from resilient_run.core.decisions.state import Drain, Ending, JobState
 
 MAX_ANSWERS = 100
+SIGINT = 2
 
 
 def handle_requests(draft: DecisionDraft, events: Sequence[ev.DrainRequested]) -> None:
     """Decide for each request whether one node leaves, or the whole job stops."""
-    asked, plan = set(draft.state.records.asked), draft.state.plan
-    staying = draft.state.nodes.keys() - asked
-    with_ranks = staying.intersection(plan.nodes if plan else staying)
+    asked = set(draft.state.records.asked)
+    staying, signalled = draft.state.nodes.keys() - asked, set[str]()
     for event in events:
         state, node = draft.state, event.node
         drain = Drain(event.signum, draft.now_s, draft.now_s + state.config.grace_s - event.spent_s)
@@ -64,21 +66,64 @@ def handle_requests(draft: DecisionDraft, events: Sequence[ev.DrainRequested]) -
         if node in state.nodes:
             draft.own("node_drains").setdefault(node, drain)
         staying.discard(node)
-        with_ranks.discard(node)
         if event.force:
             _kill_everything(draft, drain)
         elif node in asked or state.drain is not None:
             pass  # the node repeats its request, or the whole job is stopping already
-        elif _can_do_without(state, node, staying, with_ranks):
+        elif _can_do_without(state, event, staying):
             asked.add(node)
+            signalled.add(node)
             draft.why(f"node {node} was asked to leave by signal {event.signum}")
         elif _is_done_without(state, node, staying):
             asked.add(node)
-            _release(draft, [node])
+            release(draft, [node])
             draft.why(f"node {node} was asked to leave; every rank has finished")
         else:
             _stop_job(draft, drain)
     draft.set(records=draft.state.records.at_least(asked, Departure.ASKED))
+    if signalled and draft.state.drain is None:
+        _begin_departure(draft, signalled, events[0].signum)
+
+
+def _begin_departure(draft: DecisionDraft, nodes: Set[str], signum: int) -> None:
+    """Keep these nodes out of the next plan. A generation that is under way pauses first."""
+    state = draft.state
+    if state.phase in (Phase.RUNNING, Phase.RESTORING):
+        return
+    take_ranks_away(draft, nodes)
+    with_ranks = nodes & state.plan.nodes if state.plan is not None else set()
+    if with_ranks and not state.managed and state.phase is Phase.FORMING:
+        draft.set(num_free_restarts=state.num_free_restarts + 1)
+        stop_script(draft, f"the script restarts without {describe_nodes(with_ranks)}", signum)
+
+
+def take_ranks_away(draft: DecisionDraft, nodes: Set[str]) -> None:
+    """Mark these nodes as leaving after a signal."""
+    state = draft.state
+    if nodes:
+        draft.set(records=state.records.at_least(nodes, Departure.LEAVING))
+        draft.set_recovery(signalled=state.recovery.signalled | nodes, is_saved=False)
+
+
+def note_left(draft: DecisionDraft, node: str) -> None:
+    """End the departure of a node that is gone. Only a loss without a notice counts against it."""
+    records = draft.state.records
+    if node in records.preempted:
+        draft.set_recovery(signalled=draft.state.recovery.signalled | {node})
+    num_losses = records[node].num_losses + (node not in records.preempted | records.released)
+    draft.mark([node], departure=Departure.NONE, commands=(), num_losses=num_losses)
+
+
+def note_held_signals(draft: DecisionDraft, events: Sequence[ev.SignalHeld]) -> None:
+    draft.set(holding_nodes=draft.state.holding_nodes.union(event.node for event in events))
+
+
+def notify_scripts(draft: DecisionDraft) -> None:
+    """Let the scripts hear of a signal if all nodes have got one."""
+    state = draft.state
+    if state.holding_nodes and state.nodes.keys() <= state.holding_nodes | state.records.asked:
+        draft.do(ev.NotifyScripts(tuple(sorted(state.holding_nodes))))
+        draft.set(holding_nodes=frozenset())
 
 
 def pause_for_signals(draft: DecisionDraft) -> bool:
@@ -235,21 +280,21 @@ def _kill_everything(draft: DecisionDraft, drain: Drain) -> None:
     draft.why("asked to stop twice: killing everything")
 
 
-def _can_do_without(state: JobState, node: str, staying: Set[str], with_ranks: Set[str]) -> bool:
-    """Return whether the job can continue if this node leaves.
+def _can_do_without(state: JobState, request: ev.DrainRequested, staying: Set[str]) -> bool:
+    """Return whether only the node of this request leaves, because the job would survive its loss.
 
     Args:
         staying: the other nodes that were not asked to leave.
-        with_ranks: those of them that have ranks. Before the first plan, all of them count.
     """
-    has_begun = state.managed and state.phase is not Phase.CLOSED
-    if node in state.nodes and state.plan is not None and node not in state.plan.nodes:
+    if request.node not in state.nodes or state.phase is Phase.CLOSED:
+        return False
+    if not (state.managed or state.config.max_restarts):
+        return False
+    if state.plan is not None and request.node not in state.plan.nodes:
         # A standby node has no rank, so the job does not need it. This holds even if the nodes that
         # train cannot be reached at the moment.
-        return has_begun and state.may_grow
-    enough = len(staying) >= max(1, state.config.min_nodes)
-    # At least one node that stays must have had ranks. Standby nodes have no copy of the state.
-    return node in state.nodes and has_begun and enough and bool(with_ranks)
+        return state.may_grow
+    return bool(staying) and request.signum != SIGINT
 
 
 def _is_done_without(state: JobState, node: str, staying: Set[str]) -> bool:
@@ -264,14 +309,20 @@ def release_asked(draft: DecisionDraft) -> None:
     state = draft.state
     if state.phase is Phase.CLOSED and state.records.drained - state.records.released:
         keep_drained(draft, "the job is ending")
-    elif state.plan is not None and state.phase is not Phase.CLOSED:
+    elif state.phase is not Phase.CLOSED:
         asked = sorted(state.records.asked - state.records.released)
-        _release(draft, [node for node in asked if not _is_needed(state, state.plan, node)])
+        release(draft, [node for node in asked if not _is_needed(state, node)])
 
 
-def _is_needed(state: JobState, plan: Plan, node: str) -> bool:
+def _is_needed(state: JobState, node: str) -> bool:
     """Return whether the node has a rank, or a copy of the state that the ranks may lack."""
+    if (plan := state.plan) is None:
+        return state.may_hold(node)
     if node in plan.nodes:
+        return True
+    # The ranks meet at its store, and some of their groups connect only in the first step.
+    is_starting = state.phase in (Phase.RESTORING, Phase.RUNNING) and not state.generation.stepped
+    if is_starting and node == state.store_node and node in state.records.preempted:
         return True
     if state.phase is Phase.RUNNING:
         return False
@@ -280,7 +331,8 @@ def _is_needed(state: JobState, plan: Plan, node: str) -> bool:
     return state.may_hold(node)
 
 
-def _release(draft: DecisionDraft, nodes: list[str]) -> None:
+def release(draft: DecisionDraft, nodes: list[str]) -> None:
+    """Let these nodes end."""
     state = draft.state
     for node in nodes:
         requests = state.records[node].commands

@@ -32,7 +32,14 @@ from resilient_run.core.decisions import news
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.faults import hand_overs, stalls
 from resilient_run.core.decisions.faults.verdict import has_other_cause, judge
-from resilient_run.core.decisions.job import ending, late_workers, recovery, script, stop_requests
+from resilient_run.core.decisions.job import (
+    departures,
+    ending,
+    late_workers,
+    recovery,
+    script,
+    stop_requests,
+)
 from resilient_run.core.decisions.job.orders import (
     abort,
     exclude,
@@ -95,7 +102,7 @@ def _advance_forming(draft: DecisionDraft) -> None:
         if late:
             draft.set(wait=None)  # their replacements get the whole time
     if draft.expired or not _only_waits_for_members(draft.state):
-        recovery.advance(draft)
+        _advance_recovery(draft)
 
 
 def _only_waits_for_members(state: JobState) -> bool:
@@ -325,6 +332,8 @@ def _has_unreported_source(state: JobState) -> bool:
 def _decide(draft: DecisionDraft) -> None:
     """Find the root cause, and begin to form the next generation. Call this when every rank has
     reported or is dead."""
+    if draft.state.drain is None:
+        stop_requests.take_ranks_away(draft, draft.state.records.preempted)
     if any(policy.before_verdict(draft) for policy in policies(draft.state)):
         return
     hand_overs.note_end_of_generation(draft)
@@ -359,7 +368,12 @@ def _advance_collecting(draft: DecisionDraft) -> None:
     if draft.state.drain is not None:
         ending.end_drain(draft, draft.state.drain)
     else:
-        recovery.advance(draft)
+        _advance_recovery(draft)
+
+
+def _advance_recovery(draft: DecisionDraft) -> None:
+    recovery.advance(draft)
+    departures.advance(draft)
 
 
 # ---------------------------------------------------------------- in a generation

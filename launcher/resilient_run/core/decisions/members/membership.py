@@ -233,9 +233,14 @@ def choose_members(
     waits = replaces and not give_up_waiting
     sources, late_sources = _source_nodes(state, waits=waits) if adds_sources else _NO_SOURCES
     absent = sorted(sources - chosen.nodes()) if sources else []
-    if absent and (excess := chosen.num_nodes + len(absent) - config.max_nodes) > 0:
-        # Nodes with older copies make room for those with the newest step.
-        out = sorted(chosen.nodes() - sources)[-excess:]
+    excess = chosen.num_nodes + len(absent) - config.max_nodes
+    if excess > 0 and (absent or state.sizes.max_nodes):
+        # Nodes with older copies make room for those with the newest step. If the script has failed
+        # on so many nodes, those with the highest ranks go, which are the new ones.
+        others = chosen.nodes() - sources
+        out = (sorted(others) if absent else [n for n in chosen.last.nodes if n in others])[
+            -excess:
+        ]
         without = from_ranks(rank for node in out for rank in chosen.last.ranks_on(node))
         chosen = _Draft(state, give_up_waiting, replaces, without)
     room = max(config.max_nodes - chosen.num_nodes - len(absent), 0)

@@ -44,6 +44,8 @@ def hint(state: JobState) -> str:
     """Name the options that allow fewer ranks, as the end of a sentence."""
     if state.keeps_size:
         return KEEPS_SIZE
+    if state.sizes.min_ranks:
+        return " (the script has failed on fewer ranks)"
     if state.config.min_world_size is not None or not state.config.replace:
         return ""
     return " (--min-world-size, --nnodes MIN:MAX or --replace no would allow fewer ranks)"

@@ -23,7 +23,7 @@ from resilient_run.core.decisions.cluster.node_state import (
     NodeState,
 )
 from resilient_run.core.decisions.cluster.parts import NodePlan, OrderPart, PlanPart
-from resilient_run.core.decisions.cluster.rules import node_fence, node_rules
+from resilient_run.core.decisions.cluster.rules import node_fence, node_rules, node_stop
 
 
 def on_published(state: NodeState, change: PlanPart, now_s: float) -> Result:
@@ -121,6 +121,9 @@ def on_ordered(state: NodeState, change: OrderPart, now_s: float) -> Result:
                 end = nm.End(effect.reason, Outcome.DRAINED, by_command=effect.by_command)
                 state, more, reason = node_rules.end_agent(state, end)
                 return state, effects + more, reason
+            case ev.NotifyScripts():
+                state, more, _ = node_stop.pass_on_signal(state)
+                effects += more
             case _ if effect.needs_lease and not node_rules.may_enter(state, now_s):
                 # The leader may already have replaced the ranks of this node. So do nothing before
                 # the lease is renewed.

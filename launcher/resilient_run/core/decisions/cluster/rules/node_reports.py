@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import (
+    INSIDE,
     ErrorInfo,
     Harm,
     Status,
@@ -68,7 +69,11 @@ def on_seen(state: NodeState, event: nm.Seen, now_s: float) -> Result:
         state = policy.note_seen(state, seen)
     state = _note_steps(state.with_inventory(workers=_note(state.inventory.workers, seen)), seen)
     state = _note_restart(state, seen)
-    if state.stop.notice is not None and node_stop.has_reacted(state, seen):
+    if (
+        state.stop.notice is not None
+        and not state.stop.is_held
+        and node_stop.has_reacted(state, seen)
+    ):
         # This request comes before the report, or else the job would end as done or as failed.
         state = node_stop.request_stop(
             state, node_stop.after_notice(state.config, state.stop.notice, now_s), node=""
@@ -112,6 +117,8 @@ def _note(workers: Mapping[Worker, WorkerReport], event: ev.Event) -> Mapping[Wo
             known = replace(known, status=Status.RESTORED)
         case ev.WorkerStepped():
             known = replace(known, step=event.step)
+        case ev.StateKept() if known.status not in INSIDE and known.generation <= event.generation:
+            known = replace(known, state_copies=event.state_copies)
         case ev.WorkerInterrupted() | ev.WorkerFailed() | ev.WorkerFinished():
             if event.generation < known.generation:
                 return workers  # the node has reported in its name, and it has a newer order

@@ -24,6 +24,10 @@ from resilient_run.core.decisions.cluster.rules import node_fence, node_rules
 
 SAME_SIGNAL_S = 0.5
 """A signal that arrives twice within this time counts once."""
+HOLD_SHARE = 1 / 6
+"""The share of the grace period for which a node waits for a signal to the other nodes, before it
+leaves without telling its script."""
+SIGINT, SIGTERM = 2, 15
 
 
 def on_signalled(state: NodeState, event: nm.Signalled, now_s: float) -> Result:
@@ -38,9 +42,22 @@ def on_signalled(state: NodeState, event: nm.Signalled, now_s: float) -> Result:
     if state.closed:
         return state, [limit], ""
     asked = StopRequest(now_s, event.signum, stop_reason(event.signum))
-    notified = None if again else _notify_script(state, asked)
+    notified = None if again else _notify_script(state, asked, may_hold=True)
     state, effects, reason = notified or leave(state, asked, at_once=again)
     return state, [limit, *effects], reason
+
+
+def on_preempted(state: NodeState, event: nm.Preempted, now_s: float) -> Result:
+    """Stop as after SIGTERM, within the time of the notice. The signal with which the machine then
+    shuts down still counts as the first one."""
+    if state.stop.asked is not None or state.stop.notice is not None:
+        return state, [], ""
+    spent_s = state.config.grace_s - event.within_s
+    reason = f"this node is preempted in {event.within_s:.0f} s"
+    asked = StopRequest(now_s - spent_s, SIGTERM, reason, spent_s)
+    notified = _notify_script(state, asked, may_hold=True)
+    state, effects, _ = notified or leave(state, asked, at_once=False)
+    return state, [nm.Say(reason), nm.LimitCheckpoints(event.within_s), *effects], reason
 
 
 def asked_by_worker(state: NodeState, seen: ev.DrainRequested, now_s: float) -> Result:
@@ -67,17 +84,45 @@ def on_script_handles(state: NodeState, event: nm.ScriptHandles, now_s: float) -
     return state.with_stop(script_signums=signums), [], ""
 
 
-def _notify_script(state: NodeState, asked: StopRequest) -> Result | None:
+def _notify_script(
+    state: NodeState, asked: StopRequest, *, may_hold: bool = False
+) -> Result | None:
     """Hold the request back if the script reacts to its signal. The leader would end the
-    generation, and the script could use no collective any more."""
+    generation, and the script could use no collective any more.
+
+    Args:
+        may_hold: the script has not got the signal itself. Its reaction would stop the whole job,
+            so it hears of the signal only if the other nodes get one, too.
+    """
     workers = tuple(node_rules.workers_inside(state))
     if asked.signum not in state.stop.script_signums or state.stop.asked is not None or not workers:
         return None
     if state.stop.notice is not None:  # a scheduler may send the signal to every process
+        return (state, [], "") if may_hold else pass_on_signal(state)
+    state = state.with_stop(notice=asked, is_held=True)
+    if not state.config.has_peers:
+        return pass_on_signal(state)
+    state = node_rules.enqueue(state, ev.SignalHeld(state.config.node))
+    if may_hold and asked.signum != SIGINT and not state.arrival.serves:
+        return state, [], asked.reason
+    return pass_on_signal(state)
+
+
+def pass_on_signal(state: NodeState) -> Result:
+    """Tell the script of the signal that this node has kept from it, if there is one."""
+    notice = state.stop.notice
+    if notice is None or not state.stop.is_held:
         return state, [], ""
-    text = f"{asked.reason}: the script has {state.config.grace_s / 2:g} s to return"
-    state = state.with_stop(notice=asked)
-    return state, [nm.NotifyScript(workers, asked.signum), nm.Say(text)], text
+    left_s = (state.config.grace_s - notice.spent_s) / 2
+    text = f"{notice.reason}: the script has {left_s:g} s to return"
+    order = nm.NotifyScript(tuple(node_rules.workers_inside(state)), notice.signum)
+    return state.with_stop(is_held=False), [order, nm.Say(text)], text
+
+
+def notice_due_s(state: NodeState, notice: StopRequest) -> float:
+    """Return when the leader gets a request that was held back."""
+    share = HOLD_SHARE if state.stop.is_held else 1 / 2
+    return notice.at_s + notice.spent_s + share * (state.config.grace_s - notice.spent_s)
 
 
 def has_reacted(state: NodeState, seen: ev.Event) -> bool:
@@ -94,7 +139,7 @@ def has_reacted(state: NodeState, seen: ev.Event) -> bool:
 def end_notice_if_due(state: NodeState, event: nm.NodeEvent, now_s: float) -> Result | None:
     """Pass the request to stop on to the leader, because the script has had its time."""
     notice = state.stop.notice
-    if notice is None or now_s < notice.at_s + state.config.grace_s / 2:
+    if notice is None or now_s < notice_due_s(state, notice):
         return None
     return leave(state, after_notice(state.config, notice, now_s), at_once=False)
 
@@ -102,7 +147,7 @@ def end_notice_if_due(state: NodeState, event: nm.NodeEvent, now_s: float) -> Re
 def after_notice(config: NodeConfig, notice: StopRequest, now_s: float) -> StopRequest:
     """Return the request with the time that the script has taken. A node that was suspended comes
     here late, but the other nodes still get half of the grace period."""
-    return notice._replace(spent_s=min(now_s - notice.at_s, config.grace_s / 2))
+    return notice._replace(spent_s=min(now_s - notice.at_s, (config.grace_s + notice.spent_s) / 2))
 
 
 def leave(state: NodeState, asked: StopRequest, *, at_once: bool) -> Result:

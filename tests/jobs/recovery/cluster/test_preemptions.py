@@ -1,0 +1,60 @@
+"""A node with a notice leaves alone, even from a job of a fixed size, and no step is lost."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from tests.jobs.recovery.cluster.test_replaced_nodes import SCRIPT, HeldNodes
+from tests.jobs.recovery.harness import Run, assert_same_state
+from tests.support.forms import slow
+from tests.support.waiting import wait_until
+
+OPTIONS = "--hang-timeout=off", "--spares=0", "--shutdown-timeout=300"
+
+
+@pytest.mark.parametrize("layout", ["fsdp", slow("ddp")])
+def test_the_leader_and_its_neighbour_leave(launcher, etcd, unbroken, tmp_path, layout):
+    """One gets SIGTERM and the other a notice. Without a checkpoint directory, the third node must
+    keep their shards and their generators until the replacements come."""
+    argument, notice = f"--layout={layout}", f"--notice=cat {tmp_path}/notice-$NODE"
+    job = HeldNodes(
+        launcher, etcd.endpoint, tmp_path / "out", argument, "--hold", "6",
+        script=SCRIPT, options=("--nnodes=3:3", *OPTIONS, notice),
+    )  # fmt: skip
+    job.start(), job.start(), job.start()
+    job.wait_held(0, 3)
+    stays, neighbour, leader = sorted(job.agents, key=lambda its: its.ask_status()["leads"])
+    (tmp_path / "notice").write_text("299\n")
+    (tmp_path / "notice").rename(tmp_path / f"notice-{job.agents.index(neighbour)}")
+    wait_until(lambda: "this node is preempted in" in neighbour.stderr, "the notice", job.seen)
+    leader.signal(signal.SIGTERM)
+    assert (leader.wait(), neighbour.wait()) == (75, 75), job.seen()
+    run = Run.of_agents([stays, job.start(), job.start()], job.out)
+    assert run.code == 0 and "is lost" not in run.stderr, job.seen()
+    assert {plan.resume_point.step for plan in run.plans()} <= {6, 7}, job.seen()
+    assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=3))
+
+
+@pytest.mark.slow
+def test_each_notice_leads_to_a_checkpoint(launcher, etcd, tmp_path):
+    """After that of the leader, the job shrinks. After the second one, it has to wait."""
+    directory = tmp_path / "checkpoints"
+    job = HeldNodes(
+        launcher, etcd.endpoint, tmp_path / "out", "--layout=ddp", "--hold", "3", "7",
+        script=SCRIPT, options=("--nnodes=2:3", *OPTIONS, f"--checkpoint-dir={directory}"),
+    )  # fmt: skip
+    job.start(), job.start(), job.start()
+    job.wait_held(0, 3)
+    last, second, first = sorted(job.agents, key=lambda its: its.ask_status()["leads"])
+    for generation, agent in enumerate((first, second)):
+        job.wait_held(generation, 3 - generation)
+        agent.signal(signal.SIGTERM)
+        assert agent.wait() == 75, job.seen()
+        steps = "[78]" if generation else "[345]"
+        pattern = f"step-0000000{steps}*/index.json"
+        wait_until(lambda pattern=pattern: any(directory.glob(pattern)), "a checkpoint", job.seen)
+    assert last.status is None, job.seen()
+    last.signal(signal.SIGTERM)
+    assert last.wait() == 75, job.seen()
