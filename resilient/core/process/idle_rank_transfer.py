@@ -33,7 +33,7 @@ from resilient.core.state.parts import Part
 from resilient.core.state.protect import Protected
 from resilient.errors import Interrupted
 
-_TIMEOUT = timedelta(minutes=30)
+_TIMEOUT_S = 1800.0
 """Timeout of the process group. If there is a fault, an abort ends the transfer much earlier."""
 
 
@@ -47,9 +47,10 @@ _Check = Callable[[], None]
 """Raises an exception if the transfer is not wanted any more."""
 
 
-def _pair(store: dist.Store, rank: int, state: Protected, timeout: timedelta = _TIMEOUT) -> Link:
+def _pair(store: dist.Store, rank: int, state: Protected, timeout_s: float = _TIMEOUT_S) -> Link:
     """Return the link of a donor, which is rank 0, and its receiver."""
-    return Link(dist.ProcessGroupGloo(store, rank, 2, timeout), progress=state.progress)
+    group = dist.ProcessGroupGloo(store, rank, 2, timedelta(seconds=timeout_s))
+    return Link(group, progress=state.progress)
 
 
 def _records_of(state: Protected, step: int) -> Part:
@@ -121,7 +122,7 @@ def bequeath(order: ev.GiveState, state: Protected, has_order: Callable[[], bool
         store = _store_of(bequest, order.worker.number, check)
         store.set("bytes", str(sum(its.nbytes for part in parts for its in part.tensors.values())))
         wanted = parts if int(store.get("fits")) else []
-        _send(_pair(store, 0, state, store.timeout), [*wanted, records], check)
+        _send(_pair(store, 0, state, bequest.timeout_s), [*wanted, records], check)
 
     _run_aside(send, bequest, has_order)
 
@@ -140,7 +141,7 @@ def inherit(order: ev.KeepState, state: Protected, has_order: Callable[[], bool]
         for donor in order.donors:
             store = _store_of(order.bequest, donor, check)
             store.set("fits", str(int(int(store.get("bytes")) <= room_bytes)))
-            received.append(_receive(_pair(store, 1, state, store.timeout)))
+            received.append(_receive(_pair(store, 1, state, order.bequest.timeout_s)))
 
     try:
         _run_aside(receive, order.bequest, has_order)
@@ -168,7 +169,8 @@ def _run_aside(
 
     def run() -> None:
         try:
-            done.set_result(transfer(check))
+            transfer(check)
+            done.set_result(None)
         except (Exception, Interrupted) as error:
             done.set_exception(error)
 

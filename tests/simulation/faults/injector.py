@@ -412,11 +412,12 @@ class FaultInjector:
             self._cluster.updates.ask(host.agent, kind, at_next_fault=fault.duration_s > 0)
 
     def _signal(self, fault: InjectedFault) -> None:
-        """Send a signal to one agent: once, with an echo, or a second time on purpose."""
+        """Send a signal to one agent: once, with an echo, or a second time on purpose. A duration
+        stands for Ctrl-C."""
         host = self._host(fault)
         if host is not None:
             for after_s in [(0.0,), (0.0, 0.1), (0.0, 1.0)][fault.arg % 3]:
-                self._ask(host, nm.Signalled(15), after_s)
+                self._ask(host, nm.Signalled(2 if fault.duration_s else 15), after_s)
 
     def _notice(self, fault: InjectedFault) -> None:
         """Preempt up to `arg` neighbouring nodes, which lose their power after `duration_s`. At
