@@ -37,7 +37,7 @@ def total_and_free_bytes() -> tuple[int, int]:
         names = ("memory.max", "memory.high") if group.is_v2 else ("memory.limit_in_bytes",)
         limit = min(_number(group.path / name) or machine.total for name in names)
         if limit >= machine.total:
-            continue  # the agent asks ten times a second, and the statistics are slow to read
+            continue  # the agent asks often, and the statistics are slow to read
         used = _number(group.path / ("memory.current" if group.is_v2 else "memory.usage_in_bytes"))
         if used is not None:
             # The kernel can free the memory of the page cache.

@@ -6,6 +6,7 @@ it tells the user what the node lacks. It also frees the held images that have l
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection
 from concurrent.futures import Future
 
@@ -18,6 +19,10 @@ from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient_run.core.agent_options import AgentOptions
 from resilient_run.core.threads import in_thread
 from resilient_run.core.workers.process import WorkerProcess, ZygoteChannel
+
+FILL_BYTES_PER_S, LONGEST_PAUSE_S = 32 << 30, 2.0
+"""A measurement takes more time than all other work of an idle agent. So the next one waits for as
+long as the node would need to fill its unused budget at this rate."""
 
 
 class MemoryBudget:
@@ -38,16 +43,21 @@ class MemoryBudget:
         self._spare_bytes = 0  # the most that a spare has needed, or will probably need
         # A dying process shows no memory, but still has it. So a size counts until the reaping.
         self._sizes: dict[Worker, int] = {}
-        self._has_room = True
+        self._has_room, self._due_s = True, 0.0
         self._said: frozenset[Use] = frozenset()
 
     def expect_spares(self, first: WorkerProcess) -> None:
         """Decide on the spares before they exist. A spare runs what this worker has run so far."""
         self._spare_bytes = self._own_bytes(first)
-        self.poll(())
+        self._measure(())
 
     def poll(self, processes: Collection[WorkerProcess]) -> None:
-        """Measure the node with these workers, and report what has changed."""
+        """Measure the node with these workers if it is time, and report what has changed."""
+        spares = {process.worker for process in processes if process.slot is None}
+        if time.monotonic() >= self._due_s or spares != self._sizes.keys():
+            self._measure(processes)
+
+    def _measure(self, processes: Collection[WorkerProcess]) -> None:
         config, ledger = self._options.config, self._ledger
         if (self._sweeping is None or self._sweeping.done()) and self._loose.abandoned():
             self._sweeping = in_thread(self._loose.sweep)
@@ -60,6 +70,8 @@ class MemoryBudget:
         num_spares = config.num_spares if config.replace else 0
         ledger.set_spares(num_spares * self._spare_bytes, sum(self._sizes.values()))
         refused = ledger.refused()
+        unused_bytes = 0 if refused else ledger.read()[1].budget_bytes - ledger.total_bytes
+        self._due_s = time.monotonic() + min(unused_bytes / FILL_BYTES_PER_S, LONGEST_PAUSE_S)
         if self._has_room is (Use.SPARES in refused):
             self._has_room = not self._has_room
             self._see(ev.RoomForSpares(self._options.node, self._has_room))

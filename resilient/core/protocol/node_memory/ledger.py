@@ -1,7 +1,7 @@
 """The facts from which the budget of a node follows, in words that all of its processes share.
 
 Each process writes what it wishes, and measures the host before it takes memory. The agent also
-measures at each poll. All of them then ask budget.py, and get the same answer without a message or
+measures at intervals. All of them then ask budget.py, and get the same answer without a message or
 a lock. Whoever has taken memory gives it up again, at a moment when nobody reads it:
 
 * A rank frees its own slots while it trains, and erases the entries of the received ones.
