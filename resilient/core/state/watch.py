@@ -51,6 +51,11 @@ def forms_of(tensors: Sequence[Tensor]) -> tuple[tuple[Any, ...], ...]:
     return tuple(sizes), *[tuple(map(read, tensors)) for read in _FORM]
 
 
+def shared_forms(forms: tuple[tuple[Any, ...], ...]) -> tuple[tuple[Any, ...], ...]:
+    """Return a result of `forms_of` in which equal values are one object, to keep it for long."""
+    return tuple(tuple(map({}.setdefault, column, column)) for column in forms)
+
+
 def addresses_of(tensors: Iterable[Tensor]) -> list[int]:
     """Return the address of each local tensor. Unlike `data_ptr`, this leaves the marks."""
     return list(map(Tensor.const_data_ptr, tensors))  # type: ignore[attr-defined]
@@ -90,6 +95,7 @@ class _ReadingPlan:
         self._singles: list[tuple[int, _WatchedTensor]] = []
         self._spans: dict[tuple[str, ...], list[tuple[torch.device, tuple[Span, ...]]]] = {}
         dense: dict[torch.device, list[tuple[int, int, int]]] = {}
+        shapes: dict[torch.Size, torch.Size] = {}  # many tensors have the same one
         for name, index in sorted(zip(tensors, range(len(tensors)), strict=True)):
             local = local_of(tensors[name])
             order, is_hashed = _way_of(local) if like is None else like.places[name][2:4]
@@ -97,7 +103,8 @@ class _ReadingPlan:
             start = end = self._sizes.get(device, 0)
             if local.numel() and local.untyped_storage().nbytes():  # a script may free the memory
                 end += _HASH_BYTES if is_hashed else device_sums.sums_bytes(local.nbytes)
-            place = _WatchedTensor(local.dtype, local.shape, order, is_hashed, device, start, end)
+            shape = shapes.setdefault(local.shape, local.shape)
+            place = _WatchedTensor(local.dtype, shape, order, is_hashed, device, start, end)
             self.places[name], self._sizes[device] = place, end + -end % 8
             if end > start and _is_read_at_address(local, place):
                 dense.setdefault(device, []).append((index, local.nbytes, start))
@@ -213,6 +220,7 @@ class WriteWatch:
             if (plan := _plans.get(key)) is None:
                 if len(_plans) >= _MAX_PLANS:
                     _plans.clear()
+                key = *key[:2], shared_forms(key[2]), key[3]
                 plan = _plans[key] = _ReadingPlan(tensors, model)
             self.on_devices = plan.read(parts, addresses, min(num_threads, _MAX_THREADS), hashes)
         self.plan: _ReadingPlan = plan
