@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import statistics
+import threading
 import time
 from collections.abc import Callable, Iterator
 
 import pytest
 import torch
+from torch.utils.data import DataLoader, TensorDataset
 
 from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
 from resilient.core.protocol.node_memory.images import NodeMemory
@@ -18,6 +20,7 @@ from resilient.core.state.encoding import encode
 from resilient.core.state.protect import Protected
 from resilient.core.state.snapshot import ToHost
 from resilient.ext.storage.checkpoint_files import DiskRequest
+from tests.components.data.loaders import make_loader, steps_of
 from tests.components.state.objects.test_attributes import Rank
 from tests.components.state.writing import part_of
 from tests.gpu import IS_EMULATED
@@ -43,6 +46,23 @@ def test_a_write_through_data_to_an_attribute_is_in_the_next_commit(kind):
     old.holder.mask.data[7] = 1
     new.take_over(old, step=3)
     assert new.holder.mask.sum() == 1
+
+
+@pytest.mark.gpu
+def test_the_training_thread_does_not_pin_the_batches_of_data_workers(monkeypatch):
+    def pin(tensor: torch.Tensor) -> torch.Tensor:
+        if not tensor.is_pinned():
+            threads.add(threading.current_thread())
+        return usual(tensor)
+
+    threads, usual = set(), torch.Tensor.pin_memory
+    monkeypatch.setattr(torch.Tensor, "pin_memory", pin)
+    data = TensorDataset(torch.arange(48.0).view(12, 4), torch.arange(12))
+    options = {"num_workers": 2, "pin_memory": True, "multiprocessing_context": "fork"}
+    steps = list(steps_of(make_loader(data, 3, **options), num_epochs=2))
+    for (ours,), theirs in zip(steps, 2 * list(DataLoader(data, 3)), strict=True):
+        assert all(map(torch.equal, ours, theirs)) and all(map(torch.Tensor.is_pinned, ours))
+    assert threads and threading.current_thread() not in threads
 
 
 class Stored:

@@ -25,6 +25,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
+import torch
 from torch.utils.data import BatchSampler, DataLoader
 
 from resilient.core import on_demand
@@ -128,7 +129,7 @@ class _Pass:
         stop: nothing is requested ahead from this step on. None: the end of the pass.
     """
 
-    shard: Callable[[int], list[Any]]
+    shard: Callable[[int], Sequence[Any]]
     num_batches: int
     dealer: Dealer
     accumulate: int
@@ -150,7 +151,8 @@ class _Pass:
         dealer = self.dealer
         if dealer.is_whole or self.is_even or dealer.world_size != dealer.num_shards:
             return False
-        return len(set(map(len, self.shard(self.division.replica)[:-1]))) > 1
+        batches = self.shard(self.division.replica)
+        return len(set(map(len, itertools.islice(batches, max(len(batches) - 1, 0))))) > 1
 
     def step(self, step: int) -> tuple[GlobalBatch, list[LoadRequest]]:
         """Return a global batch of the pass, and the request for each microbatch of this rank."""
@@ -436,7 +438,7 @@ class Indexed:
             self._hooks.keep_size(f"{shuffler.name} {_OWN_DRAWS}")
 
         @functools.cache
-        def shard(number: int) -> list[Any]:
+        def shard(number: int) -> Sequence[Any]:
             if shuffler.is_whole:
                 return shuffler.shard_of(drawn, number, dealer.num_shards)
             if number == division.replica and not is_moved:
@@ -452,7 +454,7 @@ class Indexed:
 
     def _draw_first(
         self, epoch: int, dealer: Dealer, is_alone: bool
-    ) -> tuple[list[Any], DrawStart]:
+    ) -> tuple[Sequence[Any], DrawStart]:
         """Return the order of a new pass, and what is needed to repeat it."""
         shuffler, trains = self._shuffler, self._hooks.protected
         for part in shuffler.parts:
@@ -532,6 +534,7 @@ class Indexed:
         """Let the next requests go to as many data workers as the settings have."""
         hooks, num_workers, old = self._hooks, self._settings.num_workers, self._workers
         self._options["prefetch_factor"] = self._settings.prefetch_factor
+        self._options["pin_memory"] = self._settings.pin_memory and torch.accelerator.is_available()
         if num_workers == (old.num_workers if old else 0):
             return
         if old is not None:

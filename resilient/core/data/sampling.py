@@ -13,7 +13,7 @@ draw has used, and the attributes of the sampler that it has changed.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -23,6 +23,7 @@ import torch.distributed as dist
 from torch.utils.data import BatchSampler, DistributedSampler, SequentialSampler
 
 from resilient.core.data.contents import checksum_of
+from resilient.core.data.order.draws import in_batches, read_all
 from resilient.core.signatures import signature_of
 from resilient.core.state.gather import broadcast, is_equal_on_all_ranks
 from resilient.core.state.objects.values import Converter, dump, fill, is_generator, load
@@ -112,24 +113,29 @@ class Shuffler:
             with self._moved(0, num_shards) if is_moved else contextlib.nullcontext():
                 return len(self._sampler)
         whole = self._sampler.sampler if self.batch_size else self._sampler
-        return len(self._batches_of(range(-(-len(whole) // num_shards))))
+        length, size = -(-len(whole) // num_shards), self.batch_size
+        return len(BatchSampler(range(length), size, self._sampler.drop_last)) if size else length
 
-    def _batches_of(self, items: Any) -> Any:
+    def _batches_of(self, items: Sequence[Any]) -> Sequence[Any]:
         size = self.batch_size
-        return BatchSampler(items, size, self._sampler.drop_last) if size else items
+        return in_batches(items, size, drop_last=self._sampler.drop_last) if size else items
 
-    def shard_of(self, whole: list[Any], shard: int, num_shards: int) -> list[Any]:
+    def shard_of(self, whole: Sequence[Any], shard: int, num_shards: int) -> Sequence[Any]:
         """Return the batches of a shard, from the draw of a sampler for the whole data."""
-        places = range(shard, len(whole) + -len(whole) % num_shards, num_shards)
-        return list(self._batches_of([whole[place % len(whole)] for place in places]))
+        length = len(whole)
+        places = range(shard, length + -length % num_shards, num_shards)
+        return self._batches_of(read_all(whole[place % length] for place in places))
 
     # ------------------------------------------------------------ draws
 
-    def draw(self) -> list[Any]:
+    def draw(self) -> Sequence[Any]:
         """Read the sampler, as a DataLoader would."""
-        return list(self._sampler.sampler if self.is_whole and self.batch_size else self._sampler)
+        if self.batch_size and (self.is_whole or type(self._sampler) is BatchSampler):
+            indices = read_all(self._sampler.sampler)
+            return indices if self.is_whole else self._batches_of(indices)
+        return read_all(self._sampler)
 
-    def draw_together(self, *, may_differ: bool = False) -> tuple[list[Any], DrawStart]:
+    def draw_together(self, *, may_differ: bool = False) -> tuple[Sequence[Any], DrawStart]:
         """Draw with the random numbers of rank 0, and return the start of the draw, too.
 
         The global generators of each rank advance as with a DataLoader. The call is a collective if
@@ -182,7 +188,7 @@ class Shuffler:
             "its generator in __iter__, from a seed, the epoch and the rank" + OR_KEEP
         )
 
-    def repeat(self, start: DrawStart, place: tuple[int, int] | None = None) -> list[Any]:
+    def repeat(self, start: DrawStart, place: tuple[int, int] | None = None) -> Sequence[Any]:
         """Repeat a draw, and leave the sampler and the global generators as they are.
 
         Args:

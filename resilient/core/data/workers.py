@@ -25,6 +25,7 @@ from typing import Any
 import torch
 from torch.utils.data import get_worker_info
 
+from resilient.core.data.contents import leaves_of
 from resilient.core.data.processes import (
     FORK,
     MAX_DEATHS,
@@ -204,7 +205,7 @@ class Loader:
             self.loading,  # type: ignore[arg-type]  # each item is a microbatch
             batch_size=None,
             sampler=self,
-            collate_fn=_identity,
+            collate_fn=_Answer,  # type: ignore[arg-type]  # it gets one item
             persistent_workers=True,
             generator=torch.Generator(),  # the loader of the job has drawn the seed already
             num_workers=self.num_workers,
@@ -236,7 +237,7 @@ class Loader:
     def _next(self, request: LoadRequest) -> tuple[Any, Drawn]:
         """Return the answer to the oldest request; see `Loading.__getitem__`."""
         with self._waiting():
-            number, data, (generators, changed) = ForkingPickler.loads(next(self._stream))
+            number, data, (generators, changed) = next(self._stream).content
         assert number == request.number
         self._writes.give_to_data(changed)
         return data, generators
@@ -246,8 +247,23 @@ def _only(request: LoadRequest, first: int) -> Iterator[LoadRequest]:
     yield request
 
 
-def _identity(microbatch: Any) -> Any:
-    return microbatch
+class _Answer:
+    """A result of `Loading.__getitem__` on its way to the training thread."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    @functools.cached_property
+    def content(self) -> Any:
+        return ForkingPickler.loads(self._data)
+
+    def pin_memory(self) -> _Answer:
+        """Move the plain tensors to pinned memory. Torch calls this in its thread for pinning, so
+        the training thread neither maps nor copies them. It pins all other objects later."""
+        for leaf in leaves_of(self.content[1]):
+            if type(leaf) is torch.Tensor and leaf.layout is torch.strided and not leaf.is_nested:
+                leaf.data = leaf.pin_memory()
+        return self
 
 
 def _init_data_worker(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from collections import Counter
 from collections.abc import Callable
 from itertools import islice
@@ -21,6 +22,7 @@ from torch.utils.data import (
     get_worker_info,
 )
 
+from resilient.core.data.order.draws import in_batches, read_all
 from resilient.core.data.sampling import Shuffler
 from resilient.core.state.encoding import pack
 from resilient.errors import ConfigError
@@ -485,3 +487,39 @@ def test_a_sum_over_all_ranks_has_each_sample_once_or_is_refused(more, masks):
     is_right = masks or not more
     assert factors == {1} and (sorted(found) == list(range(15))) == is_right
     assert any("only padding" in why for why in refusals) == (not is_right)
+
+
+MANY = list(range(5000))
+
+
+@pytest.mark.parametrize(
+    "items",
+    [
+        [],
+        MANY,
+        [*MANY, 1 << 31],
+        [*MANY, True, numpy.int64(3)],
+        [*MANY, [1]],
+        [list(range(number % 4)) for number in MANY],
+        [*([number] for number in MANY), (1, 2), 3],
+    ],
+)
+def test_a_draw_has_the_items_of_its_sampler_with_their_types(items):
+    drawn = read_all(iter(items))
+    assert len(drawn) == len(items) and repr(list(drawn)) == repr(items)
+    for drop_last in False, True:
+        for size in 7, 1000:
+            expected = list(BatchSampler(items, size, drop_last))
+            assert repr(list(in_batches(drawn, size, drop_last=drop_last))) == repr(expected)
+
+
+def test_the_order_of_an_epoch_takes_four_bytes_for_each_sample():
+    data = range(200_000)
+    shuffler = Shuffler(BatchSampler(DistributedSampler(data, 1, 0), 32, False), 32, data)
+    tracemalloc.start()
+    try:
+        drawn = shuffler.draw()
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(drawn) == len(data) // 32 and kept_bytes < 5 * len(data)
