@@ -29,6 +29,7 @@ from resilient.ext.inject.check_records import Recording, Role, TrialRun, read_r
 from resilient.ext.inject.messages import CHECK_VARIABLE
 from resilient.ext.script_checks.evidence.lists import describe, without
 from resilient_run.commands.adapt.launchers import launcher_of
+from resilient_run.commands.check import forks
 from resilient_run.commands.check.compare import (
     OF_THE_MODEL,
     Demand,
@@ -132,6 +133,7 @@ def _check(options: argparse.Namespace) -> int:
     try:
         return Checkup(options).list_paths() if options.paths else Checkup(options).run()
     finally:
+        forks.close()
         signal.signal(signal.SIGTERM, before)
 
 
@@ -262,6 +264,7 @@ class Checkup:
             )
         if not self._trial.is_seeded:
             _print_row("without a fault", f"{len(reference.steps)} steps")
+        forks.close()
         again = self._launch(self._trial)
         noise = noise_of(reference, again)
         title = "twice with a seed" if self._trial.is_seeded else "a second time"
@@ -405,6 +408,8 @@ class Checkup:
                 arguments.append(f"--checkpoint-dir={scratch / 'checkpoints'}")
             for place, settings in starts.items():
                 lines = self._start(settings, arguments, directory, place)
+                if settings.stop_step is not None:
+                    forks.close()
             recording = read_recording(*starts)
         self._suspicions.update(recording.suspicions)
         num_faults = len(recording.headings) - len(starts)
@@ -478,6 +483,12 @@ def execute(
     timeout_s: float,
 ) -> int | None:
     """Run a launcher, and return its exit code. Return None if it has not ended in time."""
+    if module == "resilient_run":
+        variables = {os.fsencode(name): os.fsencode(text) for name, text in environment.items()}
+        words = list(map(os.fsencode, arguments))
+        return forks.run(
+            forks.RunRequest(words, variables, bytes(directory), bytes(output)), timeout_s
+        )
     command = [sys.executable, "-m", module, *arguments]
     with output.open("w") as file:
         process = subprocess.Popen(
