@@ -1,7 +1,7 @@
 """Runs a job in a real cgroup, whose limit is only a little above its peak under torchrun.
 
-The job is that of real_size.py. It must end with torchrun's bits, and the kernel must kill nothing.
-This needs root.
+The job is that of real_size.py, or one with 10M samples, 10,000 tensors or 12 MB of protected
+values. It must end with torchrun's bits, and the kernel must kill nothing. This needs root.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from bench.harness import OUTPUT, TRANSFORMER, command_of, logged_events, parser
 from resilient.core.host_memory import memory_cgroups
 
 MIB = 1 << 20
+OF_MODEL, OF_INPUTS = ("ddp", "fsdp"), ("samples", "tensors", "values")
 
 
 class Outcome(NamedTuple):
@@ -53,14 +54,16 @@ def run_in_cgroup(
 
 def main() -> None:
     parser = parser_for(__doc__)
-    parser.add_argument("--kinds", nargs="+", choices=("ddp", "fsdp"), default=["ddp", "fsdp"])
+    parser.add_argument("--kinds", nargs="+", choices=(*OF_MODEL, *OF_INPUTS), default=OF_MODEL)
     parser.add_argument("--layers", type=int, default=3, help="12 gives 124M parameters")
     parser.add_argument("--steps", type=int, default=30)
     parser.add_argument("--factor", type=float, default=1.05, help="the limit, in peaks")
     args, has_failed = parser.parse_args(), False
     for kind in args.kinds:
-        job = ["--nproc-per-node=2", str(TRANSFORMER), f"--kind={kind}"]
-        job += [f"--layers={args.layers}", f"--steps={args.steps}"]
+        script = [str(TRANSFORMER), f"--layers={args.layers}"]
+        if kind in OF_INPUTS:
+            script = [str(TRANSFORMER.with_name("large_inputs.py"))]
+        job = ["--nproc-per-node=2", *script, f"--kind={kind}", f"--steps={args.steps}"]
         with scratch() as directory:
             theirs, out = directory / "theirs", directory / "ours"
             command = [*command_of("torchrun"), *job, "--plain"]
