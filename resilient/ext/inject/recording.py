@@ -30,6 +30,10 @@ class RecordedCall(CallExtension):
             steps.step, place.world_size, is_exact=is_exact, has_mesh=has_mesh, feature=feature
         )
 
+    def needs_commit(self, step: int) -> bool:
+        """A stop or a kill must find the same step in each run, whatever a commit costs."""
+        return True
+
     def reached(self, point: str) -> None:
         call, trial, recorder = self._call, self._trial, self._recorder
         if point != "between-steps" or recorder is None:
