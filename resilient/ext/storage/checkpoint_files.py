@@ -21,6 +21,7 @@ from contextlib import contextmanager
 from typing import Annotated, BinaryIO, NamedTuple
 
 import msgspec
+import xxhash
 
 from resilient import migration
 from resilient.core.state.copies.file_names import (
@@ -65,7 +66,35 @@ Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 """An integer that fits into the page of a worker."""
 
 Measures = tuple[int, int]
-"""The size and the CRC-32 of a file."""
+"""The size and the `FileChecksum` of a file."""
+
+_IS_XXH3 = 1 << 52  # a reader of JSON may round a larger number
+
+
+class FileChecksum:
+    """The checksum of a file: 52 bits of XXH3 after a leading 1, or the CRC-32 of older files.
+
+    The CRC-32 of zlib takes longer than all other work of a reader.
+
+    Args:
+        like: a checksum of the wanted kind.
+    """
+
+    def __init__(self, like: int = _IS_XXH3) -> None:
+        self._xxh3 = xxhash.xxh3_64() if like >= _IS_XXH3 else None
+        self._num_bytes = self._crc = 0
+
+    def add(self, data: bytes | memoryview) -> None:
+        self._num_bytes += len(data)
+        if self._xxh3 is None:
+            self._crc = zlib.crc32(data, self._crc)
+        else:
+            self._xxh3.update(data)
+
+    @property
+    def measures(self) -> Measures:
+        checksum = self._crc if self._xxh3 is None else _IS_XXH3 | self._xxh3.intdigest() >> 12
+        return self._num_bytes, checksum
 
 
 class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -73,7 +102,7 @@ class FileIndex(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         version: the format in which the checkpoint was written; see migration.py.
-        files: size and CRC-32 of each file, by its path in the checkpoint.
+        files: the `Measures` of each file, by its path in the checkpoint.
         num_sections: the number of sections after the step that the checkpoint includes.
         keep: the checkpoint may be removed when so many newer steps are complete. 0: never.
     """
@@ -156,7 +185,7 @@ def check_names(names: Iterable[str]) -> None:
 
 
 def compare(index: FileIndex, name: str, size: int, checksum: int | None = None) -> None:
-    """Raise CheckpointCorrupt if a file has another size or CRC-32 than the index says."""
+    """Raise CheckpointCorrupt if a file has another size or checksum than the index says."""
     wanted = index.files[name]
     if size != wanted[0] or checksum not in (None, wanted[1]):
         raise CheckpointCorrupt(f"{name} {'is cut short' if size < wanted[0] else 'is damaged'}")
@@ -175,7 +204,7 @@ def read_checked(
     with reading(name), folder.open(name) as file:
         compare(index, name, size_of(file))
         data = file.read()
-    compare(index, name, len(data), zlib.crc32(data))
+    compare(index, name, *measure_chunks([data], like=index.files[name][1]))
     return data
 
 
@@ -194,9 +223,9 @@ def check_files(folder: Place, *, thorough: bool = False) -> FileIndex:
     if not thorough:
         check_sizes(folder, index)
         return index
-    for name, (size, _) in sorted(index.files.items()):
+    for name, expected in sorted(index.files.items()):
         with reading(name), folder.open(name) as file:
-            compare(index, name, *measure(file, size))
+            compare(index, name, *measure(file, expected))
     return index
 
 
@@ -217,17 +246,18 @@ def size_of(file: BinaryIO) -> int:
     return size
 
 
-def measure(file: BinaryIO, expected: int) -> Measures:
+def measure(file: BinaryIO, expected: Measures) -> Measures:
     """Return the measures of an open file. A file without the expected size is not read."""
     size = size_of(file)
-    return measure_chunks(blocks_of(file)) if size == expected else (size, 0)
+    return measure_chunks(blocks_of(file), like=expected[1]) if size == expected[0] else (size, 0)
 
 
-def measure_chunks(chunks: Iterable[bytes | memoryview]) -> Measures:
-    size = checksum = 0
+def measure_chunks(chunks: Iterable[bytes | memoryview], *, like: int = _IS_XXH3) -> Measures:
+    """Return the measures of a file with this content; see `FileChecksum`."""
+    checksum = FileChecksum(like)
     for chunk in chunks:
-        size, checksum = size + len(chunk), zlib.crc32(chunk, checksum)
-    return size, checksum
+        checksum.add(chunk)
+    return checksum.measures
 
 
 @contextmanager

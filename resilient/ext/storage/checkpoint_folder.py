@@ -92,7 +92,7 @@ class NewFolder:
             if source := next((place for place in older if place.has(name)), None):
                 self.place.duplicate(name, source)
                 with self.place.open(name) as file:
-                    return measure(file, measures[0]) == measures
+                    return measure(file, measures) == measures
         return False
 
     def publish(self, index: FileIndex, text: bytes) -> None:

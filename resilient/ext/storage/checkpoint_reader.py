@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import ctypes
 import os
-import zlib
 from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO
@@ -39,6 +38,7 @@ from resilient.errors import (
 )
 from resilient.ext.storage.checkpoint_catalog import checkpoints_in, find
 from resilient.ext.storage.checkpoint_files import (
+    FileChecksum,
     FileIndex,
     check_files,
     compare,
@@ -181,14 +181,15 @@ def read_tensors(
             start = index.files[name][0] - sum(stored.num_bytes for stored in boxes)
             if header_bytes(length := file.read(LENGTH_BYTES)) != start:
                 raise CheckpointCorrupt(f"{name} is damaged")
-            checksum = zlib.crc32(length + file.read(start - LENGTH_BYTES))
+            checksum = FileChecksum(like=index.files[name][1])
+            checksum.add(length + file.read(start - LENGTH_BYTES))
             for stored in boxes:
                 if stored.name in tensors:
-                    checksum = zlib.crc32(_fill(stored.of(tensors[stored.name]), file), checksum)
+                    checksum.add(_fill(stored.of(tensors[stored.name]), file))
                     progress()
                 else:
                     file.seek(stored.num_bytes, os.SEEK_CUR)
-            compare(index, name, file.tell(), checksum if only is None else None)
+            compare(index, name, file.tell(), checksum.measures[1] if only is None else None)
     return tensors
 
 

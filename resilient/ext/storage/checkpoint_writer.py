@@ -20,7 +20,6 @@ import contextlib
 import math
 import re
 import time
-import zlib
 from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
@@ -36,6 +35,7 @@ from resilient.ext.storage.checkpoint_files import (
     INDEX,
     LAST,
     DiskRequest,
+    FileChecksum,
     FileIndex,
     Measures,
     check_names,
@@ -146,16 +146,15 @@ def _write_part(folder: NewFolder, part: Part) -> dict[str, Measures]:
 
 
 def _write_file(folder: Place, name: str, pieces: Sequence[Piece]) -> Measures:
-    size = checksum = 0
+    checksum = FileChecksum()
 
     def measured() -> Iterator[memoryview]:
-        nonlocal size, checksum
         for chunk in chunks_of(pieces):
-            size, checksum = size + len(chunk), zlib.crc32(chunk, checksum)
+            checksum.add(chunk)
             yield chunk
 
     folder.create(name, measured())
-    return size, checksum
+    return checksum.measures
 
 
 def _make_room(request: DiskRequest, step: int) -> None:

@@ -58,11 +58,11 @@ def copy(source: Folder, directory: Place) -> None:
                 return
             with opened.get(name) or folder.open(name) as file:
                 if is_local:  # the checksum is computed on the side where that is cheap
-                    compare(index, name, *measure(file, index.files[name][0]))
+                    compare(index, name, *measure(file, index.files[name]))
                 target.place.take(name, file)
             if not is_local:
                 with target.place.open(name) as file:
-                    compare(index, name, *measure(file, index.files[name][0]))
+                    compare(index, name, *measure(file, index.files[name]))
 
         stack.callback(target.discard)
         target.begin("copy")
