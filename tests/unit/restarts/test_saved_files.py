@@ -45,6 +45,19 @@ def test_a_directory_needs_the_files_of_the_one_before(tmp_path):
         assert newest(f"{tmp_path}/checkpoint-*").path == str(expected)
 
 
+def test_a_directory_needs_the_file_of_each_rank(tmp_path):
+    old, new = tmp_path / "step-5", tmp_path / "step-10"
+    for directory, num_files in (old, 3), (new, 2):
+        directory.mkdir()
+        for rank in range(num_files):
+            torch.save(STATE, directory / f"rank-{rank}.pt")
+    written_at(old, 1)
+    assert newest(f"{tmp_path}/*", world_size=2).path == str(new)  # the job has shrunk
+    assert newest(f"{tmp_path}/*", world_size=3).path == str(old)
+    (new / "rank-2.pt").touch()
+    assert newest(f"{tmp_path}/*", world_size=3).path == str(old)
+
+
 def test_a_link_to_a_deleted_file_is_no_match(tmp_path):
     (tmp_path / "last.pt").symlink_to("gone.pt")
     assert newest(f"{tmp_path}/*.pt") == ("", ())

@@ -67,7 +67,7 @@ def _choice_of_first_rank(pattern: str) -> saved_files.Newest:
     store = TCPStore(*address, timeout=default_pg_timeout)
     if os.environ["RANK"] != "0":
         return msgspec.json.decode(store.get(_KEY), type=saved_files.Newest)
-    found = saved_files.newest(pattern)
+    found = saved_files.newest(pattern, int(os.environ["WORLD_SIZE"]))
     store.set(_KEY, msgspec.json.encode(found).decode())
     store.get(_KEY)  # the key has arrived before the connection is closed
     if found.path:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import glob
 import os
 import zipfile
+from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ class Newest(NamedTuple):
     incomplete: tuple[str, ...]
 
 
-def newest(pattern: str) -> Newest:
+def newest(pattern: str, world_size: int = 1) -> Newest:
     """Return the file or directory that matches a pattern of the shell, and was changed last."""
     matches = filter(os.path.exists, glob.glob(os.path.expanduser(pattern), recursive=True))
     # A coarse clock gives several files one time. Then `step-10` must follow `step-9`.
@@ -33,21 +34,22 @@ def newest(pattern: str) -> Newest:
     incomplete: list[str] = []
     while paths:
         path = paths.pop()
-        if _is_complete(Path(path), Path(paths[-1]) if paths else None):
+        if _is_complete(Path(path), Path(paths[-1]) if paths else None, world_size):
             return Newest(path, tuple(incomplete))
         incomplete.append(path)
     return Newest("", tuple(incomplete))
 
 
-def _is_complete(path: Path, earlier: Path | None) -> bool:
+def _is_complete(path: Path, earlier: Path | None, world_size: int) -> bool:
     if not path.is_dir():
         return _is_whole(path)
-    # A missing file shows only beside an earlier directory. Their names may contain the step, and
-    # their number may depend on the ranks, so only the kinds of the files are compared.
+    # A missing file shows only beside an earlier directory. Their names may contain the step, so
+    # the files of each kind are counted. One for each rank is enough, because a job may shrink.
     files = _files_in(path)
     expected = _files_in(earlier) if earlier is not None and earlier.is_dir() else []
-    has_all_kinds = set(map(_kind_of, expected)) <= set(map(_kind_of, files))
-    return bool(files) and has_all_kinds and all(map(_is_whole, files))
+    found, needed = Counter(map(_kind_of, files)), Counter(map(_kind_of, expected))
+    has_all = all(found[kind] >= min(number, world_size) for kind, number in needed.items())
+    return bool(files) and has_all and all(map(_is_whole, files))
 
 
 def _files_in(directory: Path) -> list[Path]:
