@@ -18,8 +18,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from torch.optim.optimizer import register_optimizer_step_post_hook
-
 from resilient.adapter import Program
 from resilient.adapter import registry as adapters
 from resilient.api.job import Job, call_of
@@ -29,6 +27,7 @@ from resilient.core.devices import groups
 from resilient.core.loop.epochs import AlreadyReturned
 from resilient.core.process import failure
 from resilient.core.process.script.own_steps import OWN_STEPS, only_creates_state
+from resilient.core.torch_private.step_hooks import call_after_steps
 from resilient.errors import ConfigError, DeviceFault
 from resilient.notices import warn
 
@@ -56,7 +55,7 @@ def run(execute: Callable[[], object]) -> None:
             adapters.attach(Program(trainers.adapt, 0, lambda name, choose: None))
         else:
             adapters.attach(Program(trainers.adapt, call.place.step, call.choose_once))
-        with register_optimizer_step_post_hook(trainers.note_step):
+        with call_after_steps(trainers.note_step):
             try:
                 execute()
             except BaseException as error:
@@ -128,7 +127,7 @@ class _Trainers:
         self._has_begun = True
         self._job.adapt(trainer)
 
-    def note_step(self, optimizer: Any, *_: Any) -> None:
+    def note_step(self, optimizer: Any) -> None:
         if self._has_begun or self._has_stepped or only_creates_state():
             return
         self._has_stepped = True

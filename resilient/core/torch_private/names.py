@@ -54,6 +54,9 @@ NEEDED: Names = {
     "torch.distributed:ProcessGroupGloo._Options": "_timeout",
     "torch.distributed:Work": "_get_op_type",
     "torch._C._distributed_c10d:_ProcessGroupWrapper": "wrapped_pg",
+    # step_hooks.py
+    "torch/_dynamo/decorators": "_dynamo_marked_constant graph_break",
+    "torch/_dynamo/symbolic_convert": "current_tx error_on_graph_break one_graph",
     # tensors.py
     "torch:": "_assert_async _disable_dynamo",
     "torch:autograd": "_engine_run_backward _profiler_enabled",

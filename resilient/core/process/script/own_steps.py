@@ -43,10 +43,11 @@ class OwnSteps:
     def begin(self, handover: startup.Handover) -> None:
         """Begin to watch, before the script runs."""
         import torch
-        from torch.optim.optimizer import register_optimizer_step_post_hook
+
+        from resilient.core.torch_private.step_hooks import call_after_steps
 
         self._handover, self._page, self._pid = handover, Page(handover.page_fd), os.getpid()
-        register_optimizer_step_post_hook(self._after_step)
+        call_after_steps(self._after_step)
         if os.environ.get("RANK") == "0" and os.environ.get("TORCHELASTIC_RESTART_COUNT") != "0":
             patch(torch, "load", around(self._load), until=self._set_up)
             preamble.call_at_end(self._set_up.close)
@@ -72,7 +73,7 @@ class OwnSteps:
         self._note_checkpoint(args[0] if args else kwargs["f"])
         return loaded
 
-    def _after_step(self, optimizer: Any, *_: Any) -> None:
+    def _after_step(self, optimizer: Any) -> None:
         if not self._has_stepped and only_creates_state():
             return
         # Several optimizers may take part in a step, and one may wrap another one.
@@ -108,7 +109,7 @@ class OwnSteps:
         if dist.is_initialized() and dist.get_world_size() > 1:
             from resilient.core.process.script.own_waits import OwnWaits
 
-            self._waits = OwnWaits(self._page, optimizer, self._after_step)
+            self._waits = OwnWaits(self._page, optimizer)
         if self._handover.local_rank == 0:
             self._send(wire.Imported(*imports.report()))
 

@@ -5,7 +5,6 @@ The watcher finds the waits that do not end, and the clock shows which rank is s
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -15,20 +14,14 @@ from resilient.core.devices.device import is_capturing
 from resilient.core.devices.step_clock import StepClock
 from resilient.core.process.watcher import Watcher
 from resilient.core.protocol.page import Page
-from resilient.core.torch_private import waits
 from resilient.core.torch_private.tensors import call_after_backward
 
 
 class OwnWaits:
-    """Watches the calling thread from the first step of an optimizer on.
+    """Watches the calling thread from the first step of an optimizer on."""
 
-    Args:
-        caller: the function that calls `end_step`, which a compiled optimizer must not compile.
-    """
-
-    def __init__(self, page: Page, optimizer: Any, caller: Callable[..., None]) -> None:
+    def __init__(self, page: Page, optimizer: Any) -> None:
         Watcher(page, is_unmodified=True)
-        waits.never_compile(caller, with_callees=True)
         params = [param for group in optimizer.param_groups for param in group["params"]]
         trained = [param for param in params if param.grad is not None] or params
         self._device = _device_of(trained)
