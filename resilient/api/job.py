@@ -581,7 +581,7 @@ class Job:
 
         Call it on all ranks, at the beginning of a step. All of them get the same answer. If steps
         take less than a tenth of `--shutdown-timeout`, the call sends no message, and may answer
-        two steps or a fifth of a second late.
+        two steps and a tenth of a second late.
 
         After the first call, a signal no longer interrupts the ranks at once. They have half of
         `--shutdown-timeout` to save their files and to return. The job then ends with exit code 75.

@@ -150,7 +150,7 @@ class BatchHooks:
 
     @property
     def expects_commit(self) -> bool:
-        return self._steps.expects_commit
+        return self._steps.sparse.expects_commit()
 
     @property
     def has_peers(self) -> bool:

@@ -199,7 +199,7 @@ class Steps:
         self._live = self._protected.live
         self._replicas = self._protected.replicas
         self._num_further_batches = 0  # in the step in progress
-        self._num_left = math.inf  # the fewest global batches that one of its loaders has left
+        self._batches_per_step = 1  # of the step before
         self._has_left_out = False  # the script has not trained on a batch of this epoch
         self._may_miss_meeting = False  # so other ranks may get their last batch in another step
         self._is_late = False  # the loader of this epoch has ended within a step
@@ -225,13 +225,6 @@ class Steps:
     def has_committed(self) -> bool:
         """Whether a step was committed in this call."""
         return self.commits.has_committed
-
-    @property
-    def expects_commit(self) -> bool:
-        """False if the step in progress will probably be only counted."""
-        if not self.commits.is_behind or self.votes.was_flagged or self._num_left <= 1:
-            return True
-        return self._memory.is_due(self._context.step + 1)
 
     @property
     def is_made(self) -> bool:
@@ -440,7 +433,7 @@ class Steps:
             self._after_batches.leave()
         self.gradients.detach()
         self.votes.close()
-        self.sparse.end_guards()
+        self.sparse.close()
         self.strategy.close()
         self.clock.close()
         self._undo.close()
@@ -457,8 +450,8 @@ class Steps:
         Args:
             num_left: see `GlobalBatch.num_left`.
         """
-        if num_left is not None:
-            self._num_left = min(self._num_left, num_left)
+        per_step = self._batches_per_step
+        self.sparse.expect_end(math.inf if num_left is None else num_left // per_step)
         self.pending.add(source)
         self.num_batches += 1
         self.strategy.begin_batch()
@@ -557,17 +550,15 @@ class Steps:
                 self._close_step()
                 step = self._context.step + 1
                 if may_count and self._may_count(step):
-                    self.sparse.count(step)
+                    self.commits.count(step)
                     self._after_step()
                 else:
                     self._commit(step)
         self.check()
 
     def _may_count(self, step: int) -> bool:
-        # A copy of the last step but one precedes the code after the batches.
-        is_near_end = self._num_left <= 1 + self._num_further_batches
         is_usual = bool(self.optimizers) and self.strategy.ends_with_update
-        if is_near_end or not is_usual or self._replicas.must_compare:
+        if not is_usual or self._replicas.must_compare:
             return False
         return self.sparse.may_count(step, self.hooks.needs_commit)
 
@@ -591,14 +582,13 @@ class Steps:
         if (is_first or self._replicas.must_compare) and not ends_epoch:
             self.settle()
             self.compare_ranks()
-        self.sparse.end_guards()
         self.commits.commit_provisionally(step)
         if ends_epoch:
             self._move(StepPhase.STEPPING)
         self._after_step()
 
     def _after_step(self) -> None:
-        self._num_further_batches, self._num_left = 0, math.inf
+        self._batches_per_step, self._num_further_batches = 1 + self._num_further_batches, 0
         self.strategy.after_commit()
         self.connections.update()
         self.commits.end_commit()
@@ -656,6 +646,8 @@ class Steps:
         for hooks in self.hooks:
             hooks.before_section()
         if not follows_step:
+            if self.pending and not self.is_after_batches:
+                self.sparse.note_early_section()
             with self.sections.within_step(name, timeout_s):
                 yield
             return
@@ -754,7 +746,6 @@ class Steps:
                 "Call optimizer.step() after the last batch, too",
             )
         self._is_late = self._has_left_out = False
-        self._num_left = math.inf
         section, self._context.client.is_interruptible = self._after_batches, False
         assert section is not None
         self.check()

@@ -73,6 +73,9 @@ class Votes:
         flags: each returns whether this rank raises its flag in the vote before the optimizer.
         was_flagged: some rank has done so in the step before the newest such vote. All ranks have
             read that verdict, so they agree.
+        is_flagged: some rank has done so in the newest such vote that all ranks have read.
+        propose_next_step: is called in each such vote of the hosts, and returns a step.
+        next_step: the lowest of these steps in the newest vote.
         request: is called before each such vote. It learns whether the one before had a request,
             and returns whether this rank makes one. Only rank 0 may do so.
         cause_of_abort: the error to report, if this rank has aborted the generation for it.
@@ -90,7 +93,9 @@ class Votes:
     ) -> None:
         self.verdict: Verdict | None = None
         self.flags: list[Callable[[], bool]] = []
-        self.was_flagged = False
+        self.was_flagged = self.is_flagged = False
+        self.propose_next_step: Callable[[], int] = int
+        self.next_step = self._read_next_step = 0
         self.request: Callable[[bool], bool] | None = None
         self.cause_of_abort: ConfigError | None = None
         self._context, self._device, self._before_step_vote = context, device, before_step_vote
@@ -112,7 +117,7 @@ class Votes:
         self._unread.clear()
         self._on_host.close()
         self._on_device = self.verdict = None  # they have memory on the GPU
-        self.request, self.flags = None, []
+        self.request, self.flags, self.propose_next_step = None, [], int
         nccl.coverage.reset()
 
     # ------------------------------------------------------------ the two votes of a step
@@ -141,7 +146,9 @@ class Votes:
                 own = _FLAG * any(flag() for flag in self.flags) + _REQUEST * requests
                 is_read = bool(self.flags) or self.request is not None
                 self._flags = self._vote(VotePlace.OPTIMIZER, is_gated, own if is_read else None)
-            self._has_voted_in_step = True
+            if self._flags is not None and not self.are_on_device:
+                flags, self.next_step = flags_in(self._flags), self._read_next_step
+            self.is_flagged, self._has_voted_in_step = flags >= _FLAG, True
 
     def pass_step(self) -> None:
         """End a step without a commit. A later vote confirms its remaining collectives."""
@@ -305,7 +312,8 @@ class Votes:
                 torch.accelerator.synchronize(self._device)
             self._context.check(self._generation)
         is_alive = self._on_device is None or not after_device or self._on_device.may_give_token()
-        words = [name, -name, not is_alive, flag & _FLAG, flag & _REQUEST]
+        next_step = self.propose_next_step() if place is VotePlace.OPTIMIZER else 0
+        words = [name, -name, not is_alive, flag & _FLAG, flag & _REQUEST, -next_step]
         self._unread.append(self._on_host.start(words))
 
     def _read_cast(self) -> int:
@@ -313,7 +321,8 @@ class Votes:
         because the script may catch the error."""
         flag = request = 0
         for wait in self._unread:
-            largest, minus_smallest, is_spoiled, flag, request = wait()
+            largest, minus_smallest, is_spoiled, flag, request, minus_step = wait()
+            self._read_next_step = -minus_step
             if is_spoiled or largest != -minus_smallest:
                 self.leave()
         self._unread.clear()

@@ -68,7 +68,11 @@ MUTANTS = {
     "vote": (DeviceWords, "add_up", _trust_own_word),
     "gate": (Gate, "attach", lambda *_: None),
     "ticket": (RecordWriter, "_deliver", _ignore_verdict),
-    "guard": (SparseCommits, "_save", lambda _, sparse, save, *args, **more: save(*args, **more)),
+    "guard": (
+        SparseCommits,
+        "_when_confirmed",
+        lambda _, sparse, save, *args, **more: save(*args, **more),
+    ),
     "seal": (Arena, "_send_ticket", lambda send, arena, side, _: send(arena, side, None)),
 }
 """The patches that take one part of the protocol away."""

@@ -61,6 +61,11 @@ class MemorySaver:
         checkpoints = self._context.memory_checkpoints
         return checkpoints is not None and checkpoints.has_checkpoint
 
+    @property
+    def newest_step(self) -> int:
+        """The newest step with a memory checkpoint in this generation, or -1."""
+        return self._agreed_step
+
     def has_begun(self, step: int) -> bool:
         """Return whether the newest memory checkpoint is of this step."""
         return self._newest_step == step

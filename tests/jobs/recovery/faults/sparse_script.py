@@ -38,7 +38,14 @@ parser.add_argument("--die-after-batches", action="store_true", help="once, on r
 parser.add_argument("--stop-at", type=int, help="call job.stop() in this step")
 parser.add_argument("--stop-rank", type=int, help="only there")
 parser.add_argument("--bug-at", type=int)
+parser.add_argument("--skips", action="store_true", help="the ranks leave out different batches")
+parser.add_argument("--rotates", action="store_true", help="keep only the newest of its own files")
+parser.add_argument("--evaluates", action="store_true", help="in a section before the optimizer")
 ARGS = parser.parse_args()
+
+
+def is_aborted(job):
+    return job._call.context.client.is_aborted(job.generation)
 
 
 def train(job, device, rank, wrap_loader, kept):
@@ -62,9 +69,14 @@ def train(job, device, rank, wrap_loader, kept):
             if kept.step == ARGS.leave_at and ["left", kept.step] not in kept.seen:
                 note("left")
                 break
-            if kept.step == ARGS.gate:
-                (ARGS.out / f"at-gate-{rank}").touch()
-                wait_at_gate((ARGS.out / "go").exists)
+            kept.num_batches += 1
+            if ARGS.skips and kept.num_batches % NUM_STEPS_IN_EPOCH == (10, 47)[rank]:
+                continue
+            is_section = job and ARGS.evaluates and kept.step % 14 == 0
+            with job.section("evaluation") if is_section else contextlib.nullcontext():
+                if kept.step == ARGS.gate:
+                    (ARGS.out / f"at-gate-{rank}").touch()
+                    wait_at_gate(lambda: (ARGS.out / "go").exists() or is_aborted(job))
             if kept.step == ARGS.bug_at:
                 raise KeyError("a bug")
             loss = model(x.to(device)).square().mean()
@@ -75,6 +87,10 @@ def train(job, device, rank, wrap_loader, kept):
             kept.step, kept.total = kept.step + 1, kept.total + loss.detach()
             with (ARGS.out / f"steps-{rank}.txt").open("a") as file:
                 print(kept.step, file=file)
+            if ARGS.rotates and rank == 0 and kept.step % 20 == 0:
+                torch.save(kept.step, ARGS.out / f"own-{kept.step}.pt")
+                if kept.step > 20:
+                    os.remove(ARGS.out / f"own-{kept.step - 20}.pt")
             if kept.step == 27:
                 with job.section("look") if job else contextlib.nullcontext():
                     note("section")
@@ -92,9 +108,13 @@ def train(job, device, rank, wrap_loader, kept):
     torch.save([state, kept.total, kept.seen], ARGS.out / f"final-{rank}.pt")
 
 
+def first_values(device):
+    return {"step": 0, "num_batches": 0, "total": torch.zeros((), device=device), "seen": []}
+
+
 @resilient.train
 def main(job):
-    kept = resilient.State(step=0, total=torch.zeros((), device=job.device), seen=[])
+    kept = resilient.State(**first_values(job.device))
     train(job, job.device, job.rank, lambda loader: job.loader(loader, rebuild=False), kept)
 
 
@@ -104,7 +124,7 @@ if ARGS.plain:
     if has_gpu:
         torch.cuda.set_device(device)
     dist.init_process_group("nccl" if has_gpu else "gloo")
-    kept = SimpleNamespace(step=0, total=torch.zeros((), device=device), seen=[])
+    kept = SimpleNamespace(**first_values(device))
     train(None, device, rank, lambda loader: loader, kept)
     dist.destroy_process_group()
     sys.exit()

@@ -89,7 +89,7 @@ def test_the_script_stops_the_job(start, assert_right, tmp_path, who):
     first = start(*options, arguments=("--stop-at=53", *who)).wait()
     assert first.code == os.EX_TEMPFAIL, first.text()
     last = steps_of(first)[-1]
-    assert 53 <= last <= 53 + 32 * len(who)
+    assert 53 <= last <= 53 + 16 * len(who)
     second = start(*options).wait()
     assert steps_of(second) == list(range(last + 1, 101))
     assert_right(second)
@@ -102,6 +102,31 @@ def test_an_epoch_that_ends_without_notice_commits_its_counted_steps(start, asse
     run = start(*SPARSE, "--inject=kill:rank=0,step=37,generation=1", arguments=arguments).wait()
     assert resumed(run)[0] == 30
     assert_right(run, "--leave-at=37")
+
+
+@slow
+@pytest.mark.any_device
+def test_a_stop_in_a_section_before_the_optimizer_loses_no_step(start, assert_right, tmp_path):
+    options = "--commits=sparse", f"--checkpoint-dir={tmp_path / 'saved'}"
+    job = start(*options, "--shutdown-timeout=15", arguments=("--evaluates", "--gate=70"))
+    job.wait_until(lambda: len(list(job.out.glob("at-gate-*"))) == 2, "the gate")
+    job.signal(signal.SIGTERM)
+    assert (first := job.wait()).code == os.EX_TEMPFAIL, first.text()
+    second = start(*options, arguments=("--evaluates",)).wait()
+    assert steps_of(second)[0] == 71
+    assert_right(second)
+
+
+@slow
+@pytest.mark.any_device
+def test_ranks_that_leave_out_different_batches_commit_the_same_steps(start, assert_right):
+    assert_right(start("--commits=sparse", arguments=("--skips",)).wait(), "--skips")
+
+
+@slow
+def test_a_fault_does_not_repeat_a_save_that_has_removed_a_file(start, assert_right):
+    options = "--commits=sparse", "--memory-checkpoint-every=25", "--inject=kill:rank=1,step=97"
+    assert_right(start(*options, arguments=("--rotates",)).wait())
 
 
 @slow
