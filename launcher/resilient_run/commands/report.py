@@ -194,6 +194,8 @@ def _print(
         return
     if found.copies:  # the agent knows newer copies than the journal
         summary = replace(summary, persisted_step=None, bucket_step=None)
+    if found.commits:
+        summary = replace(summary, sparse_commits=None)
     print(printable("\n".join([summary_text(summary), *lines])))
     if (newest := os.path.normpath(summary.journal.path)) != os.path.normpath(logdir or "."):
         more = f" and {counted(len(history.paths) - 1, 'earlier one')}" * (len(history.paths) > 1)

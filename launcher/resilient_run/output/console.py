@@ -453,7 +453,8 @@ class Console:
             num_warnings, summary = len(summary.warnings), replace(summary, warnings={})
             text = summary_text(summary, checkpoint_dir, with_traceback=with_traceback)
             if num_warnings:  # each one has had its line
-                text += f"\n{PROGRAM}: {counted(num_warnings, 'warning')}: see `resilient report`"
+                advice = "see `resilient report` of the journal below"
+                text += f"\n{PROGRAM}: {counted(num_warnings, 'warning')}: {advice}"
         except ConfigError as error:
             text = str(error)
         self._write(f"{text}\n{PROGRAM}: journal: {journal.path}")

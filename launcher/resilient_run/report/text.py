@@ -109,8 +109,7 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     lines += [f"missing: {text}" for text in summary.missing]
     incidents = incidents_of(summary)
     lines += _incident_lines(summary, incidents)
-    if summary.sparse_commits and any(stop.num_redone for stop in summary.standstills):
-        lines.append(commits_text(summary.sparse_commits))
+    lines += _commit_lines(summary)
     lines += _machine_lines(machines_of(summary, incidents))
     lines += _pace_lines(summary, incidents)
     lines += _verification_lines(summary)
@@ -137,6 +136,12 @@ def _lines(summary: Summary, checkpoint_dir: str, with_traceback: bool) -> list[
     return lines
 
 
+def _commit_lines(summary: Summary) -> list[str]:
+    if summary.sparse_commits and any(stop.num_redone for stop in summary.standstills):
+        return [commits_text(summary.sparse_commits)]
+    return []
+
+
 def commits_text(interval: CopyInterval) -> str:
     """Say which steps the ranks commit, and what a commit costs."""
     cost = f"a commit takes {interval.commit_s / interval.step_s:.1%} of a step"
@@ -145,7 +150,7 @@ def commits_text(interval: CopyInterval) -> str:
     between = duration(interval.num_steps * interval.step_s)
     return (
         f"sparse commits: {cost}, so the job copies its state every {between} instead, and a fault "
-        "repeats the steps since then (--commits)"
+        "repeats the steps since then. --commits all avoids this"
     )
 
 

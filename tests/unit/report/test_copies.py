@@ -96,7 +96,7 @@ def test_with_sparse_commits_each_fault_returns_to_a_copy() -> None:
     assert found.setbacks["a rank dies"].endswith("back (memory)")
     assert found.commits == (
         "sparse commits: a commit takes 20.0% of a step, so the job copies its state every 10.00 s "
-        "instead, and a fault repeats the steps since then (--commits)"
+        "instead, and a fault repeats the steps since then. --commits all avoids this"
     )
 
 

@@ -70,7 +70,8 @@ class InjectService(AgentService):
         if result.end.outcome is Outcome.DONE and not self._agent.host.goes_on:
             has_peers = self._options.rendezvous.has_peers
             where = " of this node" if has_peers else ""
+            why = f"no rank{where} came to this place"
+            if not self._agent.pool.managed:
+                why = "it needs a train function. Send a rank SIGKILL or SIGSTOP yourself"
             for spec in self._faults.missed(has_peers=has_peers, leads=result.leads):
-                self._agent.say(
-                    f"--inject {spec} did not happen: no rank{where} came to this place"
-                )
+                self._agent.say(f"--inject {spec} did not happen: {why}")
