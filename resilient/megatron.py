@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from resilient.api import program
+from resilient.core.devices import nccl
 from resilient.core.stderr import say_directly
 
 
@@ -23,6 +24,7 @@ def main() -> None:
         importlib.import_module("megatron.training")  # so that a spare has it ready
     except ModuleNotFoundError as error:
         _refuse(f"{error}: install the extra [megatron]")
+    nccl.expect_new_processes()
     program.run(lambda: runpy.run_path(script, run_name="__main__"))
 
 

@@ -138,6 +138,7 @@ unconfirmed: set[StorageWeakRef] = set()
 version counters of the tensors nor, for single messages, the counters of NCCL show this."""
 _num_noted = 0
 _connects_at_once = False
+_left_alone: set[str] = set()
 
 
 def connect_at_once() -> None:
@@ -160,13 +161,25 @@ def connecting_as_before() -> Iterator[None]:
         _connects_at_once = before
 
 
+def expect_new_processes() -> None:
+    """Leave NCCL its defaults where they only make an abort slower, because each rank is a shard
+    that continues in a new process anyway. Call this before the first communicator.
+
+    No vote depends on these variables. At worst, a rank stays in its abort until the agent ends it,
+    and the job returns to a memory checkpoint, as it does for the shard of a dead rank. NVLS stays
+    off, because its errors would blame healthy GPUs. If the user turns it on, the caller must end
+    the process at an abort.
+    """
+    _left_alone.update(("NCCL_RUNTIME_CONNECT", "NCCL_LOCAL_REGISTER"))
+
+
 def set_up(names: Iterable[str] = SETTINGS) -> None:
     """Set the environment variables, before the first process group is created.
 
     Values of the user are kept, except those in `_FORCED`.
     """
     for name in names:
-        if name in _FORCED or name not in os.environ:
+        if name in _FORCED or not (name in os.environ or name in _left_alone):
             os.environ[name] = SETTINGS[name]
 
 
@@ -186,7 +199,7 @@ def undone_by() -> str:
 def unsafe_settings() -> list[str]:
     """Return a line for each setting of the user with which an abort can cost a survivor."""
     lines = []
-    for name, risk in _RISKS.items():
+    for name, risk in () if _left_alone else _RISKS.items():
         value, is_safe_if_off = os.environ.get(name, "").strip(), name in SETTINGS
         if value and (value == "0") != is_safe_if_off:
             lines.append(f"with {name}={value}, {risk}. Leave this variable unset if you can")

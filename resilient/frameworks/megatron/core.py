@@ -7,6 +7,7 @@ these without their master weights. A restore gathers the parameters from the sh
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -21,6 +22,7 @@ from resilient.adapter import (
     ConfigError,
     Fields,
     Internals,
+    Loop,
     OptimizerView,
     Shard,
     around,
@@ -43,8 +45,15 @@ _DEGREES = (
 class MegatronCoreSupport(Adapter):
     """Lets `job.protect` take the chunks of a model, their optimizer and its scheduler."""
 
+    _configs: Sequence[Any] = ()
+
     def needs_new_process(self) -> bool:
         return bool(parallel_state.is_initialized())
+
+    def own_objects(self, loop: Loop) -> dict[str, Any]:
+        for config in self._configs:
+            end_if_beyond_aborts(loop, config)
+        return {}
 
     def declare(self, objects: dict[str, Any]) -> dict[str, Any]:
         chunks = _of_class(objects, DistributedDataParallel)
@@ -57,6 +66,7 @@ class MegatronCoreSupport(Adapter):
                 "in Megatron's DistributedDataParallel: pass all of them, and do not use its FSDP"
             )
         ((name, optimizer),) = optimizers.items()
+        self._configs = [chunk.config for chunk in chunks.values()]
         return objects | state_of(chunks, name, optimizer) | _schedulers_in(objects)
 
 
@@ -191,11 +201,11 @@ class Schedule(Fields):
 
 
 def check_settings(model: Any, ddp: Any, optimizer: Any) -> None:
-    """Raise ConfigError if these configurations have state or communication that the job cannot
-    see. Name those that only lack a test."""
+    """Raise ConfigError if these configurations have state or steps that the job cannot see.
+    Name those that only lack a test."""
     require_release("megatron.core")
     require(MEGATRON_CORE)
-    refuse(_unseen_state(model, ddp, optimizer) | _unseen_communication(model, optimizer))
+    refuse(_unseen_state(model, ddp, optimizer))
     untested = {
         "FP8 or FP4": model.fp8 or model.fp4,
         "CUDA graphs": model.cuda_graph_impl != "none",
@@ -228,24 +238,30 @@ def _unseen_state(model: Any, ddp: Any, optimizer: Any) -> dict[str, Any]:
         "overlap_param_gather in a layer-wise optimizer, whose weights change after the step": (
             optimizer.use_layer_wise_distributed_optimizer and ddp.overlap_param_gather
         ),
-    }
-
-
-def _unseen_communication(model: Any, optimizer: Any) -> dict[str, Any]:
-    """Like `_unseen_state`."""
-    unseen = "whose communication the job cannot abort"
-    return {
-        f"the token dispatcher flex, {unseen}": (
-            model.num_moe_experts and model.moe_token_dispatcher_type == "flex"
-        ),
-        f"moe_megakernel_backend, {unseen}": model.moe_megakernel_backend,
-        f"tp_comm_overlap, {unseen}": model.tp_comm_overlap,
-        f"symmetric_ar_type, {unseen}": model.symmetric_ar_type,
-        f"UCC between the stages, {unseen}": model.pipeline_model_parallel_comm_backend == "ucc",
         "a CUDA graph of a whole iteration or of the optimizer, which runs without the job": (
             model.cuda_graph_impl == "full_iteration" or optimizer.optimizer_cuda_graph
         ),
     }
+
+
+def end_if_beyond_aborts(loop: Loop, model: Any) -> None:
+    """Let a fault end this process if the model communicates in a way that no abort ends safely.
+
+    A process that has begun no abort passes on no wrong values, so the votes still hold.
+    """
+    is_nvls_on = os.environ.get("NCCL_NVLS_ENABLE", "0").strip() != "0"
+    back_ends = {
+        "the token dispatcher flex": (
+            model.num_moe_experts and model.moe_token_dispatcher_type == "flex"
+        ),
+        "moe_megakernel_backend": model.moe_megakernel_backend,
+        "tp_comm_overlap": model.tp_comm_overlap,
+        "symmetric_ar_type": model.symmetric_ar_type,
+        "UCC": model.pipeline_model_parallel_comm_backend == "ucc",
+        "NVLink SHARP": is_nvls_on,
+    }
+    if used := list(filter(back_ends.get, back_ends)):
+        loop.end_at_abort(" and ".join(used))
 
 
 def refuse(risks: dict[str, Any]) -> None:

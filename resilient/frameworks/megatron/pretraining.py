@@ -37,7 +37,13 @@ from resilient.adapter import (
     patch,
     require,
 )
-from resilient.frameworks.megatron.core import Schedule, check_settings, refuse, state_of
+from resilient.frameworks.megatron.core import (
+    Schedule,
+    check_settings,
+    end_if_beyond_aborts,
+    refuse,
+    state_of,
+)
 from resilient.frameworks.names import MEGATRON_LM, require_release
 
 _COUNTERS = (
@@ -130,6 +136,7 @@ class Pretraining:
         self._loop, self._config = loop, global_vars.get_run_config()
         self._has_loaded = self._is_restored = self._is_in_step = self._has_ended = False
         self._saved_step = -1  # of the newest complete checkpoint of this training in --save
+        end_if_beyond_aborts(loop, self._config.model.transformer)
         # The agent enforces the timeouts. Those of torch would also end the waits of a recovery.
         note_timeout(timedelta(minutes=self._config.dist.distributed_timeout_minutes))
         if seconds := self._config.dist.distributed_timeout_seconds_after_init:

@@ -89,8 +89,13 @@ def save_loader(batches, step, *inputs, below=checkpointing.maybe_save_dataloade
         file.write(f"{step}\n")
 
 
+def is_of_nccl(name: str) -> bool:
+    return name in ("NCCL_NVLS_ENABLE", "NCCL_RUNTIME_CONNECT", "NCCL_LOCAL_REGISTER")
+
+
 def set_up(*inputs, below=training.setup_model_and_optimizer, **options):
     """Give global names to objects of Megatron, as pretrain_gpt.py does."""
+    (args.out / "nccl").write_text(" ".join(sorted(filter(is_of_nccl, os.environ))))
     globals().update(mpu=parallel_state, stimer=training.stimer)
     globals().update(of_megatron=training.get_args(), config=training.get_run_config())
     return below(*inputs, **options)

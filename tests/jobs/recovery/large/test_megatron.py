@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from resilient.core.protocol.model import DEVICE_LOST_EXIT_CODE, SIGKILL_STATUS
 from resilient.ext.storage.checkpoint_catalog import steps_in
 from tests.jobs.recovery.documents.test_examples import blocks_of, run_command
 from tests.jobs.recovery.large.runs import (
@@ -67,6 +68,31 @@ def test_faults_change_no_bit_of_an_own_loop(launcher, references, arguments, nu
     case = Case("megatron_script.py", arguments, num_ranks)
     case.assert_as_plain(references, run := case.run(launcher, FAULTS))
     assert run.generations == 4 and min(first_steps(run)[2:]) > 0, run.text()
+
+
+def assert_ends_at_abort(run, back_end: str) -> None:
+    assert run.stderr.count(f"no abort ends the kernels of {back_end}") == 1, run.text()
+    statuses = [event["status"] for event in run.events("WorkerExited") if event["status"]]
+    assert statuses[:2] == [SIGKILL_STATUS, DEVICE_LOST_EXIT_CODE], run.text()
+    assert run.generations == 2 and first_steps(run)[1] > 0, run.text()
+
+
+def test_a_rank_that_waits_outside_of_nccl_ends_at_once(launcher, references):
+    case = Case("megatron_script.py", "--expert=2")
+    case.assert_as_plain(
+        references, run := case.run(launcher, "--memory-checkpoint-every=2", "--deaf")
+    )
+    assert_ends_at_abort(run, "symmetric_ar_type")
+
+
+@pytest.mark.nightly
+def test_pretrain_runs_with_all_settings_of_nccl_on(launcher, references):
+    case = pretrain(f"--bf16 {TENSOR}", env={"NCCL_NVLS_ENABLE": "1"})
+    run = case.run(launcher, "--memory-checkpoint-every=2 --inject=kill:rank=1,step=5")
+    case.assert_as_plain(references, run)
+    assert_ends_at_abort(run, "NVLink SHARP")
+    assert (run.out / "nccl").read_text() == "NCCL_NVLS_ENABLE"
+    assert "Leave this variable unset" not in run.stderr, run.text()
 
 
 def test_pretrain_completes_each_evaluation_and_each_checkpoint(launcher, references):
