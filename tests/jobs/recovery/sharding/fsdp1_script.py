@@ -30,7 +30,7 @@ class Block(nn.Sequential):
         self.register_buffer("offset", torch.randn(37))
 
     def forward(self, x):
-        return super().forward(x) + self.offset
+        return super().forward(x) + self.offset.to(x.dtype)
 
 
 def main(job=None) -> None:
