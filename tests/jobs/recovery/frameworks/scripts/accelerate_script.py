@@ -56,7 +56,10 @@ def main(job: resilient.Job) -> None:
     plugin = None
     if ARGS.fsdp:
         plugin = FullyShardedDataParallelPlugin(
-            fsdp_version=ARGS.fsdp_version, auto_wrap_policy="size_based_wrap", min_num_params=100
+            fsdp_version=ARGS.fsdp_version,
+            auto_wrap_policy="size_based_wrap",
+            min_num_params=100,
+            use_orig_params=ARGS.fsdp_version == 1 or None,  # the optimizer comes first
         )
     accelerator = Accelerator(
         cpu=job.device.type == "cpu",
