@@ -124,7 +124,6 @@ def test_it_follows_nodes_that_come_and_go(launcher, etcd, references):
     out, script = launcher.base / "out", Path(__file__).with_name(SCRIPT)
     options = "--memory-checkpoint-every=1", "--spares=0"
     nodes = Nodes(launcher, etcd.endpoint, out, "--stage=3", script=script, options=options)
-    nodes.environment |= ON_CPU
 
     def train_until(step: int, pattern: str) -> Path:
         (out / "next").symlink_to(str(step))
@@ -135,8 +134,10 @@ def test_it_follows_nodes_that_come_and_go(launcher, etcd, references):
 
     first = nodes.start()
     train_until(2, "own/made-2-1")
-    second = nodes.start()
-    wait_until(lambda: "joined" in first.stderr + second.stderr, "a node", nodes.seen, LIMIT_S)
+    nodes.start()
+    wait_until(
+        lambda: first.effects("PauseGeneration"), "the job wants to grow", nodes.seen, LIMIT_S
+    )
     grown = train_until(6, "own/restored-*-2")
     train_until(6, "own/made-6-2")
     nodes.kill(first)

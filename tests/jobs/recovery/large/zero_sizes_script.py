@@ -5,6 +5,7 @@ DeepSpeed saves its own checkpoint after each step, as `made-STEP-RANKS`, and af
 """
 
 import argparse
+import importlib
 import json
 import os
 import sys
@@ -201,7 +202,5 @@ if not args.late_import:
     import_deepspeed()
 if args.plain:
     main()
-else:
-    import resilient
-
-    resilient.train(main)()
+else:  # --adapt ignores a script that has an import of this package
+    importlib.import_module("resilient").train(main)()
