@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 
@@ -55,6 +56,7 @@ class FlatShard(Shard):
         paths = {inner: path for path, inner in submodules(module).items()}
         self._ranges = [list(_ranges_of(flat, paths)) for flat in flats]
         self.layout = str([[piece.keys for piece in ranges] for ranges in self._ranges])
+        self._has_whole_parameters = all(map(_spans_all_ranks, wrappers))
 
     def parts(self) -> dict[str, Any]:
         return {"flat": self._flats}  # their gradients need the weights of the batches
@@ -63,6 +65,8 @@ class FlatShard(Shard):
         return self._tensors
 
     def partitions(self) -> Iterable[tuple[Tensor, Sequence[Range]]]:
+        if not self._has_whole_parameters:
+            return ()
         return zip(self._tensors.values(), self._ranges, strict=True)
 
     def derived(self) -> Iterable[Tensor]:
@@ -75,6 +79,12 @@ class FlatShard(Shard):
         for handle in self._handles:
             # After a forward pass of the set-up, the outermost wrapper keeps what it has gathered.
             handle.reshard(handle.uses_sharded_strategy)
+
+
+def _spans_all_ranks(wrapper: Any) -> bool:
+    """If not, other ranks may have other slices by the same names, as tensor parallelism has."""
+    replicas = getattr(wrapper, "_inter_node_pg", None)
+    return bool(wrapper.world_size * (replicas.size() if replicas else 1) == dist.get_world_size())
 
 
 def _ranges_of(flat: Any, paths: dict[nn.Module, str]) -> Iterator[Range]:

@@ -10,7 +10,6 @@ import copy
 import json
 import sys
 from collections.abc import Collection
-from contextlib import suppress
 from typing import Any
 
 import torch
@@ -94,10 +93,14 @@ def _base_of(base: Any, config: Any) -> str | None:
 
 
 def _has_own_embeddings(base: Any, config: Any) -> bool:
-    """Return whether the script has resized the embeddings of the base model, which the adapter
-    must then bring along. PEFT would ask the hub, whose answer may take long."""
-    if path := _base_of(base, config):
-        with suppress(OSError, AttributeError):  # it has no files here, or no vocabulary
-            saved = type(base.config).from_pretrained(path, local_files_only=True)
-            return len({one.get_text_config().vocab_size for one in (saved, base.config)}) > 1
-    return False
+    """Return whether the script may have resized the embeddings of the base model, which the
+    adapter must then bring along. PEFT would ask the hub, whose answer may take long."""
+    if not (path := _base_of(base, config)):
+        return False
+    try:
+        saved = type(base.config).from_pretrained(path, local_files_only=True)
+        return len({one.get_text_config().vocab_size for one in (saved, base.config)}) > 1
+    except OSError:  # it came from another cache
+        return True
+    except AttributeError:  # it has no vocabulary
+        return False

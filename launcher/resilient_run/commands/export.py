@@ -113,6 +113,10 @@ def _export_model(checkpoint: _Checkpoint, name: str, out: Path) -> str:
         raise CheckpointCorrupt("its manifest names a file in another directory")
     try:
         out.mkdir(parents=True, exist_ok=True)
+        if others := sorted({path.name for path in out.glob("*.safetensors")} - {files.weights}):
+            raise ConfigError(  # the library could load these weights instead, or in addition
+                f"{out} has {others[0]} of another model: choose another directory"
+            )
     except OSError as error:
         raise ConfigError(f"{out} cannot be written: {error.strerror}") from None
     _write_whole(out / files.weights, partial(_save_tensors, tensors))

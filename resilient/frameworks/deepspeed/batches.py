@@ -96,8 +96,7 @@ def allow_other_sizes(engine: Any, objects: dict[str, Any], loop: Loop) -> None:
     Raises:
         ConfigError: the job has another size already.
     """
-    loader = next((value for value in objects.values() if isinstance(value, JobLoader)), None)
-    config = engine._config
+    loader, config = _built_loader(objects), engine._config
     obstacles = {
         "DeepSpeed adds up the gradients of the ranks: remove gradient_allreduce_op": (
             getattr(config, "gradient_allreduce_op", "") == "sum"
@@ -109,16 +108,33 @@ def allow_other_sizes(engine: Any, objects: dict[str, Any], loop: Loop) -> None:
         if _resized is not None:
             raise ConfigError(f"the job needs {loop.first_world_size} ranks, because {why}")
         loop.keep_size(why)
-    if _resized is not None and loader is not None and loader.batch_size:
-        # The engine counts its samples with this method.
+    if _resized is not None:  # the engine counts its samples with this method
         patch(engine, "train_batch_size", lambda _: lambda: _samples_in_step(engine, loader))
     _check_first_state(engine.optimizer, loop)
 
 
-def _samples_in_step(engine: Any, loader: JobLoader) -> int:
-    division = loader.source.division
-    per_round = division.global_batch_size // division.accumulate
+def _built_loader(objects: dict[str, Any]) -> JobLoader | None:
+    return next((value for value in objects.values() if isinstance(value, JobLoader)), None)
+
+
+def _samples_in_step(engine: Any, loader: JobLoader | None) -> int:
+    if loader is None:
+        per_round = engine.train_micro_batch_size_per_gpu() * engine.dp_world_size
+    elif loader.batch_size:
+        division = loader.source.division
+        per_round = division.global_batch_size // division.accumulate
+    else:
+        return int(engine._config.train_batch_size)
     return int(per_round * engine.gradient_accumulation_steps())
+
+
+def needs_old_accumulation(engine: Any, objects: dict[str, Any]) -> bool:
+    """Return whether another accumulation than the saved one would change the global batch. After
+    a resize, the loader keeps the samples of each of its own steps, which may be shorter."""
+    loader = _built_loader(objects)
+    if _resized is None or loader is None:
+        return False
+    return bool(loader.source.division.accumulate != engine.gradient_accumulation_steps())
 
 
 def _check_first_state(zero: Any, loop: Loop) -> None:

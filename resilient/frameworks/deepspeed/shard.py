@@ -24,6 +24,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from resilient.adapter import (
+    ConfigError,
     Internals,
     OptimizerView,
     Range,
@@ -46,9 +47,13 @@ class EngineShard(Shard):
 
     Args:
         wrappers: the optimizers of Accelerate on which a scheduler was built.
+        keeps_accumulation: refuse a state with another `gradient_accumulation_steps`.
     """
 
-    def __init__(self, name: str, engine: Any, wrappers: list[Any]) -> None:
+    def __init__(
+        self, name: str, engine: Any, wrappers: list[Any], *, keeps_accumulation: bool
+    ) -> None:
+        self._keeps_accumulation = keeps_accumulation
         self._idle_steps = lambda: [wrapper.step() for wrapper in wrappers]
         self._name, self._engine, self._zero = name, engine, (zero := engine.optimizer)
         self._divides_weights = engine.zero_optimization_partition_weights()
@@ -156,8 +161,15 @@ class EngineShard(Shard):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        is_other = state["accumulation"] != self._accumulation
+        if is_other and self._keeps_accumulation:
+            raise ConfigError(
+                f"gradient_accumulation_steps has changed from {state['accumulation']} to "
+                f"{self._accumulation}, and so would the global batch: compute it from "
+                "job.first_world_size"
+            )
         vars(self._engine).update(state["counters"])
-        if state["accumulation"] != self._accumulation:  # this counter decides where a step ends
+        if is_other:  # this counter decides where a step ends
             self._engine.micro_steps = self._engine.global_steps * self._accumulation
         vars(self._zero.loss_scaler).update(state["scaler"])
         if self._engine.global_steps:

@@ -52,7 +52,13 @@ class DeepSpeedSupport(Adapter):
         driven = [value.optimizer for value in rest.values() if isinstance(value, LRScheduler)]
         wrappers = [wrapper for wrapper in driven if _inner(wrapper) is not wrapper]
         return rest | {
-            name: EngineShard(name, engine, wrappers) for name, engine in engines.items()
+            name: EngineShard(
+                name,
+                engine,
+                wrappers,
+                keeps_accumulation=batches.needs_old_accumulation(engine, objects),
+            )
+            for name, engine in engines.items()
         }
 
 

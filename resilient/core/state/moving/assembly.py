@@ -12,7 +12,7 @@ refused.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
@@ -24,6 +24,7 @@ from resilient.core.state.fingerprint import checksums_of
 from resilient.core.state.gather import gather_grouped
 from resilient.core.state.manifest import (
     Entry,
+    FlatRange,
     Manifest,
     Metadata,
     OptimizerMetadata,
@@ -55,6 +56,7 @@ class _Undivided(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         others: results of `node_of_tensor`.
         of_partitions: the entries of the optimizer state of its flat partitions.
+        ranges: see `Manifest`.
     """
 
     step: int
@@ -62,6 +64,7 @@ class _Undivided(msgspec.Struct, frozen=True, array_like=True):
     metadata: Metadata
     others: dict[str, Node]
     of_partitions: dict[str, Entry]
+    ranges: dict[str, list[FlatRange]]
 
 
 class _OwnTensor(NamedTuple):
@@ -149,7 +152,7 @@ def assemble(
         if registry.ranges.keys().isdisjoint(optimizer.names):
             _make_state(optimizer, replace(saved, state=state, made_as=made_as), old)
         else:
-            _make_flat_state(registry, optimizer, saved, old, common.of_partitions)
+            _make_flat_state(registry, optimizer, saved, old, common)
     new = registry.read_tensors()
     new.buffers = {name: tensor for name, tensor in new.buffers.items() if name not in left_out}
     held = {shard: dict(parts.pop(shard).tensors) for shard in list(parts)}
@@ -182,7 +185,9 @@ def _broadcast(part: Part | None, group: Any) -> _Undivided:
         manifest = part.manifest
         others = {name: node_of_tensor(tensor) for name, tensor in part.snapshot().others.items()}
         states = {k: one for k, one in manifest.entries.items() if one.parameter in manifest.ranges}
-        undivided = _Undivided(manifest.step, manifest.placement, part.metadata, others, states)
+        undivided = _Undivided(
+            manifest.step, manifest.placement, part.metadata, others, states, manifest.ranges
+        )
         own = [(encode(undivided), 0)]
     (data,) = gather_grouped(own, int, group)
     common: _Undivided = decode(data, _Undivided)
@@ -305,21 +310,15 @@ def _merged_state(optimizer: str, reports: _Reports) -> dict[str, Node]:
     return merged
 
 
-def _check_groups(
-    optimizer: str, now: OptimizerMetadata, saved: OptimizerMetadata, *, has_names: bool = True
-) -> None:
-    """Raise ConfigError if a parameter would get the hyperparameters of another group.
-
-    Args:
-        has_names: a name stands for the same parameter in both. Partitions have only numbers.
-    """
+def _check_groups(optimizer: str, now: OptimizerMetadata, saved: OptimizerMetadata) -> None:
+    """Raise ConfigError if a parameter would get the hyperparameters of another group."""
     if len(saved.groups) != len(now.groups):
         raise ConfigError(
             f"{optimizer} has {len(now.groups)} parameter groups, but its saved state has "
             f"{len(saved.groups)}: create the same groups on every rank. If a pipeline stage has "
             "no parameters for a group, leave the group empty"
         )
-    known = set(saved.parameters if has_names else ())
+    known = set(saved.parameters)
     for old, new in zip(saved.groups, now.groups, strict=True):
         if moved := known.intersection(new.parameters).difference(old.parameters):
             raise ConfigError(
@@ -333,12 +332,17 @@ def _make_flat_state(
     optimizer: ProtectedOptimizer,
     saved: OptimizerMetadata,
     old: Layouts,
-    entries: Mapping[str, Entry],
+    common: _Undivided,
 ) -> None:
     """Like `_make_state`, for an optimizer of flat partitions. Its views cannot be hollow."""
-    groups = [group.parameters for group in optimizer.state_dict().groups]
-    _check_groups(optimizer.name, optimizer.state_dict(), saved, has_names=False)
-    saved, made = flat.for_partitions(saved, entries, groups, registry.parameters)
+    now = optimizer.state_dict()
+    _check_groups(
+        optimizer.name,
+        flat.with_ranges_in_groups(now, registry.ranges),
+        flat.with_ranges_in_groups(saved, common.ranges),
+    )
+    groups = [group.parameters for group in now.groups]
+    saved, made = flat.for_partitions(saved, common.of_partitions, groups, registry.parameters)
 
     def make(parameter: str, name: str, device: str) -> Tensor:
         return optimizer.new_tensor(

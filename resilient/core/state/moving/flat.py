@@ -101,6 +101,20 @@ def clear_padding(part: Part) -> None:
             tensor[end:].zero_()
 
 
+def with_ranges_in_groups(
+    optimizer: OptimizerMetadata, ranges: Mapping[str, Sequence[FlatRange]]
+) -> OptimizerMetadata:
+    """Return metadata whose groups name the parameters of the model, and not their partitions."""
+    groups = [
+        replace(
+            group,
+            parameters=[piece.name for key in group.parameters for piece in ranges.get(key, ())],
+        )
+        for group in optimizer.groups
+    ]
+    return replace(optimizer, groups=groups)
+
+
 def for_partitions(
     saved: OptimizerMetadata,
     entries: Mapping[str, Entry],

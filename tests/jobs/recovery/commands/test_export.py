@@ -71,14 +71,14 @@ def test_a_model_inside_of_wrappers_loads(tmp_path, capsys, family):
         assert (out / name).read_text() == (tmp_path / "base" / name).read_text()
 
 
-@pytest.mark.parametrize("kind", ["wrapper", "resized", "in place"])
+@pytest.mark.parametrize("kind", ["wrapper", "resized", "resized in another cache", "in place"])
 def test_lora_has_the_files_of_peft(tmp_path, kind):
     from peft import LoraConfig, PeftModel, get_peft_model
     from transformers import AutoModelForCausalLM
 
     def base():
         model = AutoModelForCausalLM.from_pretrained(tmp_path / "base")
-        model.resize_token_embeddings(31 + (kind == "resized"), mean_resizing=False)
+        model.resize_token_embeddings(31 + ("resized" in kind), mean_resizing=False)
         return model
 
     language_model(tmp_path / "base")
@@ -89,8 +89,12 @@ def test_lora_has_the_files_of_peft(tmp_path, kind):
         (model := base()).add_adapter(config)
     else:
         model = get_peft_model(base(), config)
+    files = tmp_path / "base"
+    place = files.rename(tmp_path / "cache") if "cache" in kind else files
     train_and_save(tmp_path / "disk", model, model=model)
+    place.rename(files)
     out = tmp_path / "tuned"
+    assert export(tmp_path / "disk", files) == 2 and not (files / "adapter_config.json").exists()
     assert export(tmp_path / "disk", out) == 0
     assert_same_logits(PeftModel.from_pretrained(base(), out), model)
 

@@ -73,6 +73,7 @@ ROWS = {
     "zero2": ("--stage=2", ON_CPU),
     "round-robin": nightly('--stage=2 --zero={"round_robin_gradients":true}', ON_CPU),
     "zero1": nightly("--stage=1 --bf16 --max-batch-size=4", ON_CPU),
+    "fp16": nightly("--stage=2 --fp16", None),
     "accelerate": nightly("--stage=2 --loop=accelerate --late-import", None),
     "trainer": nightly("--stage=3 --loop=trainer", None),
     "zero3-offload": nightly(
@@ -87,7 +88,7 @@ def test_it_shrinks_in_memory_and_grows_from_disk(launcher, references, tmp_path
     first = case.run(launcher, f"{saved} {SHRINKS} --memory-checkpoint-every=1", "--stop-after=5")
     assert (first.code, sizes_of(first)) == (75, [3, 2]), first.text()
     second = zero(arguments, 4, env).run(launcher, saved)
-    assert_as_plain(case, references, second, is_rough="bf16" in arguments)
+    assert_as_plain(case, references, second, is_rough="16" in arguments)
     (_, killed), (stopped,) = first_steps(first), first_steps(second)
     assert 0 < killed < stopped < 8
     if "round_robin" not in arguments:  # DeepSpeed 0.20 then converts to the wrong parameters
@@ -157,3 +158,20 @@ def test_an_optimizer_with_state_for_a_whole_partition_keeps_the_size(launcher):
     run = zero("--stage=2 --nadam", 3, ON_CPU).run(launcher, SHRINKS)
     assert (run.code, sizes_of(run)) == (0, [3, 3]), run.text()
     assert "keeps its size, because NAdam has mu_product" in run.stderr, run.text()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("arguments", "change", "num_ranks", "cause"),
+    [
+        ("", "--swap-groups", 3, "is in another parameter group"),
+        ("--own-accumulation", "", 2, "gradient_accumulation_steps has changed from 2 to 3"),
+    ],
+)
+def test_a_state_does_not_continue_another_training(
+    launcher, tmp_path, arguments, change, num_ranks, cause
+):
+    arguments, saved = f"--stage=2 {arguments}", f"--checkpoint-dir={tmp_path / 'disk'}"
+    assert zero(arguments, 3, ON_CPU).run(launcher, saved, "--stop-after=2").code == 75
+    run = zero(f"{arguments} {change}", num_ranks, ON_CPU).run(launcher, saved)
+    assert run.code == 2 and cause in run.stderr, run.text()

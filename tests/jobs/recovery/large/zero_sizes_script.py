@@ -29,7 +29,16 @@ parser.add_argument("--stop-after", type=int)
 parser.add_argument("--loop", choices=["own", "accelerate", "trainer"], default="own")
 parser.add_argument("--zero", type=json.loads, default={}, help="further settings of ZeRO")
 parser.add_argument("--max-batch-size", type=int)
-for flag in "plain", "saves", "bf16", "nadam", "late-import":
+for flag in (
+    "plain",
+    "saves",
+    "bf16",
+    "nadam",
+    "late-import",
+    "swap-groups",
+    "own-accumulation",
+    "fp16",
+):
     parser.add_argument(f"--{flag}", action="store_true")
 args = parser.parse_args()
 GLOBAL_BATCH, BATCH, NUM_STEPS = 24, 4, 8
@@ -55,6 +64,7 @@ def configuration() -> dict:
         "zero_allow_untested_optimizer": True,
         "gradient_clipping": 1.0,
         "bf16": {"enabled": args.bf16},
+        "fp16": {"enabled": args.fp16, "initial_scale_power": 4, "loss_scale_window": 2},
     }
 
 
@@ -70,6 +80,7 @@ def note_end(engine) -> None:
         weights = {key: one.cpu().clone() for key, one in engine.module.state_dict().items()}
     if dist.get_rank() == 0:
         counters = engine.global_steps, engine.global_samples, engine.get_lr()
+        counters += (engine.optimizer.loss_scaler.cur_scale,)
         torch.save((weights, counters), args.out / "end.pt")
 
 
@@ -91,9 +102,12 @@ class Net(nn.Module):
 
 
 def task() -> tuple[nn.Module, list[dict], TensorDataset]:
-    inputs, model = torch.randn(NUM_STEPS // 2 * GLOBAL_BATCH, 31), Net()
+    steps_in_epoch = 6 if args.own_accumulation else NUM_STEPS // 2
+    inputs, model = torch.randn(steps_in_epoch * GLOBAL_BATCH, 31), Net()
     trained = [its for its in model.parameters() if its.requires_grad and its is not model.scale]
     groups = [{"params": [its for its in trained if its.ndim == ndim]} for ndim in (1, 2)]
+    if args.swap_groups:
+        groups.reverse()
     groups.append({"params": [model.scale], "weight_decay": 0.0})
     return model, groups, TensorDataset(inputs, inputs[:, :5].argmax(1))
 
@@ -108,13 +122,14 @@ def end_step(engine, job) -> None:
 def own_loop(job) -> None:
     model, groups, data = task()
     optimizer = (torch.optim.NAdam if args.nadam else torch.optim.AdamW)(groups, 0.01, eps=1e-4)
-    engine, *_ = import_deepspeed().initialize(
-        model=model, optimizer=optimizer, config=configuration()
-    )
+    config = configuration()
+    if args.own_accumulation:
+        config["gradient_accumulation_steps"] = GLOBAL_BATCH // (BATCH * dist.get_world_size())
+    engine, *_ = import_deepspeed().initialize(model=model, optimizer=optimizer, config=config)
     if job is None:
         loader = DataLoader(data, BATCH, sampler=DistributedSampler(data, shuffle=False))
     else:
-        accumulate = engine.gradient_accumulation_steps()
+        accumulate = 1 if args.own_accumulation else engine.gradient_accumulation_steps()
         loader = job.loader(data, BATCH, accumulate=accumulate, max_batch_size=args.max_batch_size)
         if args.max_batch_size:
             engine.set_gradient_accumulation_boundary(loader.step_due)
