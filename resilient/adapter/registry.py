@@ -45,7 +45,6 @@ REGISTERED = [
     *OF_OTHER_PACKAGES,
     *_IMPORTED_IN_CALLS,
     _DEEPSPEED,
-    ("torch.distributed.fsdp", "resilient.frameworks.fsdp1:Fsdp1Support"),
     ("transformers.modeling_utils", "resilient.frameworks.pretrained:PretrainedSupport"),
     ("torchtitan.trainer", "resilient.frameworks.torchtitan:TitanSupport"),
     ("llamafactory.train.callbacks", "resilient.frameworks.programs:LlamaFactorySupport"),
@@ -55,6 +54,11 @@ REGISTERED = [
 ]
 """The module that activates each adapter, and its class. The search reads many files, so the zygote
 makes it once for all workers."""
+
+_FSDP1 = "resilient.frameworks.fsdp1:Fsdp1Support"
+"""Torch imports FSDP1 by itself, so only a protected wrapper activates this one."""
+
+_has_fsdp1 = False
 
 _place: CallPlace | None = None
 """That of the call of the train function in progress."""
@@ -70,7 +74,7 @@ def active() -> list[Adapter]:
 
 def _active_kinds() -> list[str]:
     kinds = (kind for module, kind in REGISTERED if sys.modules.get(module) is not None)
-    return list(dict.fromkeys(kinds))
+    return list(dict.fromkeys([*kinds, _FSDP1] if _has_fsdp1 else kinds))
 
 
 @functools.cache
@@ -161,6 +165,10 @@ def why_unfit() -> str:
 
 def declare(objects: dict[str, Any]) -> dict[str, Any]:
     """Return the protected objects with the shards of all adapters, and with their parts."""
+    global _has_fsdp1
+    wrapper = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
+    modules = (value for value in objects.values() if isinstance(value, nn.Module))
+    _has_fsdp1 |= any(isinstance(one, wrapper) for module in modules for one in module.modules())
     for adapter in active():
         objects = adapter.declare(objects)
     return with_parts(objects)

@@ -22,10 +22,8 @@ from resilient.frameworks.names import FSDP1
 class Fsdp1Support(Adapter):
     """Adds a shard for each protected module that has FSDP1 in it."""
 
-    _has_run = False
-
     def needs_new_process(self) -> bool:
-        return self._has_run
+        return True  # this adapter exists only after the script has protected a wrapper
 
     def declare(self, objects: dict[str, Any]) -> dict[str, Any]:
         shards, taken = {}, set[nn.Module]()
@@ -33,7 +31,6 @@ class Fsdp1Support(Adapter):
         for name, module in modules:
             if not taken.issuperset(wrappers := FullyShardedDataParallel.fsdp_modules(module)):
                 require(FSDP1)
-                self._has_run = True
                 own = [wrapper for wrapper in wrappers if wrapper not in taken]
                 shards[f"{name}/fsdp"] = FlatShard(module, own)
                 taken.update(wrappers)

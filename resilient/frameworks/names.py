@@ -35,7 +35,7 @@ DEEPSPEED: Names = {
 FSDP1: Names = {
     "torch/distributed/fsdp/_flat_param": "_local_shard _param_infos _params _shapes "
     "_shard_param_infos _shared_param_infos _shared_params",
-    "torch/distributed/fsdp/_runtime_utils": "_handle",
+    "torch/distributed/fsdp/_runtime_utils": "_handle _inter_node_pg",
 }
 TORCHTITAN: Names = {
     "torchtitan/components/checkpointer/base": "_create_checkpoint_id _find_load_step _should_save",

@@ -159,16 +159,14 @@ def test_the_echo_of_a_signal_forces_nothing(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_node_stops_although_no_leader_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The job cannot let the node go before a recovery is over, which waits for a replacement."""
     faults = [
-        InjectedFault("slowstart", 15.0, node=1, duration_s=100.0),
-        InjectedFault("crash", 19.0, node=0, arg=-9),
-        InjectedFault("signal", 20.0, node=1),
+        InjectedFault("pause", 19.9, node=1, duration_s=9.0),
+        InjectedFault("signal", 20.0, node=0),
     ]
     case = Case(
         (2, 1), faults, replace(CONFIG, grace_s=1.0, interrupt_timeout_s=1.0, kill_timeout_s=2.0)
     )
-    assert "n1 ends: drained: asked to stop by signal 15, and no leader has" in case.trace()
+    assert "n0 ends: drained: asked to stop by signal 15, and no leader has" in case.trace()
     monkeypatch.setattr(node_stop, "stop_if_asked", lambda state, event, now_s: None)
     assert broken(case.run()) == "end of a node"
 

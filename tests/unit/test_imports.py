@@ -192,7 +192,7 @@ NO_PATCHES = {
     *("by_value.py: pickler.reducer_override", "vllm_server.py: self._client.group_port"),
     "huggingface.py: self._loader.to_device",
     *("protect.py: self.context.verdict", "disk_trigger.py: self._steps.votes.request"),
-    "averaging.py: reducer.check",
+    *("averaging.py: reducer.check", "sparse.py: self._votes.propose_next_step"),
     "agent.py: starter.fork(order, None).listener",
     "internals.py: _listeners[id(owner)]",
     "record_writer.py: weakref.finalize(self, _unregister, words).atexit",

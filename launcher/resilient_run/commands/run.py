@@ -196,7 +196,7 @@ def _refuse_unknown(name: str, known: Collection[str]) -> NoReturn:
     matches = [option for option in known if option.startswith(name)]
     if matches:
         raise ConfigError(f"the option {name} is ambiguous: write {' or '.join(matches)}")
-    close = difflib.get_close_matches(name, known, n=1)
+    close = difflib.get_close_matches(name, known, n=1, cutoff=0.65)
     hint = f"; did you mean {close[0]}?" if close else ""
     raise ConfigError(
         f"unknown option {name}{hint} (resilient-run --help-all lists the options; those of the "

@@ -111,11 +111,11 @@ def test_the_new_back_end_is_revoked_at_once_and_freed_later(
 def test_an_unknown_back_end_is_named(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    monkeypatch.setattr(groups.gloo, "can_find_connections", lambda: True)
     groups.join_alone(CPU)
     groups.warn_if_not_abortable(CPU)
     assert "does not know" not in capsys.readouterr().err
     assert groups.describe(CPU) == f"cpu: torch {torch.__version__}, backend ProcessGroupGloo"
-    monkeypatch.setattr(groups.gloo, "can_find_connections", lambda: True)
     monkeypatch.setattr(groups, "backend_of", lambda *_: Communicator())
     groups.warn_if_not_abortable(CPU)
     groups.leave()

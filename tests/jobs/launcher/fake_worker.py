@@ -9,6 +9,7 @@ one.
 
 from __future__ import annotations
 
+import glob
 import json
 import os
 import select
@@ -92,6 +93,8 @@ def run(start: wire.Start, fds: list[int]) -> None:
             if os.path.exists(f"stop-{start.rank}"):
                 os.unlink(f"stop-{start.rank}")
                 os.kill(os.getpid(), signal.SIGSTOP)
+            continue
+        if glob.glob("raise-*"):  # a real step needs all ranks
             continue
         step += 1
         page.keep(step, f"state of rank {start.rank}".encode())

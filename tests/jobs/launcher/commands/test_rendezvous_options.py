@@ -233,6 +233,7 @@ OTHER_VALUES = {
     "--health-check": "json:loads", "--long-check": "json:loads", "--logs-specs": "default",
     "--arena": "no", "--on-nan": "skip", "--service": "reward=http://127.0.0.1:1",
     "--service-gpus": "gen=0", "--service-port": "gen=1", "--service-probe": "gen=/ready",
+    "--commits": "sparse",
 }  # fmt: skip
 """A value that differs from `BASE`, by the name or the placeholder of an option. Otherwise 1."""
 
