@@ -95,8 +95,8 @@ def _base_of(base: Any, config: Any) -> str | None:
 def _has_own_embeddings(base: Any, config: Any) -> bool:
     """Return whether the script may have resized the embeddings of the base model, which the
     adapter must then bring along. PEFT would ask the hub, whose answer may take long."""
-    if not (path := _base_of(base, config)):
-        return False
+    if not (path := _base_of(base, config)):  # it was built from a configuration
+        return True
     try:
         saved = type(base.config).from_pretrained(path, local_files_only=True)
         return len({one.get_text_config().vocab_size for one in (saved, base.config)}) > 1

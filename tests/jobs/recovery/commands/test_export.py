@@ -106,3 +106,19 @@ def test_lora_has_the_files_of_peft(tmp_path, kind):
             json.loads((one / "adapter_config.json").read_text()) for one in (out, own)
         )
         assert found == expected | {"target_modules": sorted(expected["target_modules"])}
+
+
+def test_lora_on_a_base_without_files_brings_its_embeddings(tmp_path):
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForCausalLM
+
+    config = language_model(tmp_path / "base").config
+    config.name_or_path = ""
+    base = AutoModelForCausalLM.from_config(config)
+    base.resize_token_embeddings(40, mean_resizing=False)
+    model = get_peft_model(base, LoraConfig(target_modules=["q_proj"]))
+    train_and_save(tmp_path / "disk", model, model=model)
+    assert export(tmp_path / "disk", tmp_path / "tuned") == 0
+    tensors = load_file(tmp_path / "tuned/adapter_model.safetensors")
+    (name,) = (key for key in tensors if "embed_tokens" in key)
+    assert torch.equal(tensors[name], base.get_input_embeddings().weight)
