@@ -11,11 +11,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.fsdp import FullyShardedDataParallel
 
-from resilient.adapter import Adapter, Range, Shard, require, submodules
+from resilient.adapter import Adapter, ConfigError, Range, Shard, require, submodules
 from resilient.frameworks.names import FSDP1
 
 
@@ -32,7 +33,7 @@ class Fsdp1Support(Adapter):
             if not taken.issuperset(wrappers := FullyShardedDataParallel.fsdp_modules(module)):
                 require(FSDP1)
                 own = [wrapper for wrapper in wrappers if wrapper not in taken]
-                shards[f"{name}/fsdp"] = FlatShard(module, own)
+                shards[f"{name}/fsdp"] = FlatShard(name, module, own)
                 taken.update(wrappers)
         return objects | shards
 
@@ -42,10 +43,10 @@ class FlatShard(Shard):
 
     derives_late = True  # there is nothing to derive, and a gathered view has no memory later
 
-    def __init__(self, module: nn.Module, wrappers: Sequence[Any]) -> None:
+    def __init__(self, name: str, module: nn.Module, wrappers: Sequence[Any]) -> None:
         for wrapper in wrappers:
             wrapper.check_is_root()  # this creates the partitions, as the first forward pass would
-        self.model = module
+        self._name, self.model = name, module
         self._handles = [wrapper._handle for wrapper in wrappers if wrapper._handle]
         flats = [handle.flat_param for handle in self._handles]
         self._flats = nn.ParameterList(flats)
@@ -76,6 +77,41 @@ class FlatShard(Shard):
         for handle in self._handles:
             # After a forward pass of the set-up, the outermost wrapper keeps what it has gathered.
             handle.reshard(handle.uses_sharded_strategy)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Raise ConfigError if the partitions lack a change of the script. Each commit calls it."""
+        for flat, ranges in zip(self._flats, self._ranges, strict=True):
+            if key := next(_replaced_in(flat, ranges), None):
+                raise ConfigError(
+                    f"the script has assigned to the .data of {self._name}.{key}, so checkpoints "
+                    "of FSDP1 would lack this value: change the parameter in place, as in "
+                    "param.data.copy_(value)"
+                )
+        return {}
+
+
+def _replaced_in(flat: Any, ranges: Sequence[Range]) -> Iterator[str]:
+    """Yield the key of each parameter that has left the partition, and has other values now.
+
+    FSDP1 copies it back only in the next forward pass, and a moving average may never have one.
+    Other memory alone does no harm: a cast or a copy to the device keeps the values.
+    """
+    shard = flat._local_shard
+    for index, piece in enumerate(ranges):
+        param = flat if flat._params is None else flat._params[index]
+        if piece.start == piece.stop or _lies_in(param, shard):
+            continue
+        place = slice(piece.offset, piece.offset + piece.stop - piece.start)
+        kept = shard if param is flat else shard[place]
+        if param.numel() != kept.numel():  # it is gathered
+            continue
+        values = param.detach()[place] if param is flat else param.detach().flatten()
+        if not torch.equal(values, shard[place].to(values)):
+            yield piece.keys[0]
+
+
+def _lies_in(param: Tensor, shard: Tensor) -> bool:
+    return param.untyped_storage().data_ptr() == shard.untyped_storage().data_ptr()
 
 
 def _spans_all_ranks(wrapper: Any) -> bool:

@@ -18,7 +18,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path)
 parser.add_argument("--strategy", default="FULL_SHARD")
 parser.add_argument("--stop-after", type=int)
-for flag in "plain", "orig-params", "bf16", "offload", "nested":
+for flag in "plain", "orig-params", "bf16", "offload", "nested", "assign":
     parser.add_argument(f"--{flag}", action="store_true")
 args = parser.parse_args()
 
@@ -70,6 +70,9 @@ def main(job=None) -> None:
             model.clip_grad_norm_(1.0)
             optimizer.step()
             optimizer.zero_grad()
+            if args.assign:
+                for param in model.parameters():
+                    param.data = param.data.clamp(-0.1, 0.1)
             probe.note(args.out, step := scheduler.last_epoch, loss.item())
             scheduler.step()
             if step == args.stop_after:

@@ -45,6 +45,7 @@ def test_faults_and_a_stop_change_no_bit(launcher, references, tmp_path, argumen
     [
         ("--replace=no", "", "remove --replace no, and add standby nodes"),
         ("", "--nested", "pass this module itself to job.protect()"),
+        ("", "--orig-params --assign", "change the parameter in place"),
     ],
 )
 def test_what_could_not_recover_is_refused_at_the_start(launcher, options, arguments, advice):
