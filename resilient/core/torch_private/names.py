@@ -77,6 +77,7 @@ NEEDED: Names = {
     "torch/amp/grad_scaler": "_device _growth_tracker _init_growth_tracker _init_scale "
     "_lazy_init_scale_growth_tracker _scale",
     "torch/distributed/algorithms/_checkpoint/checkpoint_wrapper": "_checkpoint_wrapped_module",
+    "torch/distributed/fsdp/_common_utils": "_fsdp_flattened",
     "torch/distributed/fsdp/_flat_param": "_is_flat_param",
     "torch/distributed/fsdp/fully_sharded_data_parallel": "_fsdp_wrapped_module _handle",
     "torch/distributed/fsdp/_fully_shard/_fsdp_state": "_fsdp_param_groups",

@@ -438,6 +438,11 @@ def flat_views(module: nn.Module) -> list[str]:
     return [name for name, tensor in tensors if hasattr(tensor._base, "_is_flat_param")]
 
 
+def is_flattened(param: Tensor) -> bool:
+    """Return whether FSDP1 keeps the values of a parameter in a partition."""
+    return hasattr(param, "_fsdp_flattened")
+
+
 def fsdp_modules(module: nn.Module) -> list[Any]:
     """Return the parts of a module for which the script has called `fully_shard`."""
     # The import is slow, and a script that uses FSDP has already made it.

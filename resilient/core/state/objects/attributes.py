@@ -82,6 +82,7 @@ from resilient.core.torch_private.ddp import wrappers_in
 from resilient.core.torch_private.tensors import (
     derived_attributes,
     flat_views,
+    is_flattened,
     forward_hooks,
     is_dtensor,
     module_dicts,
@@ -814,8 +815,9 @@ class ModuleAttributes(Attributes):
     def look(self) -> list[str]:
         forms = list(map(_form_of, self._params.values()))
         for path, before, now in zip(self._params, self._forms, forms, strict=True):
-            # DeepSpeed empties the parameters that it has divided among the ranks.
-            if before != now and 0 not in (*before[0], *now[0]):
+            # DeepSpeed empties the parameters that it has divided, and FSDP1 makes them views.
+            is_changed = before != now and 0 not in (*before[0], *now[0])
+            if is_changed and not is_flattened(self._params[path]):
                 warn(
                     "converted parameter",
                     f"{self._name}.{path} has got another shape or type than the setup gives it, "

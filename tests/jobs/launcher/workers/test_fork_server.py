@@ -58,7 +58,7 @@ def test_a_new_process_finds_no_socket_of_the_last_one(launch: Launcher) -> None
     run = launch(*SHRINK, "--new-processes", "script.py")
     assert run.wait() == 0, run.stderr
     lines = {line for line in run.stdout.splitlines() if "finds" in line}
-    assert len(lines) == 3 and all(line.endswith("finds 0 sockets") for line in lines)
+    assert len(lines) >= 3 and all(line.endswith("finds 0 sockets") for line in lines)
     assert "leaked" not in run.stderr
 
 

@@ -18,7 +18,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path)
 parser.add_argument("--strategy", default="FULL_SHARD")
 parser.add_argument("--stop-after", type=int)
-for flag in "plain", "orig-params", "bf16", "offload", "nested", "assign":
+for flag in "plain", "orig-params", "bf16", "offload", "nested", "assign", "upcast":
     parser.add_argument(f"--{flag}", action="store_true")
 args = parser.parse_args()
 
@@ -43,12 +43,17 @@ def main(job=None) -> None:
     data = TensorDataset(inputs, inputs[:, :5].argmax(1))
     model = nn.Sequential(nn.Linear(31, 37), Block(), Block(), nn.Linear(37, 5))
     model[0].bias.requires_grad_(not args.orig_params)
+    if args.upcast:
+        model.bfloat16()
     model = FSDP(
         model, device_id=device, auto_wrap_policy=ModuleWrapPolicy([Block]),
         sharding_strategy=ShardingStrategy[args.strategy], use_orig_params=args.orig_params,
         mixed_precision=MixedPrecision(torch.bfloat16 if args.bf16 else None),
         cpu_offload=CPUOffload(args.offload),
     )  # fmt: skip
+    for wrapper in FSDP.fsdp_modules(model) if args.upcast else ():  # as Accelerate does
+        wrapper._flat_param.data = wrapper._flat_param.data.float()
+        wrapper._handle._orig_param_dtype = torch.float32
     optimizer = torch.optim.AdamW(model.parameters(), 0.01)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
 
@@ -57,7 +62,8 @@ def main(job=None) -> None:
             probe.note(args.out, name, model.eval()(inputs[:4].to(device)).sum().item())
         model.train()
 
-    evaluate("before")  # the outermost wrapper now keeps its gathered parameter
+    if not args.upcast:
+        evaluate("before")  # the outermost wrapper now keeps its gathered parameter
     if job is None:
         loader = DataLoader(data, 4, sampler=DistributedSampler(data, shuffle=False))
     else:

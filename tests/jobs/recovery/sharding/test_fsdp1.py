@@ -21,9 +21,10 @@ fsdp1 = partial(Case, Path(__file__).with_name("fsdp1_script.py"))
         ("", 2),
         ("--orig-params", 3),
         ("--orig-params --bf16 --strategy=SHARD_GRAD_OP", 2),
+        ("--orig-params --bf16 --upcast", 2),
         pytest.param("--offload", 2, marks=pytest.mark.gpu),
     ],
-    ids=["flat", "orig", "bf16", "offload"],
+    ids=["flat", "orig", "bf16", "upcast", "offload"],
 )
 def test_faults_and_a_stop_change_no_bit(launcher, references, tmp_path, arguments, num_ranks):
     case, saved = fsdp1(arguments, num_ranks), f"--checkpoint-dir={tmp_path / 'disk'}"
@@ -32,6 +33,7 @@ def test_faults_and_a_stop_change_no_bit(launcher, references, tmp_path, argumen
     assert min(first_steps(first)[2:]) > 0, first.text()
     case.assert_as_plain(references, first, second := case.run(launcher, saved))
     assert first_steps(second) == [9] and "a new process cannot" not in first.stderr, first.text()
+    assert "would now end the job" not in first.stderr
 
     export(str(tmp_path / "disk"), str(tmp_path / "model.pt"))
     expected = torch.load(case.plain(references) / "end.pt")
