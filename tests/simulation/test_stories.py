@@ -470,6 +470,7 @@ def a_new_leader_asks_a_frozen_writer_again(patch: pytest.MonkeyPatch) -> None:
 def all_ranks_crash_after_a_single_error(patch: pytest.MonkeyPatch) -> None:
     """The job blames the script, although the ranks had kept their state after the error."""
     patch.setattr(recovery, "root_cause", lambda faults: faults[0] if faults else None)
+    patch.setattr(recovery, "_are_all_alive", lambda state: True)
 
 
 @story(Outcome.NODE_LOST)

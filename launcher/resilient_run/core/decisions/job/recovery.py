@@ -541,12 +541,12 @@ def _has_had_no_copy(state: JobState) -> bool:
 def _without_state(state: JobState, held: list[Group]) -> Ending:
     """Return the end of a job of which no whole step is left."""
     assert state.plan is not None
-    # Ranks may have died since the verdict. Then their deaths have lost the state, and not an error
-    # of the script. A copy that was missing in the restore is no such error either.
+    # Ranks may have died or been killed since the error. Then their ends have lost the state, and
+    # not the script. A copy that was missing in the restore is no error of the script either.
     cause = root_cause(state.recovery.faults)
     error = cause.error if cause is not None and cause.kind is FaultKind.RAISED else None
     is_missing = error and error.type_name == MISSING_COPY and not state.generation.is_restored
-    if cause is not None and error is not None and not is_missing:
+    if cause is not None and error is not None and _are_all_alive(state) and not is_missing:
         return Ending(
             Outcome.TRAIN_FUNCTION_FAILED,
             f"step {cause.step} cannot be repeated, because no rank has a copy of the state "
@@ -559,6 +559,11 @@ def _without_state(state: JobState, held: list[Group]) -> Ending:
         "died or was changing its state; a memory checkpoint or --checkpoint-dir would have "
         "kept one",
     )
+
+
+def _are_all_alive(state: JobState) -> bool:
+    assert state.plan is not None
+    return state.roster.alive == full(state.plan.world_size)
 
 
 def _what_is_lost(held: list[Group], last: Plan) -> str:
