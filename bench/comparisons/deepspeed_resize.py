@@ -71,12 +71,13 @@ def compare(directory: Path) -> None:
     out = directory / "torchrun"
     script = __file__, f"--out={out}"
     folders = f"--input_folder={out}/saved", f"--output_folder={out}/universal"
-    for command in (
-        [*command_of("torchrun"), "--nproc-per-node=2", *script],
-        [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal", *folders],
-        [*command_of("torchrun"), "--nproc-per-node=1", *script],
-    ):
-        run(command, out, timeout_s=600, **ON_CPU)
+    commands = {
+        out: [*command_of("torchrun"), "--nproc-per-node=2", *script],
+        out / "convert": [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal", *folders],
+        out / "restart": [*command_of("torchrun"), "--nproc-per-node=1", *script],
+    }
+    for output, command in commands.items():
+        run(command, output, timeout_s=600, **ON_CPU)
     report("save, convert and restart", out)
     out = directory / "resilient-run"
     options = "--nproc-per-node=2", "--replace=no", f"--inject=kill:rank=1,step={CHANGE_STEP}"

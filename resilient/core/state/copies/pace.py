@@ -58,11 +58,15 @@ class Pace:
             self._quiet_s.clear()
             self._disturbed_s.clear()
 
-    def copy_begins(self, *, is_measured: bool) -> None:
-        """Note that a copy begins with the newest step."""
+    def copy_begins(self, *, is_measured: bool, has_own_commit: bool = False) -> None:
+        """Note that a copy begins with the newest step.
+
+        Args:
+            has_own_commit: the step before was committed only for this copy, so it is not quiet.
+        """
         if self._disturbed_s or not is_measured:
             self._quiet_s.clear()
-        self._disturbed_s.clear()
+        self._disturbed_s = [self._quiet_s.pop()] if has_own_commit and self._quiet_s else []
         self._last_disturbed = math.inf
 
     def copy_ends(self, step: int) -> None:

@@ -201,6 +201,10 @@ class MemorySchedule:
         """Whether the ranks make memory checkpoints now. It is the same on all ranks."""
         return self._due != sys.maxsize and not self._lacks_memory
 
+    @property
+    def _is_sparse(self) -> bool:
+        return self.choice is not None and self.choice.is_sparse
+
     def is_due(self, step: int) -> bool:
         """Return whether all ranks have to call `agree` at this step."""
         return step >= self._due
@@ -280,7 +284,7 @@ class MemorySchedule:
         # The step after an extra checkpoint includes an evaluation.
         is_measured = self._is_automatic and not is_extra
         self._measured_step, self._num_own_steps = step if is_measured else None, 0
-        self._pace.copy_begins(is_measured=is_measured)
+        self._pace.copy_begins(is_measured=is_measured, has_own_commit=self._is_sparse)
         if not is_measured:
             self._pace.copy_ends(step + max(self._num_copy_steps, 1))
 
@@ -307,8 +311,8 @@ class MemorySchedule:
         expected_s = expected_between_s(mttf_s, has_replicas=self._role.has_replicas)
         setbacks_s = self.setbacks.time_between_s(expected_s, step, step_s)
         faults_s = min(self.faults.time_between_s(mttf_s, step, step_s), setbacks_s)
-        # A copy then also costs its commit. `Pace` takes that for a part of the quiet steps.
-        copy_s = max(certain_s, slowdown_s + commit_s) + commit_s
+        # A copy then also costs its commit, which `Pace` sees only if the other steps have none.
+        copy_s = max(certain_s + commit_s, slowdown_s + (0.0 if self._is_sparse else commit_s))
         chosen = self._interval_for(CopyInterval(0, copy_s, step_s, faults_s, commit_s, True))
         is_wanted = of_all.commits == SPARSE_COMMITS or (
             of_all.commits == CHEAPER_COMMITS and sparse_commits_pay(chosen, faults_s)
@@ -327,7 +331,7 @@ class MemorySchedule:
             return times._replace(num_steps=self._interval, between_s=0.0)
         share = SPARSE_SHARE if times.is_sparse else FREE_SHARE
         best = steps_between_copies(times.copy_s, times.step_s, times.between_s, share)
-        shortest = steps_to_measure(_with_margin(self._num_copy_steps))
+        shortest = steps_to_measure(_with_margin(self._num_copy_steps)) + times.is_sparse
         return times._replace(num_steps=max(best, shortest))
 
     def _conclude(self, step: int, progress: int) -> tuple[int, int] | None:
