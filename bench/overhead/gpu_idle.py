@@ -31,7 +31,7 @@ from bench.harness import ROOT, command_of, parser_for, run, scratch
 NUM_WARM_STEPS = 12  # DDP itself waits for the GPU in its first ten steps
 NUM_DISTURBED_STEPS, NUM_USUAL_STEPS = 5, 4  # after each copy
 # These steps avoid the checks at each power of two, whose share of a long job is negligible.
-COPIES = 21, 36, 45, 54, 69, 78
+COPIES = 21, 36, 45, 54, 69, 78, 87, 96, 105, 114
 STUDENT_T = {2: 12.7, 3: 4.3, 4: 3.2, 5: 2.8, 6: 2.6}  # by the number of values
 
 
@@ -43,9 +43,10 @@ class Case(NamedTuple):
     options: tuple[str, ...] = ()
 
 
+# A job with sparse commits needs about ten copies to know their cost.
 CASES = {
-    "resnet": Case("ResNet-50, DDP", "resnet", 0.03, 6),
-    "1b": Case("1B, DDP", "1b", 0.15, 4),
+    "resnet": Case("ResNet-50, DDP", "resnet", 0.03, 10),
+    "1b": Case("1B, DDP", "1b", 0.15, 10),
     "llama": Case("Llama-8B, FSDP2", "llama", 2.5, 4, ("--arena=no",)),
     "arena": Case("Llama-8B, FSDP2, arena", "llama", 2.5, 4, ("--arena=yes",)),
 }
