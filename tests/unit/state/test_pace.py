@@ -45,6 +45,18 @@ def test_the_pace_shows_what_a_copy_adds_to_the_steps(delay_s: float, lag: int) 
     assert pace.slowdown_s == delay_s
 
 
+def test_the_commit_of_a_sparse_job_belongs_to_its_copy() -> None:
+    """The host loses its lead of one step in the commit, and gains it again after the copy."""
+    pace, now_s = Pace(), 0.0
+    for step in range(80):
+        pace.add(step, now_s)
+        if step % 8 == 0:
+            pace.copy_begins(is_measured=True, has_own_commit=True)
+            pace.copy_ends(step + 1)
+        now_s += {7: 2.0, 0: 0.5}.get(step % 8, 1.0)
+    assert pace.slowdown_s == 0.5
+
+
 def mean_interval(copy_s: float, seed: int) -> float:
     """Return the mean interval of a job whose steps take 1 s, with skewed noise of 5 %."""
     draw, pace, now_s, due, num_copies = random.Random(seed), Pace(), 0.0, 2, 0
