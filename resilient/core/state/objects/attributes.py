@@ -82,9 +82,9 @@ from resilient.core.torch_private.ddp import wrappers_in
 from resilient.core.torch_private.tensors import (
     derived_attributes,
     flat_views,
-    is_flattened,
     forward_hooks,
     is_dtensor,
+    is_flattened,
     module_dicts,
     parameters_in,
     scripted_names,
