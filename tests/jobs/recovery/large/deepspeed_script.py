@@ -158,7 +158,8 @@ def with_loop(job) -> None:
                     model[4].scale.data.clamp_(max=0.9)
                 engine._config.gradient_clipping *= 0.9
                 probe.note(args.out, f"clipping {step}", engine.gradient_clipping())
-                probe.note(args.out, step, loss.item())
+                if step != args.leave_out:  # the job runs a skipped step on a neighboring batch
+                    probe.note(args.out, step, loss.item())
                 if step == args.stop_after:
                     job.stop()
     note_end(engine)
