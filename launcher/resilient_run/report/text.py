@@ -57,10 +57,7 @@ _FAILED = (
 
 _LESS_MEMORY = "use smaller batches, or fewer processes in the data loader (num_workers)"
 _NO_GPU = "install a torch that supports the GPU, and run `resilient doctor`. On a CPU, use gloo"
-_AFTER_OUTAGE = (
-    "check the storage or the server, and start the job again. With a longer --outage-timeout, it "
-    "waits longer"
-)
+_AFTER_OUTAGE = "check the storage or the server, and start the job again"
 _REMEDIES = {
     "ModuleNotFoundError": "install the module on every node, for the Python of resilient-run",
     "FileNotFoundError": "check the path. A relative path begins at the directory in which "
@@ -196,7 +193,7 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
     ):
         remedy = "start the job on enough nodes, without those that it has excluded"
     if summary.outcome is Outcome.OUTAGE:
-        remedy = _AFTER_OUTAGE
+        remedy = f"{_AFTER_OUTAGE}. With a longer --outage-timeout, it waits longer"
     return [*lines, f"  what to do: {remedy}{_next_start(summary)}"]
 
 
@@ -244,12 +241,10 @@ def _remedy(cause: Fault) -> str:
             "test the devices with `dcgmi diag -r 3`, and check that they are of one "
             "type, and that the script changes the parameters in the same way on all ranks"
         )
-    if cause.is_outage:
-        return _AFTER_OUTAGE
     if cause.error is not None:
         message = error_message(cause.error)
         known = (remedy for begin, remedy in _REMEDIES.items() if message.startswith(begin))
-        return next(known, "correct the script")
+        return next(known, _AFTER_OUTAGE if cause.is_outage else "correct the script")
     if cause.kind is FaultKind.HUNG:
         return "correct the script. If the step only takes long, set a longer --hang-timeout"
     if cause.kind is FaultKind.NODE_LOST:
