@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -53,8 +54,11 @@ def read_result(out: Path) -> Result:
     notes = sorted(map(json.loads, lines), key=lambda note: note[:3])
     first_steps = {generation: step for generation, step, *_ in reversed(notes)}
     batches, steps, rates, counts = (defaultdict(kind) for kind in (list, list, set, int))
-    for generation, step, rank, kind, values in notes:
-        if any(later > generation and first <= step for later, first in first_steps.items()):
+    left_out = _left_out_at_epoch_ends(notes, first_steps)
+    for note in notes:
+        generation, step, rank, kind, values = note
+        is_old = any(later > generation and first <= step for later, first in first_steps.items())
+        if is_old and note not in left_out:
             continue
         if kind == "samples":
             batches[rank].append(values)
@@ -65,6 +69,21 @@ def read_result(out: Path) -> Result:
     states = [flatten(torch.load(path)) for path in sorted(out.glob("final-*.pt"))]
     stderr = without_state("".join(path.read_text() for path in out.glob("err.txt")))
     return Result(states, dict(batches), [*map(sorted, steps.values())], [*rates.values()], stderr)
+
+
+def _left_out_at_epoch_ends(notes: list[list], first_steps: dict[int, int]) -> list[list]:
+    """Return the notes of batches that made no step, and that the next generation does not repeat.
+
+    The copy at the end of an epoch has passed them, but they have the number of its next step.
+    """
+    batches = [note for note in notes if note[3] == "samples"]
+    found = []
+    for note, after in pairwise(batches):
+        generation, step, _, _, samples = note
+        if after[:3] == note[:3] and first_steps.get(generation + 1) == step:
+            again = [later[4] for later in batches if later[:2] == [generation + 1, step]]
+            found += [] if any(samples[0] in batch for batch in again) else [note]
+    return found
 
 
 def _faults_of(cell: Cell) -> list[str]:

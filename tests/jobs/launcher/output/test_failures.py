@@ -120,7 +120,7 @@ FAILURES = {
                       "named 'no_such_module'", "main", "install the module"),
     "file": Failure("open('no/file')", 1, "rank 1 raised FileNotFoundError: [Errno 2] No such file "
                     "or directory: 'no/file'", "main", "A relative path begins at"),
-    "full disk": Failure("print(file=open('/dev/full', 'w'), flush=True)", 1,
+    "full disk": Failure("open('/dev/full', 'wb', 0).write(b'x')", 1,
                          "rank 1 raised OSError: [Errno 28] No space left on device", "main",
                          "free some space"),
     "checkpoint": Failure(
