@@ -24,6 +24,8 @@ SCRIPT = Path(__file__).with_name("scheduled_script.py")
 WAIT_S = 180.0
 """Schedulers notice some changes only every 30 s, and each start imports torch on every node."""
 LAST_STEP = 199
+FIRST_FAULT_STEP = 16
+"""Before its first memory checkpoint, a job that loses a node may rightly begin again."""
 LONGEST_PAUSE_S = 8.0
 """Between the strides of the gate. Even waits of several minutes then leave steps to train."""
 
@@ -89,7 +91,8 @@ class Scheduler:
             found = [line for line in self.steps()[first:] if line.world_size == world_size]
             if found:
                 self._gate.allow(1)
-            return found if len(found) >= 5 * world_size else []
+            is_done = len(found) >= 5 * world_size and found[-1].step >= FIRST_FAULT_STEP
+            return found if is_done else []
 
         return self.wait_until(new, f"the job trains on {world_size} ranks")
 
@@ -102,7 +105,7 @@ class Scheduler:
         final = torch.load(self.work / "final.pt", weights_only=True)
         torch.testing.assert_close(final, expected, rtol=0, atol=1e-5 if is_sharded else 0)
         firsts = [line for line in self.steps() if (line.step, line.rank) == (0, 0)]
-        assert len(firsts) == 1, "the training began again"
+        assert len(firsts) == 1, f"the training began again\n{self.seen()}"
 
     def assert_saved_the_newest_step(self) -> None:
         """Check the newest checkpoint in `work`/checkpoints.

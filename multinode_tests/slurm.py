@@ -91,6 +91,7 @@ class Slurm(Scheduler):
         (root / "munge.key").write_bytes(os.urandom(128))
         self.env = {"PATH": PATH, "SLURM_CONF": str(root / "slurm.conf"), "HOME": str(self.work)}
         self.env |= {"OUT": str(self.work), "TMPDIR": str(root / "ctl/tmp")}
+        self.env["PET_COMMITS"] = os.environ["PET_COMMITS"]
         self.env["LD_LIBRARY_PATH"] = f"{LIBRARIES}:{LIBRARIES}/slurm-wlm"
         files = [f"--{kind}-file={root}/munge.{kind}" for kind in ("key", "pid", "seed")]
         self._start("ctl", "munged", "-F", "--force", f"--socket={root}/munge.socket", *files)
