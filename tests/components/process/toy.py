@@ -94,7 +94,7 @@ def main(job: resilient.Job) -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     loader = job.loader(SAMPLES, 6, shuffle=True, num_replicas=4)
     data = {} if "own-batches" in TOY else {"loader": loader}
-    job.mark_handled("CALLS")
+    job.mark_handled("CALLS", "tests.support.clock")
     job.protect(model=model, optimizer=optimizer, **data)
     tell("restored", f"{job.generation} {job.rank} {job.step}")
     if "stop-after-restore" in TOY and job.generation == 0 and job.rank == 2:

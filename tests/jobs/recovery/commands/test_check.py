@@ -60,7 +60,7 @@ def test_the_real_command_leaves_nothing_behind(tmp_path):
         ("shuffles dropout batch-norm", {"one rank": "equal within rounding"}),
         ("mean-of-all-ranks", {"one rank": "does not apply, because the job keeps its size"}),
         ("sampler", {"plain torch": ("bitwise identical", "equal within rounding")}),
-        ("augments workers", {"plain torch": "equal within rounding", "one rank": "equal rates"}),
+        ("augments workers", {"plain torch": "bitwise identical", "one rank": "equal rates"}),
         ("own-noise", {"rank 0": "bitwise identical", "one rank": "equal rates"}),
         ("exact", {"plain torch": "does not apply to exact=True", "one rank": "bitwise identical"}),
         ("no-seed", {"a second": "does not repeat itself", "rank 0": "bitwise identical"}),
