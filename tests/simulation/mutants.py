@@ -84,7 +84,7 @@ from resilient_run.ext.outages.messages import OutageState
 from resilient_run.ext.storage import last_write, scans
 from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.ext.storage.messages import DamagedCheckpoints
-from resilient_run.ext.updates import policy as updates
+from resilient_run.ext.updates import switching as updates
 from resilient_run.ext.updates.messages import AnnouncedUpdates, CodeHistory
 from tests.simulation.faults.kinds import MESHES, draw_all, plain_settings, with_stops
 from tests.simulation.run import Violation, run

@@ -1,7 +1,7 @@
 """The commands that change a running job: `resilient drain` and `resilient update`.
 
 Each asks an agent of the job on this machine, and this agent asks the leader. The decisions are in
-decisions/job/stop_requests.py and ext/updates/policy.py.
+decisions/job/stop_requests.py and ext/updates/switching.py.
 """
 
 from __future__ import annotations

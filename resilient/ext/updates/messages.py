@@ -27,7 +27,7 @@ PROBATION_WAIT = "probation"  # the code of an update makes its first steps
 
 
 class UpdateStage(Enum):
-    """The progress of an update; see ext/updates/policy.py."""
+    """The progress of an update; see ext/updates/switching.py."""
 
     SPREADING = "spreading"  # the nodes get the new code
     READY = "ready"  # the update waits for the pause, or for the next recovery

@@ -15,4 +15,4 @@ class UpdateCommand(msgspec.Struct, frozen=True, tag=True):
     at_next_fault: bool
     num_steps: Annotated[int, msgspec.Meta(ge=1, le=MAX_NUMBER)]
     timeout_s: Annotated[int, msgspec.Meta(ge=1, le=MAX_NUMBER)]
-    ignored: tuple[str, ...] = ()  # see `CodeVersions.take`
+    ignored: tuple[str, ...] = ()  # see `taking.take`

@@ -1,4 +1,4 @@
-"""What a new leader inherits about the code of the job."""
+"""What the nodes say about the code of the job, and what a new leader inherits of it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,11 @@ from resilient.core.protocol.messages import Extra
 from resilient.ext.updates.messages import AnnounceUpdate, Update
 from resilient_run.core.decisions.job.failover import FailoverInputs
 from resilient_run.core.decisions.state import DurablePart
+
+NO_ANSWER, NOWHERE = "no node that has this code answers", "no node has this code"
+"""The reasons for which a node lacks a code version, although it could run it."""
+RETRY_S = 0.5
+"""The pause before a node asks for a version again."""
 
 
 class CodeHistory(DurablePart, frozen=True):

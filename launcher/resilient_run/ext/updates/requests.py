@@ -1,4 +1,4 @@
-"""The part of an agent in an update. ext/updates/policy.py has that of the leader.
+"""The part of an agent in an update. ext/updates/switching.py has that of the leader.
 
 The agent that gets the command takes a code version from its own disk, and starts a spare with it.
 **The job hears nothing of the update until this spare has reached the train function.** From then
@@ -27,6 +27,7 @@ from resilient_run.core.agent.control import REPEAT_S, UNKNOWN, ControlReply, Re
 from resilient_run.core.decisions.cluster.node_state import NodeState
 from resilient_run.core.decisions.draft import describe_status
 from resilient_run.core.waits import within
+from resilient_run.ext.updates import taking
 from resilient_run.ext.updates.code_versions import CodeVersions
 from resilient_run.ext.updates.command import UpdateCommand
 from resilient_run.ext.updates.node_policy import FollowUpdate, KnownCode
@@ -101,14 +102,16 @@ class UpdateRequests:
     async def _take_code(self, command: UpdateCommand, respond: Respond) -> str:
         """Return the version on disk. Raise ConfigError unless a spare can run it."""
         old = self._check_job()
-        if (new := await self._code.take(old, command.ignored)) == old:
+        if (
+            new := await taking.take(self._code, self._options.launch, old, command.ignored)
+        ) == old:
             if (waiting := KnownCode.of(self._state()).newest) is not None and not waiting.is_over:
                 return new  # this takes the waiting update back
             raise ConfigError(
                 "no source file of the script has changed on this node. An update does not look at "
                 "installed packages or at data files: for these, stop the job and start it again"
             )
-        names = self._code.changed(old, new)
+        names = taking.changed(self._code.cache, old, new)
         more = f" and {len(names) - MAX_NAMED_FILES} more" * (len(names) > MAX_NAMED_FILES)
         respond(ControlReply(f"a spare tries the new {', '.join(names[:MAX_NAMED_FILES])}{more}"))
         try:

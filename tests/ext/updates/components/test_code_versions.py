@@ -16,7 +16,7 @@ from resilient.ext.updates.source_cache import LOST, SOURCES, VERSIONS
 from resilient_run.core.agent.network import OtherAgents
 from resilient_run.core.decisions.cluster.parts import NodePlans
 from resilient_run.core.zygote.zygote import Launch
-from resilient_run.ext.updates import code_versions
+from resilient_run.ext.updates import code_exchange, code_versions, taking
 from resilient_run.ext.updates.code_versions import CodeVersions
 from tests.ext.updates.components.processes import Node
 from tests.support.waiting import wait_until_async
@@ -53,6 +53,10 @@ class Job:
         node.write(FILES | edits)
         return node
 
+    def take(self, like, ignored=()):
+        launch = Launch("script", str(self.folder / "first" / "train.py"))
+        return asyncio.run(taking.take(self.agents["first"], launch, like, ignored))
+
     def join(self, name):
         """Show the plan to a node. Return its lines when it has one, or has the version."""
         agent, point = self.agents[name], ResumePoint(ResumeKind.INITIAL, 0)
@@ -75,7 +79,8 @@ class Job:
 
 @pytest.mark.security
 def test_code_travels_only_with_the_right_signature(tmp_path, monkeypatch):
-    monkeypatch.setattr(code_versions, "RETRY_S", 0)
+    for module in code_exchange, code_versions:
+        monkeypatch.setattr(module, "RETRY_S", 0)
     job = Job(tmp_path, has_secret=True)
     late = job.add("late", {"recipe.py": "print('new')"})
     assert job.join("late") == "" and late.run("import recipe", digest=job.digest) == "old"
@@ -112,12 +117,12 @@ def test_new_nodes_take_their_own_files_if_all_old_ones_are_gone(tmp_path):
 def test_a_node_holds_several_versions(tmp_path):
     job = Job(tmp_path, has_secret=False)
     agent, old = job.agents["first"], job.digest
-    assert asyncio.run(agent.take(old)) == old
+    assert job.take(old) == old
     job.first.write({"recipe.py": "print('new')", "conf/run.yaml": "rate: 2"})
     with pytest.raises(ConfigError, match=r"conf/run.yaml has changed, and a return"):
-        asyncio.run(agent.take(old, ["other.yaml"]))
-    new = asyncio.run(agent.take(old, ["conf/*"]))
-    assert agent.changed(old, new) == ["conf/run.yaml", "recipe.py"]
+        job.take(old, ["other.yaml"])
+    new = job.take(old, ["conf/*"])
+    assert taking.changed(agent.cache, old, new) == ["conf/run.yaml", "recipe.py"]
     assert job.first.run("import recipe", f"print(CODE.enter({old!r}))", new) == "new\nFalse"
     assert job.first.run("import recipe", digest=old) == "old"
 
@@ -135,23 +140,23 @@ def test_a_stranger_cannot_run_one_file_in_the_place_of_another(tmp_path):
 
 
 def test_a_node_does_not_ask_a_thousand_silent_ones(tmp_path, monkeypatch):
-    monkeypatch.setattr(code_versions, "RETRY_S", 0)
+    for module in code_exchange, code_versions:
+        monkeypatch.setattr(module, "RETRY_S", 0)
     job = Job(tmp_path, has_secret=True)
     job.agents.update(dict.fromkeys(map(str, range(1000))))
-    for num_attempts in 1, 1 + code_versions.NUM_ATTEMPTS:  # at first, it knows none of them
+    for num_attempts in 1, 1 + code_exchange.NUM_ATTEMPTS:  # at first, it knows none of them
         assert "answers" in asyncio.run(job.agents["first"].obtain("another"))
-        assert len(job.answers) == num_attempts * code_versions.MAX_ASKED
+        assert len(job.answers) == num_attempts * code_exchange.MAX_ASKED
 
 
 def test_an_update_overlooks_no_file(tmp_path, monkeypatch):
     job, stat = Job(tmp_path, has_secret=False), os.stat
-    agent = job.agents["first"]
     job.first.write({"marked.py": NOT_KEPT})
     job.first.run("import marked")
-    assert asyncio.run(agent.take(job.digest)) == job.digest
+    assert job.take(job.digest) == job.digest
     job.first.write({"marked.py": f"{NOT_KEPT}\nrate = 2", "added.py": ""})
     with pytest.raises(ConfigError, match=r"marked.py has changed"):
-        asyncio.run(agent.take(job.digest))
+        job.take(job.digest)
 
     def failing_stat(path, **options):
         if str(path).endswith(broken):
@@ -161,4 +166,4 @@ def test_an_update_overlooks_no_file(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "stat", failing_stat)
     for broken in "unused.py", "added.py":
         with pytest.raises(ConfigError, match=f"no storage: .*{broken}"):
-            asyncio.run(agent.take(job.digest))
+            job.take(job.digest)
