@@ -5,6 +5,9 @@ from __future__ import annotations
 from resilient.ext.verify.messages import FirstResult, Mismatch, Partners
 from resilient_run.core.decisions.state import DurablePart
 
+UNVERIFIED = "its state may be corrupted"
+"""The reason for which the ranks are killed after a mismatch."""
+
 
 class VerifyHistory(DurablePart, frozen=True):
     """What the checks have found so far. For the first three attributes, see `Precautions`.
