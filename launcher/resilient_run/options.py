@@ -29,8 +29,8 @@ from resilient_run import values
 from resilient_run.core import rendezvous_options
 from resilient_run.core.agent_options import AgentOptions
 from resilient_run.core.durations import EXAMPLES, seconds_in
-from resilient_run.core.network import addresses
 from resilient_run.core.network.endpoints import split_host_port
+from resilient_run.core.network.ports import LOOPBACK, parse_port_range
 from resilient_run.core.zygote.zygote import die_with_parent
 from resilient_run.values import positive_time_s, time_s
 
@@ -194,7 +194,7 @@ def count_devices(kind: str) -> int:
 
 def _address(text: str) -> tuple[str, int]:
     with contextlib.suppress(ValueError):
-        host_port = text if ":" in text else f"{addresses.LOOPBACK}:{text}"
+        host_port = text if ":" in text else f"{LOOPBACK}:{text}"
         return split_host_port(host_port, -1)
     raise ValueError("must be PORT or HOST:PORT, such as 8080 or 0.0.0.0:8080")
 
@@ -374,7 +374,7 @@ TABLE = {
     Option("--rack NAME", NODE, "The rack or switch of this node, so that copies of its state go "
            "to another one. Under Slurm, the default comes from SLURM_TOPOLOGY_ADDR.", default=""),
     Option("--port-range LOW-HIGH", NODE, "The ports on which this node may listen, for firewalls.",
-           read=addresses.parse_port_range),
+           read=parse_port_range),
   ),
   "Fault tolerance": (
     Option("--spares N", JOB, "The number of processes that each node keeps ready to replace a "

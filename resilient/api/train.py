@@ -25,7 +25,7 @@ from resilient.core.process import failure, run
 from resilient.core.process.script import children, preamble
 from resilient.core.process.training import TrainingSpec
 from resilient.core.protocol import startup
-from resilient.core.protocol.mesh.axes import MeshFunction, list_meshes
+from resilient.core.protocol.mesh.axes import MeshFunction
 from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.core.signatures import signature_of
 from resilient.core.stderr import say_directly
@@ -34,10 +34,12 @@ from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
     from resilient.core.data.libraries import library_states
+    from resilient.core.protocol.mesh import listing
     from resilient.ext.diloco.options import DiLoCo
     from resilient.ext.trainings.jobs import TrainingSequence
 else:
     library_states = on_demand.module("resilient.core.data.libraries.library_states")
+    listing = on_demand.module("resilient.core.protocol.mesh.listing")
 
 
 _USUAL_MAX_SLOTS = 16
@@ -305,7 +307,9 @@ def _meshes_of(
     # Other nodes may have more slots. Without an agent, the number of ranks is fixed.
     max_ranks = settings.max_nodes * max(num_slots, _USUAL_MAX_SLOTS)
     max_ranks = max_ranks or int(os.environ.get("WORLD_SIZE", "1"))
-    return (parallel or Parallel()).listing(list_meshes(mesh, data_axes, max_ranks, num_slots))
+    return (parallel or Parallel()).listing(
+        listing.list_meshes(mesh, data_axes, max_ranks, num_slots)
+    )
 
 
 def _check_options(exact: bool, parallel: Parallel | None, init_process_group: bool) -> None:

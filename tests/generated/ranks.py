@@ -32,7 +32,7 @@ import torch
 from resilient import notices
 from resilient.core import imports
 from resilient.core.checks import suspicions
-from resilient.core.devices import nccl
+from resilient.core.devices import nccl_hooks
 from resilient.core.process import worker
 from resilient.core.process.agent_client import AgentClient
 from resilient.core.process.watcher import Watcher
@@ -211,9 +211,9 @@ class Lives:
         self._arenas: list[NodeArenas] = _instances_of(NodeArenas)
         self._memories: list[NodeMemory] = _instances_of(NodeMemory)
         _wrap(Watcher, "_run", lambda *_: None)  # this thread would never end
-        take_over = functools.cache(nccl.take_over_groups)
+        take_over = functools.cache(nccl_hooks.take_over_groups)
         is_aborting = lambda: self._clients[0].is_aborting()  # noqa: E731
-        _wrap(nccl, "take_over_groups", lambda _, device, __: take_over(device, is_aborting))
+        _wrap(nccl_hooks, "take_over_groups", lambda _, device, __: take_over(device, is_aborting))
         if (runtime := getattr(torch._C, "_cudart", None)) is not None:
             _wrap(runtime, "cudaHostRegister", self._pin)
             _wrap(runtime, "cudaHostUnregister", self._unpin)

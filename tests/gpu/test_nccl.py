@@ -41,7 +41,7 @@ import torch.distributed as dist
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.devices import groups
-from resilient.core.devices import nccl
+from resilient.core.devices import nccl, nccl_hooks
 from resilient.core.process.agent_client import AgentClient
 from resilient.ext.storage.messages import Persisted
 from tests.support.waiting import ENDLESS_S
@@ -61,7 +61,7 @@ while True:
     device = groups.pick_device(order.local_rank)
     if generation == 0:
         os.environ["LOCAL_RANK"] = str(order.local_rank)
-        nccl.take_over_groups(device, link.is_aborting)
+        nccl_hooks.take_over_groups(device, link.is_aborting)
     groups.join(store, order.rank, world_size, device)
     ones = torch.ones(1 << 20, device=device)
     dist.all_reduce(ones)
@@ -222,9 +222,9 @@ def test_the_votes_notice_each_kind_of_operation(python: Any) -> None:
         """
         import torch.distributed as dist
         import torch.distributed._functional_collectives as functional
-        from resilient.core.devices import groups, nccl
+        from resilient.core.devices import groups, nccl, nccl_hooks
         device = groups.pick_device(0)
-        nccl.take_over_groups(device, lambda: False)
+        nccl_hooks.take_over_groups(device, lambda: False)
         groups.join_alone(device)
         x, y, world = torch.ones(2, device=device), torch.ones(2, device=device), dist.group.WORLD
         for call in (
@@ -254,11 +254,11 @@ def test_an_abort_spoils_a_vote_that_is_queued_behind_another_stream(python: Any
         f"""
         import ctypes, threading, torch.distributed as dist
         from resilient.core import cuda_driver
-        from resilient.core.devices import groups, nccl
+        from resilient.core.devices import groups, nccl, nccl_hooks
         from resilient.core.devices.words import DeviceWords, word_of
         from tests.support.waiting import wait_until
         device = groups.pick_device(0)
-        nccl.take_over_groups(device, lambda: False)
+        nccl_hooks.take_over_groups(device, lambda: False)
         groups.join_alone(device)
         words, word = DeviceWords(device), word_of("", 0, 1)
         assert words.add_up(word, words.add_up(word, None)).wait()
@@ -287,9 +287,9 @@ def test_a_script_can_abort_only_confirmed_operations_without_harm(python: Any) 
         """
         import datetime, torch.distributed as dist
         from unittest import mock
-        from resilient.core.devices import groups, nccl
+        from resilient.core.devices import groups, nccl, nccl_hooks
         from resilient.core.devices.words import DeviceWords, word_of
-        nccl.take_over_groups(device := groups.pick_device(0), lambda: False)
+        nccl_hooks.take_over_groups(device := groups.pick_device(0), lambda: False)
         groups.join_alone(device)
         x = torch.ones(1, device=device)
         for is_covered, is_good in (False, True), (True, False), (True, True):
@@ -368,9 +368,9 @@ def test_a_communicator_that_a_cuda_graph_uses_is_not_revoked(python: Any) -> No
     python(
         f"""
         import torch.distributed as dist
-        from resilient.core.devices import groups, libnccl, nccl
+        from resilient.core.devices import groups, libnccl, nccl_hooks
         device, revoked = groups.pick_device(0), []
-        nccl.take_over_groups(device, lambda: False)
+        nccl_hooks.take_over_groups(device, lambda: False)
         libnccl.revoke = revoked.append
         x, y = torch.ones(2, device=device), torch.ones(2, device=device)
         for call in (torch.add, dist.reduce_scatter_single, torch.add):
@@ -417,7 +417,7 @@ def test_the_watchdog_of_torch_neither_aborts_nor_ends_the_process(
     python(
         f"""
         import datetime, torch.distributed as dist
-        from resilient.core.devices import groups, nccl
+        from resilient.core.devices import groups, nccl, nccl_hooks
         from resilient.core.process.failure import is_in_collective
         from tests.support.waiting import wait_until
         peer = os.fork()
@@ -426,7 +426,7 @@ def test_the_watchdog_of_torch_neither_aborts_nor_ends_the_process(
         try:
             device = groups.pick_device(rank)
             nccl.set_up()
-            nccl.take_over_groups(device, lambda: False)
+            nccl_hooks.take_over_groups(device, lambda: False)
             os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "1"  # as many scripts do
             groups.join(dist.FileStore("{tmp_path}/store"), rank, 2, device)
             dist.all_reduce(ones := torch.ones(3, device=device))

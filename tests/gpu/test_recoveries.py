@@ -105,10 +105,10 @@ def test_the_same_holds_for_each_group_of_a_mesh(launch, emulated_gpus, parallel
 FIRST_USES = """
 import json, os, torch, torch.distributed as dist, resilient
 import torch.distributed._functional_collectives as functional
-from resilient.core.devices import nccl
+from resilient.core.devices import nccl_hooks
 from tests.gpu import emulator
 
-def create(*args, create=nccl._create):
+def create(*args, create=nccl_hooks._create):
     in_thread.append(None)
     create(*args)
 
@@ -116,7 +116,7 @@ def count():
     usage = dict(emulator.usages(os.environ["EMULATOR_DIR"]))[os.getpid()]
     return torch.tensor([usage.num_communicators, len(in_thread)])
 
-in_thread, nccl._create = [], create
+in_thread, nccl_hooks._create = [], create
 
 @resilient.train
 def main(job):
@@ -189,7 +189,7 @@ if "unmodified" in sys.argv:
     print("NVLS:", os.environ.get("NCCL_NVLS_ENABLE"))
     sys.exit(dist.destroy_process_group())
 import resilient
-from resilient.core.devices import nccl
+from resilient.core.devices import nccl_hooks
 
 def die(*args):
     os.kill(os.getpid(), signal.SIGKILL)
@@ -197,7 +197,7 @@ def die(*args):
 @resilient.train(init_process_group=False)
 def main(job):
     if (job.rank, job.generation) == (1, 1):
-        nccl._create = die
+        nccl_hooks._create = die
     dist.init_process_group("cpu:gloo,cuda:nccl", device_id=job.device)
     dist.all_reduce(torch.ones(1))
     if (job.rank, job.generation) == (1, 2) and "in the split" in sys.argv:

@@ -31,8 +31,8 @@ from resilient.core.stderr import one_line, say
 from resilient.errors import ConfigError, RendezvousError
 from resilient.ext.machines.messages import MachineConfig, NodeResult, NodeTested, RunNodeTest
 from resilient_run.commands import doctor, run
-from resilient_run.core.network.addresses import listen
 from resilient_run.core.network.endpoints import join_host_port, split_host_port
+from resilient_run.core.network.ports import listen
 from resilient_run.core.rendezvous import NodeArrived
 from resilient_run.core.rendezvous.tcp.served import open_served
 from resilient_run.core.threads import in_thread

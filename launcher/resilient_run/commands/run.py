@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from msgspec import structs
 
-from resilient.core import extensions
+from resilient.core import extensions, on_demand
 from resilient.core.host_memory import save_addresses
 from resilient.core.imports import find_main_spec, imports_resilient
 from resilient.core.patches import around, patch
@@ -43,18 +43,24 @@ from resilient_run.commands.adapt import JOB_VARIABLE
 from resilient_run.core.decisions.cluster.hang_detector import Limits
 from resilient_run.core.durations import EXAMPLES, seconds_in
 from resilient_run.core.exit_codes import EXIT_CODES, CannotBegin
-from resilient_run.core.network import addresses, nccl_files
-from resilient_run.core.network.names import NodeName
+from resilient_run.core.network import nccl_files
 from resilient_run.core.network.nccl_variables import retry_s
-from resilient_run.core.rendezvous import secret
+from resilient_run.core.network.ports import LOOPBACK
+from resilient_run.core.rendezvous.conf import SECRET_VARIABLE
 from resilient_run.core.visible_gpus import may_see_gpus
 from resilient_run.core.waits import Reminder
-from resilient_run.core.zygote import affinity, scratch, sources, zygote
+from resilient_run.core.zygote import scratch, sources, zygote
 from resilient_run.output.error_file import write_error_file
 
 if TYPE_CHECKING:
     from resilient_run.core.agent.service import AgentResult
+    from resilient_run.core.network import addresses, names
+    from resilient_run.core.zygote import affinity
     from resilient_run.options import Options
+else:
+    addresses = on_demand.module("resilient_run.core.network.addresses")
+    names = on_demand.module("resilient_run.core.network.names")
+    affinity = on_demand.module("resilient_run.core.zygote.affinity")
 
 DEFAULT_GRACE_S = 30.0
 PROGRAM_RUNNER = "resilient.api.program"
@@ -270,7 +276,7 @@ def _make_options(args: argparse.Namespace) -> Options:
     from resilient_run.options import Options, job_spec
 
     # Removed, so that workers do not inherit it: scripts often log their whole environment.
-    rendezvous = rendezvous_options.read(args, os.environ.pop(secret.VARIABLE, None))
+    rendezvous = rendezvous_options.read(args, os.environ.pop(SECRET_VARIABLE, None))
     _check_kernel(rendezvous.has_peers)
     if "://" not in args.checkpoint_dir:
         _check_writable("--checkpoint-dir", args.checkpoint_dir, rendezvous.has_peers)
@@ -287,7 +293,7 @@ def _make_options(args: argparse.Namespace) -> Options:
 
         machine_options.complete(args)
     host, interface = _own_address(args, rendezvous.endpoints)
-    held = NodeName(rendezvous.run_id) if rendezvous.has_peers else None
+    held = names.NodeName(rendezvous.run_id) if rendezvous.has_peers else None
     # With c10d, the rendezvous itself may listen on --master-port.
     args.master_port = 0 if rendezvous.backend == "c10d" else args.master_port or 0
     if not args.log_line_prefix_template:
@@ -429,8 +435,8 @@ def _own_address(args: argparse.Namespace, endpoints: Sequence[str]) -> tuple[st
     if endpoints:
         host = addresses.own_address(endpoints, args.local_addr)
         return host, addresses.interface_of(host)
-    host = args.local_addr or addresses.LOOPBACK
-    if host in (addresses.LOOPBACK, "localhost"):
+    host = args.local_addr or LOOPBACK
+    if host in (LOOPBACK, "localhost"):
         return host, "lo"
     return host, addresses.interface_of(host) if args.port_range else ""
 

@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING
 from resilient.core.protocol.model import Config
 from resilient_run.core.decisions.cluster.hang_detector import Limits
 from resilient_run.core.decisions.cluster.node_state import NodeConfig
-from resilient_run.core.network.names import NodeName
 from resilient_run.core.rendezvous_options import RendezvousOptions
 from resilient_run.core.zygote.zygote import Launch
 
 if TYPE_CHECKING:
     from torch.distributed.elastic.multiprocessing import LogsSpecs
+
+    from resilient_run.core.network.names import NodeName
 
 
 @dataclass(frozen=True)

@@ -14,16 +14,21 @@ import secrets
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from resilient.core import on_demand
 from resilient.core.protocol.model import Config
 from resilient.core.stderr import write
 from resilient.core.torch_private.elastic import parse_rendezvous_config
 from resilient.errors import ConfigError
 from resilient_run.core.durations import EXAMPLES, seconds_in
 from resilient_run.core.network.endpoints import join_host_port, split_host_port
-from resilient_run.core.rendezvous import secret as job_secret
-from resilient_run.core.rendezvous.conf import DEFAULT_TTL_S, ETCD_KEYS, parse_lease
+from resilient_run.core.rendezvous.conf import DEFAULT_TTL_S, ETCD_KEYS, SECRET_KEYS, parse_lease
+
+if TYPE_CHECKING:
+    from resilient_run.core.rendezvous import secret as job_secret
+else:
+    job_secret = on_demand.module("resilient_run.core.rendezvous.secret")
 
 DEFAULT_PORT = 29400  # the default of torchrun's backend c10d
 DEFAULT_MASTER_PORT = 29500  # the default of torchrun's backend static
@@ -54,7 +59,7 @@ _TIMES = {
 }
 """The field of `Config` that each time in --rdzv-conf sets. A later key counts more."""
 _WAITS = ("connect_timeout", "read_timeout")
-KEYS = {*_TIMES, *_WAITS, *_IGNORED, *_C10D_KEYS, *ETCD_KEYS, *job_secret.KEYS}
+KEYS = {*_TIMES, *_WAITS, *_IGNORED, *_C10D_KEYS, *ETCD_KEYS, *SECRET_KEYS}
 
 
 @dataclass(frozen=True)

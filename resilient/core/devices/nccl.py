@@ -1,4 +1,4 @@
-"""Creates and aborts NCCL communicators, and sets the environment variables that an abort needs.
+"""Aborts NCCL communicators, and sets the environment variables that an abort needs.
 
 If a rank dies, the NCCL kernels of the other ranks wait for it for ever. An abort of the
 communicator ends these kernels. There are three problems:
@@ -6,7 +6,7 @@ communicator ends these kernels. There are three problems:
 * An aborted kernel ends without an error, but its results are wrong, also on other ranks. So
   results count only after a vote, see votes.py.
 * The creation of a communicator waits for all ranks, and cannot be aborted. Torch does it in the
-  training thread. So `take_over_groups` creates each communicator in a thread that the training
+  training thread. So nccl_hooks.py creates each communicator in a thread that the training
   thread can abandon. A group that nobody uses gets none, because one takes about 500 MB.
 * The abort itself can hang, in the driver or because one communicator depends on another one. So
   each abort has its own thread, and `Aborts.wait` has a timeout. If an abort does not end in time,
@@ -18,13 +18,11 @@ one since torch 2.16. docs/internals/nccl.md lists what we assume of each.
 
 from __future__ import annotations
 
-import functools
 import os
 import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -34,20 +32,13 @@ import torch.distributed as dist
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.core import on_demand
-from resilient.core.patches import patch
-from resilient.core.private_names import require
-from resilient.core.state.threads import beside_captures, start_thread
+from resilient.core.state.threads import beside_captures
 from resilient.core.state.verdict import Verdict
-from resilient.core.torch_private import waits
-from resilient.core.torch_private.names import NEEDED_BY_NCCL, NEEDED_BY_OLD_NCCL
 from resilient.core.torch_private.process_groups import (
-    around_each_new_group,
     backend_of,
-    is_in_batch,
     num_collectives,
     process_groups,
 )
-from resilient.errors import ConfigError, Interrupted
 
 if TYPE_CHECKING:
     from resilient.core.devices import libnccl
@@ -89,7 +80,7 @@ SETTINGS = {
 """Environment variables for torch and NCCL."""
 READ_ONCE = tuple(name for name in SETTINGS if name.startswith("NCCL_"))
 """The variables that NCCL reads once in a process. Torch reads the others for each group."""
-_FORCED = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_BLOCKING_WAIT")
+FORCED = ("TORCH_NCCL_ASYNC_ERROR_HANDLING", "TORCH_NCCL_BLOCKING_WAIT")
 """Variables whose old values are overwritten. Launchers and scripts set them to enforce
 timeouts, which is the task of the agent here."""
 _RISKS = {
@@ -102,41 +93,26 @@ _RISKS = {
 """The risk of each unsafe setting. Those in `SETTINGS` are unsafe if on, and the other if off."""
 _TRUE = ("1", "t", "true", "y", "yes")  # the values with which torch enables a setting
 # A build for CPUs has no back end, and torch 2.13 only the old one. `_connect` refuses others.
-_NAMED_NCCL, _NEW = (
+_NAMED_NCCL, NEW_BACKENDS = (
     (getattr(dist, name),) if hasattr(dist, name) else ()
     for name in ("ProcessGroupNCCL", "ProcessGroupNCCL2")
 )
-_OLD = () if _NAMED_NCCL == _NEW else _NAMED_NCCL  # torch 2.16 gives the new one both names
-_BACKENDS = _OLD + _NEW
+OLD_BACKENDS = (
+    () if _NAMED_NCCL == NEW_BACKENDS else _NAMED_NCCL
+)  # torch 2.16 gives the new one both names
+BACKENDS = OLD_BACKENDS + NEW_BACKENDS
 COMMUNICATOR_BYTES = 500 << 20
 """The usual GPU memory of a communicator (NCCL pull request 2366)."""
-_CONNECTED_AT_ONCE = re.compile("^default_pg$|(^|_)(pp|pipeline)(_|$)", re.IGNORECASE)
-"""The descriptions of the groups that begin with single messages: the default one in a restore, and
-that of a pipeline. Torch would create a communicator for each pair of their ranks."""
-_HOOK_ID, _PAIRS_KEY = 0x7265_7369, "resilient/has-pairs"
 _IN_USE_S = 2.0
 """After this time, work on the device is taken to wait for a communicator that was revoked."""
 _FAILURE = re.compile(r"NCCL .*(failed|timed out|aborted|Async Error)")
-_CHECK_EVERY_S = 0.005
+CHECK_EVERY_S = 0.005
 _VERDICT_WAIT_S = 10.0
 """How long an abort by the script waits for the verdict about the collectives of its group."""
-_IN_PLACE = (
-    "allreduce",
-    "allreduce_coalesced",
-    "broadcast",
-    "reduce",
-    "scatter",
-    "allgather",
-    "all_gather_single",
-    "send",
-    "recv",
-)
-"""The methods of a process group whose first argument may be a parameter, or a single message."""
 
 unconfirmed: set[StorageWeakRef] = set()
 """The storages on the device that these methods were given since the last vote. Neither the
 version counters of the tensors nor, for single messages, the counters of NCCL show this."""
-_num_noted = 0
 _connects_at_once = False
 _left_alone: set[str] = set()
 
@@ -148,6 +124,10 @@ def connect_at_once() -> None:
     """
     global _connects_at_once
     _connects_at_once = True
+
+
+def connects_at_once() -> bool:
+    return _connects_at_once
 
 
 @contextmanager
@@ -176,10 +156,10 @@ def expect_new_processes() -> None:
 def set_up(names: Iterable[str] = SETTINGS) -> None:
     """Set the environment variables, before the first process group is created.
 
-    Values of the user are kept, except those in `_FORCED`.
+    Values of the user are kept, except those in `FORCED`.
     """
     for name in names:
-        if name in _FORCED or not (name in os.environ or name in _left_alone):
+        if name in FORCED or not (name in os.environ or name in _left_alone):
             os.environ[name] = SETTINGS[name]
 
 
@@ -209,16 +189,16 @@ def unsafe_settings() -> list[str]:
 def communicators() -> list[Any]:
     """Return the NCCL backends of the process groups of this process, the newest group first."""
     backends = (backend_of(group, "cuda") for group in reversed(process_groups()))
-    return [backend for backend in backends if isinstance(backend, _BACKENDS)]
+    return [backend for backend in backends if isinstance(backend, BACKENDS)]
 
 
 def why_not_abortable(backend: Any) -> str:
     """Return why a rank may stay blocked in this back end after a fault, or "" if it cannot."""
     name = type(backend).__name__
-    if isinstance(backend, _NEW) and not libnccl.can_revoke(backend):
-        advice = " (set TORCH_DIST_USE_NCCL2=0)" if _OLD else ""
+    if isinstance(backend, NEW_BACKENDS) and not libnccl.can_revoke(backend):
+        advice = " (set TORCH_DIST_USE_NCCL2=0)" if OLD_BACKENDS else ""
         return f"{name} of this torch cannot be revoked{advice}"
-    return "" if isinstance(backend, _BACKENDS) else f"resilient does not know the backend {name}"
+    return "" if isinstance(backend, BACKENDS) else f"resilient does not know the backend {name}"
 
 
 def num_started() -> int:
@@ -229,41 +209,6 @@ def num_started() -> int:
 def num_in_use() -> int:
     """Return in how many groups this rank has started collectives over NCCL."""
     return len(_counts_by_group())
-
-
-def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> None:
-    """Let an abort end each wait for a new communicator, and fill `unconfirmed`.
-
-    Call this once in a process. It also applies to the groups that the script creates.
-
-    Args:
-        is_aborting: returns whether the generation is being aborted.
-
-    Raises:
-        ConfigError: this release of torch lacks something that an abort needs.
-    """
-
-    def in_thread(method: Callable[..., None]) -> Callable[..., None]:
-        def create(backend: Any, *args: Any, **kwargs: Any) -> None:
-            _create(is_aborting, backend, functools.partial(method, backend, *args, **kwargs))
-
-        return create
-
-    require(NEEDED_BY_NCCL if _BACKENDS else {})
-    require(NEEDED_BY_OLD_NCCL if _OLD else {})
-    on_demand.load(libnccl)  # an abort needs it
-    aborts.device = device
-    for kind in _BACKENDS:
-        patch(kind, "eager_connect_single_device", in_thread)
-    for kind in _NEW:
-        patch(kind, "__init__", in_thread)  # it connects since torch 2.15
-    # A script may have switched the aborts of the watchdog on again, which no vote would notice.
-    around_each_new_group(functools.partial(set_up, _FORCED), functools.partial(_connect, device))
-    for name in _IN_PLACE:
-        patch(dist.ProcessGroup, name, _noting)
-    patch(dist.ProcessGroup, "abort", _spoiling_votes)
-    patch(dist.Work, "wait", _guarding_votes)
-    _watch_captures()
 
 
 class Coverage:
@@ -311,7 +256,9 @@ class Coverage:
     def has_failure(self) -> bool:
         """Return whether a watchdog of the old back end has found an error or a timeout."""
         if self._watched is None:
-            self._watched = [backend for backend in communicators() if isinstance(backend, _OLD)]
+            self._watched = [
+                backend for backend in communicators() if isinstance(backend, OLD_BACKENDS)
+            ]
         return any(int(backend.get_error()) for backend in self._watched)
 
     def note_failed_wait(self, verdict: Verdict | None) -> None:
@@ -332,7 +279,7 @@ class Coverage:
             return False
         verdict = self.verdict
         while verdict is not None and verdict.poll() is None and time.monotonic() < deadline_s:
-            time.sleep(_CHECK_EVERY_S)
+            time.sleep(CHECK_EVERY_S)
         return verdict is None or bool(verdict.poll())
 
 
@@ -344,203 +291,9 @@ def _counts_by_group() -> dict[str, int]:
     return {
         group.group_name: count
         for group in process_groups()
-        if isinstance(backend := backend_of(group, "cuda"), _BACKENDS)
+        if isinstance(backend := backend_of(group, "cuda"), BACKENDS)
         and (count := num_collectives(backend))
     }
-
-
-def _guarding_votes(below: Callable[..., bool]) -> Callable[..., bool]:
-    """Begin a wait after the queued vote if it may abort, and let the later votes know if it has.
-
-    A wait of the old back end aborts its communicator after its `timeout`, or if a barrier or
-    `is_completed` has met an error of NCCL.
-    """
-
-    def guarded_wait(work: Any, *args: Any, **kwargs: Any) -> bool:
-        if (verdict := coverage.open_verdict()) and (args or kwargs or coverage.has_failure()):
-            verdict.wait()
-            verdict = None
-        try:
-            return below(work, *args, **kwargs)
-        except dist.DistBackendError:
-            coverage.note_failed_wait(verdict)
-            raise
-
-    waits.never_compile(guarded_wait, with_callees=True)
-    return guarded_wait
-
-
-def _spoiling_votes(abort: Callable[[Any], None]) -> Callable[[Any], None]:
-    """Let the votes know of an abort by the script, if it can make a result of the job wrong."""
-
-    def spoil_and_abort(group: Any) -> None:
-        if backend_of(group, "cuda") in communicators() and (
-            aborts.has_graph or not coverage.confirms(group)  # nobody counts the replays of a graph
-        ):
-            coverage.spoil()
-        abort(group)
-
-    return spoil_and_abort
-
-
-def _watch_captures() -> None:
-    """Set `aborts.has_graph` during a capture, and for ever if it has recorded any use of NCCL."""
-    had_graph, counts = False, (0, 0)
-
-    def capture_begin(graph: Any, *args: Any, **kwargs: Any) -> None:
-        nonlocal had_graph, counts
-        had_graph, counts, aborts.has_graph = aborts.has_graph, (num_started(), _num_noted), True
-        begin(graph, *args, **kwargs)
-
-    def capture_end(graph: Any) -> None:
-        end(graph)
-        aborts.has_graph = had_graph or counts != (num_started(), _num_noted)
-
-    begin = patch(torch.cuda.CUDAGraph, "capture_begin", lambda _: capture_begin)
-    end = patch(torch.cuda.CUDAGraph, "capture_end", lambda _: capture_end)
-
-
-def _noting(method: Callable[..., Any]) -> Callable[..., Any]:
-    def note_and_call(group: Any, *args: Any, **kwargs: Any) -> Any:
-        _note(group, args[:1])
-        return method(group, *args, **kwargs)
-
-    return note_and_call
-
-
-def _note(group: Any, value: Any) -> None:
-    global _num_noted
-    if isinstance(value, list | tuple):
-        for item in value:
-            _note(group, item)
-    elif isinstance(value, torch.Tensor) and not value.is_cpu and not value.is_sparse:
-        unconfirmed.add(StorageWeakRef(value.untyped_storage()))
-        _num_noted += 1
-        coverage.noted_groups.add(id(group))
-
-
-def _connect(device: torch.device, group: Any, is_bound: bool) -> None:
-    """Create the communicator of a new group, now or at its first use. Single messages in the group
-    then use it, too.
-
-    Args:
-        is_bound: the script has passed `device_id`, for this group or for the default one.
-
-    Raises:
-        ConfigError: the group has a back end for NCCL whose collectives we cannot count or abort.
-    """
-    backend = backend_of(group, "cuda")
-    if backend is not None and "nccl" in backend.name() and not isinstance(backend, _BACKENDS):
-        advice = ", or set TORCH_DIST_USE_NCCL2=0 if you have done so" if _OLD else ""
-        raise ConfigError(
-            f"a job could not recover safely with the backend {type(backend).__name__}: ask for "
-            f'"nccl" instead{advice}'
-        )
-    if isinstance(backend, _NEW):  # it ignores a second call
-        backend.eager_connect_single_device(group.bound_device_id or device)
-        # Torch 2.15 binds each group, and would then split all further communicators from the
-        # default one. A split cannot be abandoned, and after a failed one nobody frees the parent.
-        if not is_bound:
-            group.bound_device_id = None
-    # A single rank waits for nobody. With a bound device, torch has created the communicator.
-    elif isinstance(backend, _OLD) and group.size() > 1 and not is_bound:
-        has_hooks = hasattr(group, "register_pre_hook")  # since torch 2.14
-        if has_hooks and not _connects_at_once and not _CONNECTED_AT_ONCE.search(group.group_desc):
-            group.register_pre_hook(_HOOK_ID, _FirstUse(group, device).connect)
-        else:
-            backend.eager_connect_single_device(device)
-
-
-class _FirstUse:
-    """Connects a group of the old back end before the first operation that all its ranks make.
-
-    Torch calls the hook for DDP and for compiled code, too. The hook stays, because torch cannot
-    remove it while any thread uses the group. It must not refer to the group, which owns it.
-
-    A single message before that operation gets a communicator of its own from torch, because the
-    other ranks may never come. Its receiver may look for it only later, so such a group is left to
-    torch altogether.
-    """
-
-    def __init__(self, group: Any, device: torch.device) -> None:
-        self._backend, self._device = backend_of(group, "cuda"), device
-        self._name, self._store = group.group_name, group.get_group_store()
-        self._has_gloo = backend_of(group, "cpu") is not None
-        self._is_over = self._has_pair = False
-
-    def connect(self, operation: Any) -> None:
-        if self._is_over or not self._is_on_device(operation):
-            return
-        backend = self._backend
-        is_single = operation.name.name in ("SEND", "RECV") and not is_in_batch(self._name)
-        if is_single and backend.size() > 2:
-            self._has_pair = True
-            return
-        # A barrier with `device_ids` may have connected the group.
-        if not num_collectives(backend) and not self._has_any_rank_a_pair():
-            backend.eager_connect_single_device(self._device)
-        self._is_over = True
-
-    def _is_on_device(self, operation: Any) -> bool:
-        tensors = operation.input_tensors or operation.output_tensors
-        return tensors[0].is_cuda if tensors else not self._has_gloo  # a barrier prefers gloo
-
-    @waits.reported
-    def _has_any_rank_a_pair(self) -> bool:
-        store, size = self._store, self._backend.size()
-        if self._has_pair:
-            store.set(_PAIRS_KEY, "1")
-        elif store.add(f"{_PAIRS_KEY}/none", 1) == size:
-            store.set(_PAIRS_KEY, "0")
-        return bool(store.get(_PAIRS_KEY) == b"1")
-
-
-waits.never_compile(_FirstUse.connect, with_callees=True)
-
-
-@waits.reported
-def _create(is_aborting: Callable[[], bool], backend: Any, call: Callable[[], None]) -> None:
-    """Make a call that may create the communicator of a backend, in a thread of its own.
-
-    Raises:
-        Interrupted: the generation was aborted. If a rank has died, the thread may wait for ever.
-    """
-    created: Future[None] = Future()
-    is_abandoned = threading.Event()
-
-    def create() -> None:
-        try:
-            with aborts.sparing(backend):
-                if is_aborting() or is_abandoned.is_set():  # its abort may be in progress
-                    raise Interrupted("the generation was aborted before a communicator existed")
-                call()
-        except BaseException as error:
-            created.set_exception(_with_cause(error))
-            return
-        created.set_result(None)
-        if is_aborting() or is_abandoned.is_set():
-            aborts.begin(backend, is_in_use=True)
-
-    start_thread("resilient-connect", create)
-    try:
-        while not wait([created], _CHECK_EVERY_S).done:
-            if is_aborting():
-                raise Interrupted("the generation was aborted while a communicator was created")
-    except BaseException:  # also that of a signal handler
-        is_abandoned.set()
-        raise
-    if (error := created.exception()) is not None:
-        raise error
-
-
-def _with_cause(error: BaseException) -> BaseException:
-    """Add NCCL's own text to an error of a creation, which only the old back end does.
-
-    Without this text, a full memory looks like a broken link.
-    """
-    if type(error) is not RuntimeError or "NCCL_DEBUG" not in str(error):
-        return error
-    return dist.DistBackendError(f"{error}\nLast error:\n{libnccl.last_error()}")
 
 
 def is_failure(error: BaseException) -> bool:
@@ -645,7 +398,11 @@ class Aborts:
         with suppress(RuntimeError), beside_captures():  # if the device is lost, the process ends
             if self.device is not None:
                 torch.cuda.set_device(self.device)
-            if isinstance(backend, _NEW) and libnccl.can_revoke(backend) and not self.has_graph:
+            if (
+                isinstance(backend, NEW_BACKENDS)
+                and libnccl.can_revoke(backend)
+                and not self.has_graph
+            ):
                 libnccl.revoke(backend)
                 while backend.comm_ptr and not self._has_left.wait(_IN_USE_S):
                     # A kernel whose launch was blocked can start late, and then needs the abort.

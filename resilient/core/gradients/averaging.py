@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -27,10 +27,10 @@ from torch.distributed import ProcessGroup
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
+from resilient.core import on_demand
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.devices.mesh import find_expert, is_averaged_by_fsdp
 from resilient.core.devices.step_clock import StepClock
-from resilient.core.gradients.allreduce import AllreduceReducer
 from resilient.core.gradients.backward import BackwardHooks, DdpWatch
 from resilient.core.gradients.batches import GlobalBatch
 from resilient.core.gradients.bucket_order import BucketOrder
@@ -39,6 +39,11 @@ from resilient.core.gradients.weights import LossWeights
 from resilient.core.torch_private.ddp import describe_wrapper
 from resilient.core.torch_private.tensors import count_nodes, fsdp_modules
 from resilient.errors import ConfigError
+
+if TYPE_CHECKING:
+    from resilient.core.gradients import allreduce
+else:
+    allreduce = on_demand.module("resilient.core.gradients.allreduce")
 
 
 class CustomAveraging:
@@ -223,7 +228,7 @@ class Gradients:
                     self._untrained += module.named_parameters()
                 continue
             self.weights.add(module, is_stage=True)
-            self._reducers.append(AllreduceReducer(module, group))
+            self._reducers.append(allreduce.AllreduceReducer(module, group))
             if group is not None:
                 self._untrained += [
                     named for named in module.named_parameters() if id(named[1]) not in trained
@@ -328,7 +333,7 @@ class Gradients:
         held = [
             (reducer, reducer.hold())
             for reducer in self._reducers
-            if isinstance(reducer, AllreduceReducer)
+            if isinstance(reducer, allreduce.AllreduceReducer)
         ]
         with self.weights.by_hand() as factor:
             yield factor

@@ -11,7 +11,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
@@ -20,13 +20,13 @@ from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
 from resilient.adapter import CallPlace
 from resilient.adapter import registry as adapters
-from resilient.core import extensions
+from resilient.core import extensions, on_demand
 from resilient.core.data import samples
 from resilient.core.data.base import BaseLoader
 from resilient.core.devices.device import is_capturing
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.gradients.local import GradientObservers
-from resilient.core.loop import choices, epochs, sections
+from resilient.core.loop import epochs, sections
 from resilient.core.loop.between_steps.monitors import Monitors
 from resilient.core.loop.between_steps.stopping import Stopping
 from resilient.core.loop.context import ProcessContext
@@ -44,6 +44,11 @@ from resilient.core.state.small_state.rng import seed_rank
 from resilient.core.torch_private import ddp
 from resilient.core.torch_private.process_groups import backend_of, join_axes, split_axis
 from resilient.errors import ConfigError
+
+if TYPE_CHECKING:
+    from resilient.core.loop import choices
+else:
+    choices = on_demand.module("resilient.core.loop.choices")
 
 
 class TrainCall:

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from resilient.core.devices import groups, nccl
 from resilient.core.devices.device import chain
-from resilient.core.gradients import allreduce
 from resilient.core.imports import OWN_DIRECTORY, user_line
 from resilient.core.loop import votes
 from resilient.core.patches import around, patch
@@ -35,7 +34,8 @@ _MAX_NAME_CHARS = 500
 _TORCH_DIRECTORY = os.path.dirname(os.path.abspath(torch.__file__)) + os.sep
 _COLLECTIVE_PATHS = (
     os.path.join(_TORCH_DIRECTORY, "distributed") + os.sep,
-    *(str(module.__file__) for module in (allreduce, gloo, groups, transfer, votes, waits)),
+    os.path.join(OWN_DIRECTORY, "core/gradients/allreduce.py"),
+    *(str(module.__file__) for module in (gloo, groups, transfer, votes, waits)),
 )
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import torch
 
+from resilient.core import on_demand
 from resilient.core.devices import groups, heap, nccl
 from resilient.core.devices.device import needed_bytes, wait_for_memory
 from resilient.core.devices.streams import side_streams
@@ -16,6 +19,11 @@ from resilient.core.protocol import wire
 from resilient.core.protocol.page import Page
 from resilient.core.state.committed_step.live import FIRST_STEPS
 from resilient.core.torch_private import gloo
+
+if TYPE_CHECKING:
+    from resilient.core.devices import nccl_hooks
+else:
+    nccl_hooks = on_demand.module("resilient.core.devices.nccl_hooks")
 
 
 class RankDevice:
@@ -50,7 +58,7 @@ class RankDevice:
                 heap.keep_freed_memory(needed)
         if device.type == "cuda" and is_first:
             nccl.set_up()
-            nccl.take_over_groups(device, is_aborting)
+            nccl_hooks.take_over_groups(device, is_aborting)
             side_streams.watch(device)
         self.unseeded = unseeded.with_device(self.unseeded)
         return device

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from resilient.core.devices import groups, libnccl, nccl
+from resilient.core.devices import groups, libnccl, nccl, nccl_hooks
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import DEVICE_LOST_EXIT_CODE
 from resilient.errors import ConfigError, DeviceFault, Interrupted
@@ -73,7 +73,7 @@ def test_an_abandoned_creation_is_aborted_once_and_only_after_its_end(
     has_begun, may_end = threading.Event(), threading.Event()
     try:
         with pytest.raises(Interrupted):
-            nccl._create(has_begun.is_set, backend, lambda: (has_begun.set(), may_end.wait()))
+            nccl_hooks._create(has_begun.is_set, backend, lambda: (has_begun.set(), may_end.wait()))
         nccl.aborts.begin()
         wait_aborted()
         assert backend.num_aborts == 0
@@ -92,7 +92,7 @@ def test_the_new_back_end_is_revoked_at_once_and_freed_later(
 ) -> None:
     there.append(backend := Communicator())
     revoked: list[int] = []
-    monkeypatch.setattr(nccl, "_NEW", (Communicator,))
+    monkeypatch.setattr(nccl, "NEW_BACKENDS", (Communicator,))
     monkeypatch.setattr(nccl, "_IN_USE_S", 0.001)
     looks: list[None] = []
     monkeypatch.setattr(nccl.aborts, "_is_idle", lambda: looks.append(None) or leaves)
@@ -120,9 +120,9 @@ def test_an_unknown_back_end_is_named(
     groups.warn_if_not_abortable(CPU)
     groups.leave()
     assert "does not know the backend Communicator" in capsys.readouterr().err
-    monkeypatch.setattr(nccl, "backend_of", lambda *_: SimpleNamespace(name=lambda: "nccl3"))
+    monkeypatch.setattr(nccl_hooks, "backend_of", lambda *_: SimpleNamespace(name=lambda: "nccl3"))
     with pytest.raises(ConfigError, match="with the backend SimpleNamespace"):
-        nccl._connect(CPU, None, is_bound=False)
+        nccl_hooks._connect(CPU, None, is_bound=False)
 
 
 def test_communicators_are_those_of_the_groups(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -130,7 +130,7 @@ def test_communicators_are_those_of_the_groups(monkeypatch: pytest.MonkeyPatch) 
     groups.join_alone(CPU)
     assert nccl.communicators() == []  # gloo's are none
     second = torch.distributed.new_group([0])
-    monkeypatch.setattr(nccl, "_BACKENDS", (torch.distributed.ProcessGroupGloo,))
+    monkeypatch.setattr(nccl, "BACKENDS", (torch.distributed.ProcessGroupGloo,))
     found = nccl.communicators()
     assert len(found) == 2 and found[0] is second._get_backend(torch.device("cuda"))
     groups.leave()

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 import resilient.core.loop.votes
-from resilient.core.devices import nccl
+from resilient.core.devices import nccl, nccl_hooks
 from tests.support.waiting import wait_until
 
 parser = argparse.ArgumentParser()
@@ -45,7 +45,7 @@ def wait_after_failure(work: dist.Work) -> None:
     if args.wait == "failed":
         wait_until(nccl.coverage.has_failure, "the watchdog")
         verdict.wait = abort_as_after_a_hang
-    nccl._guarding_votes(then_let_the_device_vote)(work)
+    nccl_hooks._guarding_votes(then_let_the_device_vote)(work)
 
 
 @resilient.train

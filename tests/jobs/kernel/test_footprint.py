@@ -17,8 +17,9 @@ from tests.support import commands
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 
-MAX_SHARE = 0.705
-"""The largest share of the product's lines that a plain job may load. The goal is two thirds."""
+MAX_SHARE = 0.69
+"""The largest share of the product's lines that a plain job may load. This includes the code of a
+recovery, which must neither wait for an import nor depend on a file system."""
 
 ON_BY_DEFAULT = {"arena", "machines", "nan", "outages", "script_checks", "trainings", "updates"}
 """All other extensions are off unless an option or a call of the script asks for them."""
@@ -72,11 +73,14 @@ ON_DEMAND = (
     # for GPUs
     "resilient.core.cuda_driver",
     "resilient.core.devices.libnccl",
+    "resilient.core.devices.nccl_hooks",
     "resilient.core.state.sums",
     "resilient.ext.arena.gpu",
     "resilient_run.ext.machines.health.gpu",
     # for sharded states
+    "resilient.core.gradients.allreduce",
     "resilient.core.protocol.mesh.choice",
+    "resilient.core.protocol.mesh.listing",
     "resilient.core.state.moving.assembly",
     "resilient.core.state.moving.reshard",
     "resilient.core.state.moving.shard_checks",
@@ -86,12 +90,21 @@ ON_DEMAND = (
     # for several nodes
     "resilient.core.protocol.peer_page",
     "resilient_run.core.decisions.job.departures",
+    "resilient_run.core.network.addresses",
+    "resilient_run.core.network.names",
+    "resilient_run.core.rendezvous.codec",
+    "resilient_run.core.rendezvous.secret",
     "resilient_run.ext.machines.node_test",
+    "resilient_run.ext.machines.node_testing.handover",
+    "resilient_run.ext.updates.code_exchange",
     # for the files of earlier releases
     "resilient.core.state.moving.format_5",
     "resilient.migration",
     # for the data sets of libraries
     "resilient.core.data.libraries.library_states",
+    # for `resilient update`
+    "resilient_run.ext.updates.switching",
+    "resilient_run.ext.updates.taking",
     # for `--restart-args`
     "resilient_run.core.restarts",
     # for `num_workers`, and for `resilient status`

@@ -13,7 +13,7 @@ from resilient_run.core.decisions.cluster import log as ch
 from resilient_run.core.decisions.cluster.contacts import Contacts
 from resilient_run.core.decisions.cluster.liveness import NUM_NEAR_LEADER, NUM_WATCHERS
 from resilient_run.core.decisions.cluster.parts import NodePlans, OrderPart, PlanPart, divide
-from resilient_run.core.rendezvous import codec
+from resilient_run.core.serialization import serialize
 from resilient_run.ext.machines.node_test import rounds
 from resilient_run.ext.machines.node_testing.handover import part_of
 
@@ -44,8 +44,8 @@ def test_no_part_grows_with_the_job() -> None:
     def largest_bytes(num_nodes: int) -> list[int]:
         plan, nodes = job_of(num_nodes, num_standby=num_nodes // 5)
         divided = [divide(record, nodes) for record in records_of(plan, nodes)]
-        named = [max(map(len, map(codec.serialize, parts.own.values()))) for parts in divided]
-        return [*named, *(len(codec.serialize(parts.other)) for parts in divided)]
+        named = [max(map(len, map(serialize, parts.own.values()))) for parts in divided]
+        return [*named, *(len(serialize(parts.other)) for parts in divided)]
 
     for small, large in zip(largest_bytes(150), largest_bytes(600), strict=True):
         assert large < 1.1 * small

@@ -8,9 +8,10 @@ import msgspec
 import pytest
 import torch
 
-from resilient.core.protocol.mesh.axes import Axes, list_meshes
+from resilient.core.protocol.mesh.axes import Axes
 from resilient.core.protocol.mesh.choice import choose
 from resilient.core.protocol.mesh.layout import Refusal
+from resilient.core.protocol.mesh.listing import list_meshes
 from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.errors import ConfigError
 

@@ -7,11 +7,14 @@ starts threads, and a process with threads cannot be forked safely.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from resilient_run.core.decisions.cluster.job_store import JobStore
-from resilient_run.core.rendezvous import Rendezvous
 from resilient_run.core.rendezvous.local import LocalRendezvous
 from resilient_run.core.rendezvous_options import RendezvousOptions
+
+if TYPE_CHECKING:
+    from resilient_run.core.rendezvous.interface import Rendezvous
 
 
 async def open_rendezvous(

@@ -17,7 +17,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Config
@@ -35,7 +35,10 @@ from resilient_run.core.decisions.cluster.analysis import Analysis
 from resilient_run.core.decisions.cluster.contacts import Contacts
 from resilient_run.core.decisions.job import failover
 from resilient_run.core.decisions.state import Decision, JobState
-from resilient_run.core.rendezvous import Lease, LeaseLost, NotLeader, Rendezvous, StoreLost
+from resilient_run.core.rendezvous import Lease, LeaseLost, NotLeader, StoreLost
+
+if TYPE_CHECKING:
+    from resilient_run.core.rendezvous.interface import Rendezvous
 
 OnDecision = Callable[[JobState, ev.Event, Decision, float], None]
 OnTakeOver = Callable[[JobState, failover.FailoverInputs, float], None]

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from resilient.core import on_demand
 from resilient.core.protocol.model import Plan
 from resilient_run.core.agent import backends
 from resilient_run.core.agent.pump import EventPump
@@ -17,12 +18,14 @@ from resilient_run.core.agent.session import Presence, RendezvousSession
 from resilient_run.core.agent_options import AgentOptions
 from resilient_run.core.decisions.cluster import node_messages as nm
 from resilient_run.core.decisions.cluster.contacts import Contacts
-from resilient_run.core.network import names
 from resilient_run.core.workers.pool import WorkerPool
 
 if TYPE_CHECKING:
     from resilient_run.core.agent.peer_links import PeerLinks
+    from resilient_run.core.network import names
     from resilient_run.core.network.peers import Connection
+else:
+    names = on_demand.module("resilient_run.core.network.names")
 
 TELL_DEAD_AFTER_S = 0.25
 
@@ -99,7 +102,7 @@ class JobNetwork:
             feed=self._pump.feed,
             fail=self._fail,
             say=self._say,
-            is_dead=names.is_dead,
+            is_dead=lambda identity: names.is_dead(identity),
             reaches=self._reaches,
             changed=self._on_nodes_changed,
         )

@@ -17,7 +17,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Plan
@@ -33,9 +33,11 @@ from resilient_run.core.rendezvous import (
     Lease,
     LeaseLost,
     NameTaken,
-    Rendezvous,
     StoreLost,
 )
+
+if TYPE_CHECKING:
+    from resilient_run.core.rendezvous.interface import Rendezvous
 
 RETRY_S = 0.5
 RENEW_S = 1.0

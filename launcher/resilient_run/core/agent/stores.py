@@ -28,7 +28,7 @@ from contextlib import suppress
 import psutil
 
 from resilient.errors import ConfigError
-from resilient_run.core.network.addresses import listen
+from resilient_run.core.network.ports import listen
 from resilient_run.core.workers.process import ZygoteChannel
 from resilient_run.core.zygote import store_process
 from resilient_run.core.zygote.zygote import ForkStore

@@ -33,7 +33,7 @@ from resilient_run.core.journal.lines import (
     StepSeen,
     TookOver,
 )
-from resilient_run.core.rendezvous.codec import serialize
+from resilient_run.core.serialization import serialize
 from resilient_run.core.threads import in_thread
 
 MAX_UNWRITTEN_BYTES = 16 << 20

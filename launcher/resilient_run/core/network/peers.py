@@ -27,8 +27,8 @@ from typing import cast
 import msgspec
 
 from resilient_run.core.decisions.cluster.log import NodeArrived
-from resilient_run.core.network.addresses import allow_many_files, listen
 from resilient_run.core.network.endpoints import join_host_port, split_host_port
+from resilient_run.core.network.ports import allow_many_files, listen
 from resilient_run.core.rendezvous.tcp.endpoint_probe import HungUp, WrongService
 from resilient_run.core.rendezvous.tcp.handshake import (
     ConnectionLimiter,

@@ -10,7 +10,7 @@ The first byte is the format: b"1" for MessagePack, b"2" for MessagePack compres
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -21,6 +21,7 @@ from resilient.core.protocol.wire import WireError
 from resilient_run.core.decisions.cluster.leader import Record
 from resilient_run.core.decisions.cluster.log import Change
 from resilient_run.core.decisions.cluster.parts import NodeChange
+from resilient_run.core.serialization import serialize
 
 COMPRESS_FROM_BYTES = 1024
 MAX_UNPACKED_BYTES = 16 * 2**20
@@ -33,7 +34,6 @@ _PLAIN, _COMPRESSED = b"1", b"2"
 Reports = tuple[tuple[int, installed.Event], ...]
 """Events, each with its number."""
 
-_encoder = msgspec.msgpack.Encoder()
 _record = msgspec.msgpack.Decoder(Record)
 _change = msgspec.msgpack.Decoder(Change)
 _node_change = msgspec.msgpack.Decoder(NodeChange)
@@ -61,15 +61,6 @@ def in_groups(
         groups[-1].append(report)
         room -= size
     return groups
-
-
-def serialize(value: object, dump: Callable[[Any], bytes] = _encoder.encode) -> bytes:
-    """Return `dump(value)`, with the characters escaped that UTF-8 does not have."""
-    try:
-        return dump(value)
-    except UnicodeEncodeError:
-        # The name of a file or the output of a process may contain bytes that are not text.
-        return dump(_printable(value))
 
 
 def decode(data: bytes) -> Record:
@@ -121,16 +112,3 @@ def unpack(
         return decoder.decode(body)
     except (msgspec.DecodeError, zlib.error, UnicodeDecodeError, RecursionError) as error:
         raise WireError(f"expected {what}: {error}") from None
-
-
-def _printable(value: Any) -> Any:
-    """Escape everything in the texts that is not a valid character, such as a lone surrogate."""
-    if isinstance(value, str):
-        return value.encode(errors="backslashreplace").decode()
-    if isinstance(value, msgspec.Struct):
-        return type(value)(**_printable(msgspec.structs.asdict(value)))
-    if isinstance(value, dict):
-        return {_printable(key): _printable(item) for key, item in value.items()}
-    if isinstance(value, list | tuple | frozenset):
-        return getattr(value, "_make", type(value))(map(_printable, value))
-    return value

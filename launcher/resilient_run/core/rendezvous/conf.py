@@ -8,6 +8,8 @@ from resilient_run.core.durations import seconds_in
 DEFAULT_TTL_S = 10
 # With its default election timeout of 1 s, etcd does not create shorter leases.
 MIN_TTL_S, MAX_TTL_S = 2, 3600
+SECRET_KEYS = ("secret", "secret_file")
+SECRET_VARIABLE = "RESILIENT_RDZV_SECRET"
 ETCD_KEYS = (
     "cacert",
     "cert",

@@ -15,15 +15,13 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from resilient.errors import ConfigError
+from resilient_run.core.rendezvous.conf import SECRET_VARIABLE
 
-KEYS = ("secret", "secret_file")
-"""The keys of `--rdzv-conf` for the secret."""
-VARIABLE = "RESILIENT_RDZV_SECRET"
 HOME_FILE = "~/.resilient-secret"
 WAYS = (
     f"Unless the nodes share a home directory, copy {HOME_FILE} from one node to the others, or "
-    f"give all of them the same {VARIABLE} or --rdzv-conf secret_file=PATH. To let anybody join, "
-    "as torchrun does, give all of them --rdzv-conf secret=none"
+    f"give all of them the same {SECRET_VARIABLE} or --rdzv-conf secret_file=PATH. To let anybody "
+    "join, as torchrun does, give all of them --rdzv-conf secret=none"
 )
 """The advice for nodes that have no common secret."""
 MIN_LENGTH = 16  # Somebody who has recorded a connection could guess a shorter secret.
@@ -42,7 +40,7 @@ def read(conf: Mapping[str, str], of_variable: str | None, *, uses_home: bool) -
         if conf["secret"].lower() != "none":
             raise ConfigError(
                 "--rdzv-conf secret can only be none, because all users of this machine can see "
-                f"the command line. Pass a secret with secret_file=PATH or in {VARIABLE}"
+                f"the command line. Pass a secret with secret_file=PATH or in {SECRET_VARIABLE}"
             )
         if "secret_file" in conf:
             raise ConfigError("--rdzv-conf: give secret=none or secret_file, not both")
@@ -50,7 +48,7 @@ def read(conf: Mapping[str, str], of_variable: str | None, *, uses_home: bool) -
     if path := conf.get("secret_file"):
         return _of_file(os.path.expanduser(path), f"--rdzv-conf secret_file={path}")
     if of_variable is not None:
-        return _of_text(of_variable, VARIABLE)
+        return _of_text(of_variable, SECRET_VARIABLE)
     return _of_file(path := _home_file(), path) if uses_home else b""
 
 
@@ -79,7 +77,7 @@ def _of_file(path: str, source: str) -> bytes:
     if status.st_mode & 0o666 & ~allowed:
         raise ConfigError(
             f"{source}: other users can read or change this file. Run `chmod 600 {path}`, or pass "
-            f"the secret in {VARIABLE}"
+            f"the secret in {SECRET_VARIABLE}"
         )
     return secret
 

@@ -17,10 +17,11 @@ from __future__ import annotations
 import asyncio
 import signal
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
+from resilient.core import on_demand
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.activity import Activity
@@ -30,7 +31,7 @@ from resilient_run.core.agent_options import AgentOptions
 from resilient_run.core.decisions.cluster import node_messages as nm
 from resilient_run.core.decisions.cluster.parts import NodePlan
 from resilient_run.core.exit_codes import exit_code
-from resilient_run.core.network.addresses import allow_many_files
+from resilient_run.core.network.ports import allow_many_files
 from resilient_run.core.workers import environment, probe
 from resilient_run.core.workers.heartbeats import HeartbeatMonitor
 from resilient_run.core.workers.hooks import LastReport, PoolHooks
@@ -39,8 +40,12 @@ from resilient_run.core.workers.memory import Connect, MemoryKeeper
 from resilient_run.core.workers.process import WorkerProcess, ZygoteChannel
 from resilient_run.core.workers.starter import WorkerStarter
 from resilient_run.core.workers.table import ProcessTable, TableCallbacks, exit_event
-from resilient_run.core.zygote import affinity
 from resilient_run.core.zygote import zygote as zg
+
+if TYPE_CHECKING:
+    from resilient_run.core.zygote import affinity
+else:
+    affinity = on_demand.module("resilient_run.core.zygote.affinity")
 
 POLL_S = 0.1
 _FAILED_ABORTS = (-signal.SIGSEGV, -signal.SIGABRT, DEVICE_LOST_EXIT_CODE)

@@ -40,6 +40,7 @@ _WAITS = (
     os.path.join(TORCH_DIRECTORY, "nn", "parallel") + os.sep,
     os.path.join(OWN_DIRECTORY, "core/devices/groups.py"),
     os.path.join(OWN_DIRECTORY, "core/devices/nccl.py"),
+    os.path.join(OWN_DIRECTORY, "core/devices/nccl_hooks.py"),
     os.path.join(OWN_DIRECTORY, "core/loop/votes.py"),
     os.path.join(OWN_DIRECTORY, "core/process/agent_client.py"),
     os.path.join(OWN_DIRECTORY, "core/state/moving/transfer.py"),

@@ -17,7 +17,7 @@ import psutil
 
 from resilient.core.process_title import set_process_title
 from resilient.core.resolver import give_up_name_servers
-from resilient_run.core.network.addresses import MAX_FILES, allow_many_files
+from resilient_run.core.network.ports import MAX_FILES, allow_many_files
 
 TITLE = "key-value store"
 BYTES_PER_FILE = 2**16

@@ -59,7 +59,7 @@ from resilient.core.stderr import write
 from resilient.core.system_calls import pidfd_open
 from resilient.errors import ConfigError
 from resilient_run.core.lifeline import Lifeline
-from resilient_run.core.network.addresses import allow_many_files
+from resilient_run.core.network.ports import allow_many_files
 from resilient_run.core.zygote import forkable, scratch, sources, store_process
 from resilient_run.core.zygote.hugepages import collapse_heap
 

@@ -16,7 +16,7 @@ from contextlib import suppress
 
 from resilient.ext.arena.node_arenas import DONE, FETCH, FREE, KEEP, REQUEST
 from resilient_run.core.guarded import run_guarded
-from resilient_run.core.network.addresses import allow_many_files
+from resilient_run.core.network.ports import allow_many_files
 
 PROBE_MODULE = "resilient_run.ext.arena.probe"
 PROBE_TIMEOUT_S = 120

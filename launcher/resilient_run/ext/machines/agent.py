@@ -10,10 +10,11 @@ import asyncio
 import importlib
 import time
 from collections.abc import Iterable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from resilient.core import on_demand
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.messages import extras
 from resilient.core.protocol.model import Outcome, Slot
@@ -37,12 +38,16 @@ from resilient_run.core.journal.lines import StepSeen
 from resilient_run.ext.machines.health.monitor import Health
 from resilient_run.ext.machines.node_policy import NodeHealth, Unfit
 from resilient_run.ext.machines.node_testing.runner import NodeTestRunner
-from resilient_run.ext.machines.node_testing.variables import of_network
 from resilient_run.ext.machines.record_access import MachineRecords
 from resilient_run.ext.machines.speed.slow_ranks import SlownessReport, SlowRanks
 from resilient_run.ext.machines.speed.slowness import SlownessAnalysis, slow_ranks_of
 from resilient_run.ext.machines.speed.work import WorkMeter
 from resilient_run.options import Options
+
+if TYPE_CHECKING:
+    from resilient_run.ext.machines.node_testing import variables
+else:
+    variables = on_demand.module("resilient_run.ext.machines.node_testing.variables")
 
 UNFIT_S = 3.0  # between two health checks of a node that waits until it may train
 
@@ -57,7 +62,7 @@ class MachineService(AgentService):
             processes=agent.processes.pids,
             drain=lambda why: agent.pump.feed(Unfit(why)),
             is_idle=self._is_idle,
-            variables=lambda: of_network(options, agent.pool.network_variables),
+            variables=lambda: variables.of_network(options, agent.pool.network_variables),
             budgeted_bytes=lambda: agent.memory.shared.ledger.total_bytes,
             step=self._newest_step,
         )

@@ -6,12 +6,11 @@ import math
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from resilient.core.protocol.mesh.axes import Axes
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.page import Page
-from resilient.core.state.committed_step.names import FindModels
 from resilient.core.state.copies.held_image import ImageHolder
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.copies.schedule import AUTOMATIC
@@ -20,6 +19,9 @@ from resilient.core.state.gather import Combine, distinct_words, maxima, reduce_
 from resilient.core.state.moving.holders import ShardMap, whole
 from resilient.core.state.moving.restore import RankOptions
 from resilient.core.state.verdict import Verdict
+
+if TYPE_CHECKING:
+    from resilient.core.state.committed_step.names import FindModels
 
 
 def _nothing() -> None:

@@ -28,7 +28,6 @@ from resilient.core.protocol.model import ResumeKind, SourceName, StateCopy
 from resilient.core.state.committed import PARAMETERS, CommittedState, KnownWrites
 from resilient.core.state.committed_step.context import RankContext
 from resilient.core.state.committed_step.late_writes import LateWrites
-from resilient.core.state.committed_step.names import for_export
 from resilient.core.state.copies.frozen import FrozenParameters
 from resilient.core.state.encoding import bytes_or_hole, encode
 from resilient.core.state.fingerprint import checksum, hash_of
@@ -54,9 +53,11 @@ from resilient.core.torch_private.tensors import (
 from resilient.errors import CheckpointMissing, ConfigError
 
 if TYPE_CHECKING:
+    from resilient.core.state.committed_step import names as export_names
     from resilient.core.state.moving import shard_checks
 else:
     shard_checks = on_demand.module("resilient.core.state.moving.shard_checks")
+    export_names = on_demand.module("resilient.core.state.committed_step.names")
 
 FIRST_STEPS = 2
 """For this number of steps, the runtime looks closely at what a script does. Optimizers and lazy
@@ -489,7 +490,9 @@ class LiveState:
         assert self.registry is not None
         self._names = Manifest(aliases=self.registry.aliases, ranges=self.registry.ranges)
         if self._context.stores_checkpoints:
-            self._names = for_export(self._names, self.registry, self._context.find_models)
+            self._names = export_names.for_export(
+                self._names, self.registry, self._context.find_models
+            )
 
     def _record(
         self, step: int, of_rank: RankSnapshot, hashes: Hashes | None = None

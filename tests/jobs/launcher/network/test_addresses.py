@@ -13,13 +13,9 @@ import pytest
 
 from resilient.errors import ConfigError
 from resilient_run.core.network import addresses
-from resilient_run.core.network.addresses import (
-    interface_of,
-    listen,
-    own_address,
-    parse_port_range,
-)
+from resilient_run.core.network.addresses import interface_of, own_address
 from resilient_run.core.network.endpoints import join_host_port, split_host_port
+from resilient_run.core.network.ports import listen, parse_port_range
 from tests.support.warm import ROOT
 
 # ---------------------------------------------------------------- text

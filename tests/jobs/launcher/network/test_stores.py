@@ -21,7 +21,7 @@ import torch.distributed as dist
 from resilient.errors import ConfigError
 from resilient_run.core.agent import stores as stores_module
 from resilient_run.core.agent.stores import Stores
-from resilient_run.core.network.addresses import listen
+from resilient_run.core.network.ports import listen
 from resilient_run.core.threads import in_thread
 from resilient_run.core.zygote.zygote import ForkStore
 from tests.components.rendezvous.etcd.etcd_server import free_port

@@ -14,7 +14,7 @@ from torch.distributed import distributed_c10d
 
 from resilient import Job
 from resilient.core.checks import suspicions
-from resilient.core.devices import groups, nccl
+from resilient.core.devices import groups, nccl_hooks
 from resilient.core.torch_private.process_groups import backend_of
 from tests.support.waiting import wait_at_gate
 
@@ -50,7 +50,7 @@ def make_group(size, rank, ranks, *args, make=distributed_c10d._new_process_grou
     return group, store
 
 
-def create(is_aborting, backend, call, create=nccl._create) -> None:
+def create(is_aborting, backend, call, create=nccl_hooks._create) -> None:
     """Strike in the first call for the group. Gloo has connected its ranks by then."""
     how = ARGS.creation.partition(":")[2]
     if members and targets in ([], [backend]):
@@ -97,7 +97,7 @@ def join(store, rank: int, world_size: int, device: torch.device, join=groups.jo
 
 
 if ARGS.creation:
-    distributed_c10d._new_process_group_helper, nccl._create = make_group, create
+    distributed_c10d._new_process_group_helper, nccl_hooks._create = make_group, create
 if ARGS.full == "communicator":
     groups.join = join
 Job.protect = protect

@@ -36,7 +36,7 @@ import torch
 import torch.distributed as dist
 from msgspec.structs import replace
 
-from resilient.core.devices import groups, nccl
+from resilient.core.devices import groups, nccl, nccl_hooks
 from resilient.core.devices.device import harm_of
 from resilient.core.devices.timeouts import OF_THE_RUNTIME
 from resilient.core.process_title import set_process_title
@@ -355,7 +355,7 @@ def _test_link(store: dist.Store, place: _Place, device: torch.device) -> Iterat
     if device.type == "cuda":
         os.environ["LOCAL_RANK"] = str(device.index)  # torch 2.15 chooses the GPU of a group by it
         nccl.set_up()
-        nccl.take_over_groups(device, is_aborting=lambda: False)
+        nccl_hooks.take_over_groups(device, is_aborting=lambda: False)
     store = dist.PrefixStore(place.prefix, store)
     try:
         if device.type == "cpu":

@@ -14,17 +14,23 @@ import time
 from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from resilient.core import on_demand
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Slot
 from resilient.ext.machines.messages import NodeResult, NodeTested, RunNodeTest
 from resilient_run.core.workers.process import ZygoteChannel
 from resilient_run.core.zygote import zygote as zg
-from resilient_run.ext.machines.node_testing import handover as messages
-from resilient_run.ext.machines.node_testing.variables import of_tester
 from resilient_run.options import Options
+
+if TYPE_CHECKING:
+    from resilient_run.ext.machines.node_testing import handover, variables
+else:
+    handover = on_demand.module("resilient_run.ext.machines.node_testing.handover")
+    variables = on_demand.module("resilient_run.ext.machines.node_testing.variables")
 
 MODULE = "resilient_run.ext.machines.node_testing.program"
 LOG = "node-test.log"
@@ -32,7 +38,7 @@ LOG = "node-test.log"
 
 @dataclass
 class _RunningTest:
-    part: messages.NodeTestPart
+    part: handover.NodeTestPart
     channel: socket.socket
     timer: asyncio.TimerHandle
     result: NodeResult
@@ -86,15 +92,15 @@ class NodeTestRunner:
         self.close()
         options, loop = self._options, asyncio.get_running_loop()
         slots = {
-            local_rank: of_tester(options, slot, of_script)
+            local_rank: variables.of_tester(options, slot, of_script)
             for local_rank in range(options.num_slots)
             if (slot := Slot(options.node, local_rank)) not in unfit
         }
-        without_device = of_tester(options, None, of_script)
-        part = messages.part_of(order, options.node, slots, without_device, time.monotonic())
+        without_device = variables.of_tester(options, None, of_script)
+        part = handover.part_of(order, options.node, slots, without_device, time.monotonic())
         try:
             channel = self._zygote.fork_helper(
-                zg.ForkModule(MODULE, self._log), message=messages.encode(part)
+                zg.ForkModule(MODULE, self._log), message=handover.encode(part)
             )
             channel.setblocking(False)
         except OSError as error:
@@ -113,7 +119,7 @@ class NodeTestRunner:
             if gone != test.gone:
                 test.gone = gone
                 with suppress(OSError):
-                    test.channel.send(messages.encode(gone))
+                    test.channel.send(handover.encode(gone))
 
     def free_devices(self) -> None:
         """End a test that may use the devices, because ranks need them now."""
@@ -131,11 +137,11 @@ class NodeTestRunner:
 
     def _receive(self, test: _RunningTest) -> None:
         try:
-            data = test.channel.recv(messages.MAX_BYTES)
+            data = test.channel.recv(handover.MAX_BYTES)
         except BlockingIOError, ConnectionResetError:
             return  # a process that ends with unread messages causes one reset before its results
         if data:
-            test.result = messages.decode_result(data)
+            test.result = handover.decode_result(data)
         else:
             self._answer()
 
