@@ -67,6 +67,7 @@ from resilient_run.core.decisions.job import (
     stop_requests,
     transitions,
 )
+from resilient_run.core.decisions.job.handlers import failures
 from resilient_run.core.decisions.members import donors, membership, next_members, standby, waits
 from resilient_run.core.decisions.members.membership import Membership
 from resilient_run.core.decisions.policy import FaultVerdict
@@ -1175,7 +1176,7 @@ def writes_poison_again(right: Callable[..., None], draft: DecisionDraft, event:
     right(draft, replace(event, poison=None))
 
 
-@mistake((coordinator, "_leave"), seed=44, family="nan")
+@mistake((failures, "note_leaving"), seed=44, family="nan")
 def is_done_with_poison(
     right: Callable[..., Ranks], draft: DecisionDraft, event: Any, ranks: Ranks, status: Status
 ) -> Ranks:

@@ -2,7 +2,7 @@
 
 `advance` runs after every event, and takes each transition whose condition holds. Such a condition
 depends on all ranks. For example, every rank has reported, every dead rank has a replacement, or a
-time limit has passed. The handlers of single events (coordinator.py) only record what has happened,
+time limit has passed. The handlers of single events (handlers/) only record what has happened,
 and react if the reaction does not depend on other ranks.
 """
 

@@ -1,0 +1,1 @@
+"""The handlers that the table of coordinator.py names. Begin to read at progress.py."""
