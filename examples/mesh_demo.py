@@ -27,7 +27,7 @@ import torch
 
 from resilient_run.report.journal import find_journal, read_journal
 from resilient_run.report.metrics import curve_of
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 
 HERE = Path(__file__).parent
 GPT = [

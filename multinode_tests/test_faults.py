@@ -16,7 +16,7 @@ from multinode_tests.hosts import Host, run
 from multinode_tests.jobs import RUN, SHORT_LEASE, STEPS, WITH_STATE, on_standby, sizes, start
 from resilient_run.report.incidents import incidents_of
 from resilient_run.report.journal import find_journal, read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 
 
 def has_lease(etcd, name):

@@ -26,7 +26,7 @@ from multinode_tests.jobs import JOB_TIMEOUT_S, Agent, Job, on_standby
 from resilient_run.commands import tools
 from resilient_run.report.incidents import incidents_of
 from resilient_run.report.journal import find_journal, read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from resilient_run.report.text import summary_text
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until

@@ -36,7 +36,7 @@ from bench.harness import (
 from bench.hosts import START_TIMEOUT_S, STORE_PORT, cluster
 from multinode_tests.hosts import TRAINING, Network, why_not
 from resilient_run.report.journal import find_journal, read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 
 CASES = ("slow", "lossy", "congested", "healthy")
 LEADER, VICTIM, STANDBY = "alpha", "beta", "delta"

@@ -26,7 +26,7 @@ from bench.harness import (
     scratch,
 )
 from resilient_run.report.journal import find_journal, read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 
 NUM_RANKS = 4
 KILL_STEP = 40

@@ -65,7 +65,7 @@ from resilient_run.core.zygote import zygote as zg
 from resilient_run.ext.machines.agent import MachineService
 from resilient_run.output.console import Console
 from resilient_run.report.journal import read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from tests.components.rendezvous.etcd.etcd_server import etcd_cluster
 
 NUM_SLOTS = 8

@@ -38,7 +38,7 @@ from resilient_run.core.rendezvous.etcd.mail import MAX_PUTS
 from resilient_run.core.rendezvous.tcp.handshake import job_key
 from resilient_run.ext.machines.speed.slow_ranks import MAX_PAUSE_S, MAX_SENT_PER_S
 from resilient_run.report.journal import read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from tests.components.rendezvous.etcd.etcd_server import etcd_cluster
 
 LEADER, LEASE_S, TIMEOUT_S = "node-00000", 10, 600

@@ -46,15 +46,10 @@ from resilient_run.output.nonblocking_stderr import NonblockingStream
 from resilient_run.report import features
 from resilient_run.report.history import History
 from resilient_run.report.journal import read_journal
-from resilient_run.report.summary import Recovery, Summarizer, Summary, summarize
-from resilient_run.report.text import (
-    counted,
-    duration,
-    error_message,
-    fault_text,
-    summary_text,
-    update_text,
-)
+from resilient_run.report.summarizer import Summarizer, summarize
+from resilient_run.report.summary import Recovery, Summary
+from resilient_run.report.text import summary_text
+from resilient_run.report.words import counted, duration, error_message, fault_text, update_text
 
 PROGRAM = "resilient-run"
 _TOLD_EFFECTS = (

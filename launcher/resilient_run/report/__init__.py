@@ -1,5 +1,6 @@
 """The report of a job, made from its journal. Begin to read at summary.py.
 
-`journal` reads the lines, and `history` joins the journals of a training. `summary` computes
-numbers from them, and `incidents` groups these by cause. `text` and `as_json` write the result.
+`journal` reads the lines, and `history` joins the journals of a training. `summarizer` computes
+the numbers of `summary` from them, and `incidents` groups these by cause. `text` and `as_json`
+write the result.
 """

@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from resilient.core.protocol.model import Fault
-from resilient_run.report import features, text
+from resilient_run.report import features, incident_text, words
 from resilient_run.report.incidents import Incident, MachineHistory, incidents_of, machines_of
 from resilient_run.report.summary import Recovery, Standstill, Summary
 
@@ -75,14 +75,14 @@ def _incident_to_json(incident: Incident, summary: Summary) -> dict[str, Any]:
         slowdown["total_s"] = slow.until_s - slow.began_s
     return {
         "unix_s": summary.unix_s(incident.began_s),
-        "step": text.step_of(incident),
-        "machine": text.machine_text(incident),
+        "step": incident_text.step_of(incident),
+        "machine": incident_text.machine_text(incident),
         "sites": [site._asdict() for site in incident.sites],
-        "cause": text.cause_text(incident),
-        "remedy": text.remedy_text(incident, summary),
+        "cause": incident_text.cause_text(incident),
+        "remedy": incident_text.remedy_text(incident, summary),
         "cost_s": incident.cost_s,
         "has_ended": incident.has_ended,
-        "details": text.details(incident),
+        "details": incident_text.details(incident),
         "slowdown": slowdown,
         "standstills": [_standstill_to_json(stop, summary) for stop in incident.standstills],
     }
@@ -145,5 +145,5 @@ def _fault_to_json(fault: Fault | None) -> dict[str, Any] | None:
         "node": fault.worker.node,
         "step": fault.step,
         "status": fault.status,
-        "text": text.fault_text(fault),
+        "text": words.fault_text(fault),
     }

@@ -35,7 +35,8 @@ from resilient_run.report.journal import (
     read_header,
     read_journal,
 )
-from resilient_run.report.summary import Summarizer, Summary, summarize
+from resilient_run.report.summarizer import Summarizer, summarize
+from resilient_run.report.summary import Summary
 
 # Quotes within a text are escaped, so no text of a job looks like one of these.
 _TAKES_OVER, _PUBLISHES, _ANNOUNCES = (

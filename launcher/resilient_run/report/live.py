@@ -18,7 +18,8 @@ from resilient_run.core.journal.lines import VERSION, GrowingFile, Header
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.journal import Journal, parse_header, parse_record
 from resilient_run.report.metrics import Curve, LoggedValues
-from resilient_run.report.summary import Summarizer, Summary
+from resilient_run.report.summarizer import Summarizer
+from resilient_run.report.summary import Summary
 
 MAX_SHOWN = 200
 """The live page shows so many of the newest incidents, and of the costliest machines."""

@@ -22,7 +22,8 @@ from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.incidents import incidents_of, machines_of
 from resilient_run.report.journal import read_journal
 from resilient_run.report.pace import MAX_MARKS, PaceMarks
-from resilient_run.report.summary import Site, Summary, summarize
+from resilient_run.report.summarizer import summarize
+from resilient_run.report.summary import Site, Summary
 from resilient_run.report.text import MAX_HEALTH_LINES, summary_text
 from tests.support.incidents import incident_rows
 from tests.unit.report.journals import Job

@@ -12,7 +12,7 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import FaultKind, Phase
 from resilient.errors import ConfigError
 from resilient_run.report.journal import find_journal, parse_record, read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from resilient_run.report.text import summary_text
 from tests.unit.report.journals import HEADER, Job, line
 

@@ -16,7 +16,7 @@ from resilient_run.core.decisions.job import failover
 from resilient_run.core.journal import flat_json
 from resilient_run.core.journal.lines import Record, TookOver
 from resilient_run.report.journal import Journal, parse_record
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from tests.components.rendezvous.test_codec import archive, plan, seeds
 from tests.simulation.run import run
 from tests.unit.report.journals import HEADER

@@ -15,7 +15,7 @@ from resilient_run.report import metrics
 from resilient_run.report.journal import read_journal
 from resilient_run.report.live import Follower, page_data
 from resilient_run.report.metrics import Curve
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from tests.unit.report.journals import Job
 
 

@@ -13,7 +13,8 @@ from resilient.core.protocol.model import ErrorInfo, FaultKind, Outcome, Phase, 
 from resilient.ext.machines.messages import PaceChanged
 from resilient.ext.storage.messages import BadCheckpoint, Persist, Persisted, StorageInfo
 from resilient_run.report.journal import Journal, read_journal
-from resilient_run.report.summary import Summary, summarize
+from resilient_run.report.summarizer import summarize
+from resilient_run.report.summary import Summary
 from resilient_run.report.text import summary_text
 from tests.support.incidents import incident_rows
 from tests.unit.report.journals import HEADER, Job, line

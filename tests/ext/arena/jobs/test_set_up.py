@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from resilient_run.report.journal import read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.setup.patches_page import assert_listed
 from tests.support.forms import gpu_sample

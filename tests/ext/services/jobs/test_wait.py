@@ -14,7 +14,7 @@ import pytest
 
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.journal import find_journal, read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from tests.jobs.recovery.harness import Run
 from tests.jobs.recovery.nodes import Nodes
 from tests.support.torchrun import torchrun

@@ -15,7 +15,7 @@ from resilient.ext.services.messages import ServiceUse, ServiceWait
 from resilient_run.core.journal.lines import VERSION, Header, Record
 from resilient_run.ext.services.usage import REPORT_S, NodeServices
 from resilient_run.report.journal import Journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 
 
 def test_the_sums_outlive_workers_and_count_each_wait_once() -> None:

@@ -15,7 +15,7 @@ from resilient_run.core.journal.lines import VERSION, Header
 from resilient_run.core.journal.writer import JournalWriter
 from resilient_run.core.rendezvous import codec
 from resilient_run.report.journal import read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from tests.support import commands
 from tests.support.waiting import ENDLESS_S
 from tests.support.warm import ROOT

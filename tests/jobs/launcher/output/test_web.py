@@ -26,7 +26,7 @@ from resilient_run.output import web
 from resilient_run.output.metrics import Metrics
 from resilient_run.report.as_json import summary_to_json
 from resilient_run.report.journal import read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.launcher.workers.test_managed import FAKE, wait_spare, wait_started, wait_step
 from tests.support.calls import wait_result

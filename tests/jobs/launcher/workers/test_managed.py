@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from resilient_run.report.journal import read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from resilient_run.report.text import summary_text
 from tests.jobs.launcher.harness import Launcher, Run, children_of
 from tests.support.incidents import incident_rows

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from resilient_run.report.journal import read_journal
-from resilient_run.report.summary import summarize
+from resilient_run.report.summarizer import summarize
 from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.jobs.launcher.harness import Launcher, Run
 from tests.support.forms import slow
