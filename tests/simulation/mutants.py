@@ -68,6 +68,8 @@ from resilient_run.core.decisions.job import (
     transitions,
 )
 from resilient_run.core.decisions.job.handlers import failures
+from resilient_run.core.decisions.job.handlers import nodes as node_handlers
+from resilient_run.core.decisions.job.handlers import progress as progress_handlers
 from resilient_run.core.decisions.members import donors, membership, next_members, standby, waits
 from resilient_run.core.decisions.members.membership import Membership
 from resilient_run.core.decisions.policy import FaultVerdict
@@ -510,7 +512,12 @@ def gives_one_spare_two_ranks(
     return right(dict(extra), slot, ready=ready)
 
 
-@mistake((transitions, "staff"), (coordinator, "staff"), (recovery, "staff"), seed=8)
+@mistake(
+    (transitions, "staff"),
+    *((module, "staff") for module in (failures, node_handlers, progress_handlers)),
+    (recovery, "staff"),
+    seed=8,
+)
 def forgets_the_spares(right: Callable[..., None], *_: Any, **__: Any) -> None:
     """The job starts neither spares nor the workers of standby nodes."""
 

@@ -37,6 +37,8 @@ from resilient_run.core.decisions.job import (
     stop_requests,
     transitions,
 )
+from resilient_run.core.decisions.job.handlers import failures as failure_handlers
+from resilient_run.core.decisions.job.handlers import nodes as node_handlers
 from resilient_run.core.decisions.members import donors, waits
 from resilient_run.core.decisions.state import GenerationState, JobState
 from resilient_run.ext.arena import policy as arena_policy
@@ -88,7 +90,7 @@ def wrap(patch: pytest.MonkeyPatch, where: Any, name: str, wrong: Callable[..., 
 @story(Outcome.DONE)
 def an_arena_is_wrong_before_the_first_checkpoint(patch: pytest.MonkeyPatch) -> None:
     """An arena counts as a checkpoint, so the job ends instead of beginning again."""
-    patch.setattr(coordinator, "has_checkpoint", bool)
+    patch.setattr(node_handlers, "has_checkpoint", bool)
 
 
 @story(Outcome.UNRECOVERABLE)
@@ -539,7 +541,7 @@ def all_nodes_with_ranks_are_lost_after_the_training(patch: pytest.MonkeyPatch) 
 @story(Outcome.DONE)
 def a_node_is_lost_after_its_scripts_have_ended(patch: pytest.MonkeyPatch) -> None:
     """The leader takes the scripts for unfinished, and asks for another start."""
-    patch.setattr(coordinator, "note_successes", lambda *_: None)
+    patch.setattr(failure_handlers, "note_successes", lambda *_: None)
 
 
 @story(Outcome.TRAIN_FUNCTION_FAILED)
