@@ -20,7 +20,7 @@ from resilient_run.options import Options
 from resilient_run.output.console import Console
 from resilient_run.output.error_file import write_error_file
 from resilient_run.report import features
-from resilient_run.report.words import fault_text, place_text
+from resilient_run.report.text.words import fault_text, place_text
 
 SHOW_S = 0.25
 WHILE_TRAINING = (

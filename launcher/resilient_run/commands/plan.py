@@ -22,7 +22,7 @@ from resilient_run.report.cost_model import Forecast, Inputs, estimates, forecas
 from resilient_run.report.journal import find_journal, read_journal
 from resilient_run.report.summarizer import summarize
 from resilient_run.report.summary import Generation, Summary
-from resilient_run.report.words import counted, short_time
+from resilient_run.report.text.words import counted, short_time
 from resilient_run.values import path, size_bytes, time_s
 
 MIN_FAULTS = 10

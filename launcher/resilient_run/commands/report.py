@@ -31,8 +31,8 @@ from resilient_run.report.journal import UNREADABLE, find_journal, newest_journa
 from resilient_run.report.live import curve_data, page, page_data
 from resilient_run.report.metrics import curve_of
 from resilient_run.report.summary import Summary, time_of_day
-from resilient_run.report.text import summary_text
-from resilient_run.report.words import counted, table, update_text
+from resilient_run.report.text.whole import summary_text
+from resilient_run.report.text.words import counted, table, update_text
 
 STATUS_SOCKET = "status.sock"
 STATUS_TIMEOUT_S = 3.0

@@ -48,8 +48,14 @@ from resilient_run.report.history import History
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summarizer import Summarizer, summarize
 from resilient_run.report.summary import Recovery, Summary
-from resilient_run.report.text import summary_text
-from resilient_run.report.words import counted, duration, error_message, fault_text, update_text
+from resilient_run.report.text.whole import summary_text
+from resilient_run.report.text.words import (
+    counted,
+    duration,
+    error_message,
+    fault_text,
+    update_text,
+)
 
 PROGRAM = "resilient-run"
 _TOLD_EFFECTS = (

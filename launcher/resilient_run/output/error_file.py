@@ -8,7 +8,7 @@ from typing import Any
 
 from resilient.core.protocol.model import Fault
 from resilient.core.stderr import write
-from resilient_run.report.words import fault_text
+from resilient_run.report.text.words import fault_text
 
 
 def write_error_file(path: str, reason: str, cause: Fault | None = None, source: str = "") -> None:

@@ -6,9 +6,10 @@ from dataclasses import asdict
 from typing import Any
 
 from resilient.core.protocol.model import Fault
-from resilient_run.report import features, incident_text, words
+from resilient_run.report import features
 from resilient_run.report.incidents import Incident, MachineHistory, incidents_of, machines_of
 from resilient_run.report.summary import Recovery, Standstill, Summary
+from resilient_run.report.text import incident_text, words
 
 PACE_POINTS = 240
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from resilient.core.protocol.model import Plan, SourceName, StateCopy
 from resilient.core.protocol.setbacks import CopyInterval
 from resilient_run.report import features
-from resilient_run.report.words import commits_text, counted, short_time
+from resilient_run.report.text.words import commits_text, counted, short_time
 
 
 class NodeCopies(Struct, frozen=True):

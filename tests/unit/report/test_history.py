@@ -21,7 +21,7 @@ from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.report import history
 from resilient_run.report.history import History
 from resilient_run.report.incidents import incidents_of
-from resilient_run.report.text import summary_text
+from resilient_run.report.text.whole import summary_text
 from tests.support.incidents import incident_rows
 from tests.unit.report.journals import HEADER, Job, line
 

@@ -24,7 +24,7 @@ from resilient_run.report.journal import read_journal
 from resilient_run.report.pace import MAX_MARKS, PaceMarks
 from resilient_run.report.summarizer import summarize
 from resilient_run.report.summary import Site, Summary
-from resilient_run.report.text import MAX_HEALTH_LINES, summary_text
+from resilient_run.report.text.whole import MAX_HEALTH_LINES, summary_text
 from tests.support.incidents import incident_rows
 from tests.unit.report.journals import Job
 

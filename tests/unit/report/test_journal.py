@@ -13,7 +13,7 @@ from resilient.core.protocol.model import FaultKind, Phase
 from resilient.errors import ConfigError
 from resilient_run.report.journal import find_journal, parse_record, read_journal
 from resilient_run.report.summarizer import summarize
-from resilient_run.report.text import summary_text
+from resilient_run.report.text.whole import summary_text
 from tests.unit.report.journals import HEADER, Job, line
 
 

@@ -19,7 +19,7 @@ import pytest
 
 from resilient_run.report.history import History
 from resilient_run.report.journal import read_journal
-from resilient_run.report.text import summary_text
+from resilient_run.report.text.whole import summary_text
 from tests.support.incidents import causes_in
 
 TESTDATA = Path(__file__).with_name("testdata")

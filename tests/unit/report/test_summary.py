@@ -15,7 +15,7 @@ from resilient.ext.storage.messages import BadCheckpoint, Persist, Persisted, St
 from resilient_run.report.journal import Journal, read_journal
 from resilient_run.report.summarizer import summarize
 from resilient_run.report.summary import Summary
-from resilient_run.report.text import summary_text
+from resilient_run.report.text.whole import summary_text
 from tests.support.incidents import incident_rows
 from tests.unit.report.journals import HEADER, Job, line
 

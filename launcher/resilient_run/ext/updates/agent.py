@@ -26,7 +26,7 @@ from resilient_run.ext.updates import code_versions
 from resilient_run.ext.updates.command import UpdateCommand
 from resilient_run.ext.updates.node_policy import FollowUpdate, KnownCode
 from resilient_run.options import Options
-from resilient_run.report.words import update_text
+from resilient_run.report.text.words import update_text
 
 if TYPE_CHECKING:
     from resilient_run.ext.updates.requests import UpdateRequests

@@ -32,7 +32,7 @@ from resilient_run.ext.updates.code_versions import CodeVersions
 from resilient_run.ext.updates.command import UpdateCommand
 from resilient_run.ext.updates.node_policy import FollowUpdate, KnownCode
 from resilient_run.options import Options
-from resilient_run.report.words import error_message, update_text
+from resilient_run.report.text.words import error_message, update_text
 
 MAX_NAMED_FILES = 5
 

@@ -25,7 +25,7 @@ from resilient_run.core.network.status import SOCKET_NAME, StatusServer
 from resilient_run.output.console import Console
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summarizer import summarize
-from resilient_run.report.text import summary_text
+from resilient_run.report.text.whole import summary_text
 from tests.support.incidents import incident_rows
 from tests.unit.report.journals import Job
 

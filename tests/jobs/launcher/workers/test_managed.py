@@ -15,7 +15,7 @@ import pytest
 
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summarizer import summarize
-from resilient_run.report.text import summary_text
+from resilient_run.report.text.whole import summary_text
 from tests.jobs.launcher.harness import Launcher, Run, children_of
 from tests.support.incidents import incident_rows
 from tests.support.waiting import wait_until

@@ -15,14 +15,14 @@ from resilient.core.protocol.model import Fault, FaultKind, Outcome, stop_reason
 from resilient.core.protocol.steps import describe_steps, joined_steps
 from resilient.core.stderr import printable
 from resilient_run.report import features
-from resilient_run.report.incident_text import incident_lines, machine_lines
 from resilient_run.report.incidents import Incident, incidents_of, machines_of
 from resilient_run.report.summary import (
     MeshUse,
     Summary,
     time_of_day,
 )
-from resilient_run.report.words import (
+from resilient_run.report.text.incident_text import incident_lines, machine_lines
+from resilient_run.report.text.words import (
     commits_text,
     cost_text,
     counted,

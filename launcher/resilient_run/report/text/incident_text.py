@@ -13,7 +13,7 @@ from resilient_run.report.summary import (
     Summary,
     time_of_day,
 )
-from resilient_run.report.words import (
+from resilient_run.report.text.words import (
     MAX_NAMED,
     cost_text,
     counted,

@@ -1,0 +1,1 @@
+"""The report as text for people. Begin to read at whole.py."""
