@@ -27,7 +27,7 @@ from resilient_run.commands import tools
 from resilient_run.report.incidents import incidents_of
 from resilient_run.report.journal import find_journal, read_journal
 from resilient_run.report.summarizer import summarize
-from resilient_run.report.text import summary_text
+from resilient_run.report.text.whole import summary_text
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
 

@@ -32,7 +32,7 @@ from resilient_run.core.decisions.job import coordinator, failover
 from resilient_run.core.decisions.state import Decision
 from resilient_run.core.journal.lines import GaveUp, Record, TookOver
 from resilient_run.report.journal import Journal, find_journal, read_journal
-from resilient_run.report.words import counted
+from resilient_run.report.text.words import counted
 
 TEXTS = frozenset({"reason", "note"})
 """Fields with texts for people. If only these differ, the decision is the same."""

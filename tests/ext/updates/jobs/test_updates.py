@@ -21,7 +21,7 @@ from resilient_run.core.threads import in_thread
 from resilient_run.report.history import History
 from resilient_run.report.incidents import incidents_of
 from resilient_run.report.journal import find_journal
-from resilient_run.report.text import summary_text
+from resilient_run.report.text.whole import summary_text
 from tests.jobs.launcher.harness import Run as Agent
 from tests.jobs.recovery.harness import Run
 from tests.jobs.recovery.nodes import Nodes

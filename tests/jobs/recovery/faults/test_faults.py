@@ -14,7 +14,7 @@ import pytest
 
 from resilient_run.report.history import History
 from resilient_run.report.journal import find_journal
-from resilient_run.report.text import summary_text
+from resilient_run.report.text.whole import summary_text
 from tests.jobs.launcher.harness import (
     children_of,
     descendants_of,

@@ -20,7 +20,8 @@ COMPILATION_S = 600
 
 
 def entries_in(cache: Path) -> dict[str, bytes]:
-    paths = (path for path in cache.rglob("[!.]*") if path.is_file() and path.suffix != ".lock")
+    of_node = ".lock", ".load_ok"  # the second one says that this machine can load a library
+    paths = (path for path in cache.rglob("[!.]*") if path.is_file() and path.suffix not in of_node)
     return {str(path.relative_to(cache)): path.read_bytes() for path in paths}
 
 
