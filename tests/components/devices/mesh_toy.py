@@ -213,8 +213,8 @@ def fault(job: resilient.Job, where: str) -> None:
             wait_at_gate(lambda marker=marker: not marker.exists())
             marker.touch()
             return
-        if kind == "saved-kill":  # until a checkpoint is complete, and its hidden files are gone
-            wait_at_gate(lambda: {path.name[:5] for path in OUT.parent.glob("disk/*")} == {"step-"})
+        if kind == "saved-kill":
+            wait_at_gate((OUT.parent / "disk" / "step-00000005").exists)
         if kind in ("kill", "saved-kill"):
             wait_for_others(kind, at, step)
             os.kill(os.getpid(), signal.SIGKILL)

@@ -65,7 +65,8 @@ class Starts:
             torch.testing.assert_close(final_state(out, rank), right, rtol=0, atol=0)
 
     def files(self) -> dict[Path, bytes]:
-        paths = self.directory.rglob("*")
+        """Return all files but the one in which each start leaves its own name."""
+        paths = (path for path in self.directory.rglob("*") if path.name != "last-call")
         return {
             path: path.read_bytes() for path in paths if not path.is_symlink() and path.is_file()
         }
