@@ -24,7 +24,13 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from resilient.api.features import is_exact, services_of
 from resilient.core.checks import suspicions
-from resilient.core.data.kinds import in_own_loader, is_builtin_iterator, is_own_loader, is_standard
+from resilient.core.data.kinds import (
+    in_own_loader,
+    is_builtin_iterator,
+    is_own_loader,
+    is_standard,
+    is_standard_on_one,
+)
 from resilient.core.loop.between_steps.call_sites import site_of
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.protect import protect
@@ -184,8 +190,9 @@ class Job:
                 It may be in a prefetcher, which makes one batch of each of its batches. This
                 follows from the next three arguments and from `exact=True`. A plain DataLoader
                 with a plain `DistributedSampler` is rebuilt unless you pass False, or the ranks of
-                one replica would need equal numbers from their data workers. A kept loader that
-                gives all ranks the same samples is refused, unless you pass False.
+                one replica would need equal numbers from their data workers. So is one without a
+                sampler, once the job has shrunk to a single rank. A kept loader that gives all
+                ranks the same samples is refused, unless you pass False.
             max_batch_size: number of samples that fit into the memory of the GPU. If ranks are
                 lost, the other ranks then get more batches for each optimizer step, instead of
                 larger ones. Write `if loader.step_due:` before `optimizer.step()`.
@@ -220,7 +227,10 @@ class Job:
         if rebuild is None:
             replica = call.generation_context.replica
             is_shared = replica[1] < self.world_size  # a built loader seeds its data workers then
-            rebuild = is_standard(dataset, replica) and not (is_shared and dataset.num_workers)
+            rebuild = is_standard(dataset, replica)
+            if not rebuild and replica[1] == 1 < (num_replicas or call.first_world_size):
+                rebuild = is_standard_on_one(dataset, call.saved_objects)
+            rebuild = rebuild and not (is_shared and dataset.num_workers)
         rebuild |= bool(is_exact(call) or max_batch_size or whole_batches or equal_batches)
         if has_arguments:
             dataset = in_own_loader(dataset, batch_size, shuffle, options)

@@ -44,6 +44,7 @@ from resilient.core.data.interfaces import (
     Position,
     TooFewBatches,
 )
+from resilient.core.data.kinds import variant_of
 from resilient.core.data.processes import FORK, Loading, LoadRequest, Requests, WorkerRandom
 from resilient.core.data.samples import checksum_of_samples
 from resilient.core.data.sampling import OR_KEEP, UNEQUAL_SHARDS, DrawStart, EpochSampler, Shuffler
@@ -71,7 +72,9 @@ else:
     data_workers = on_demand.module("resilient.core.data.workers")
 
 _FIXED = ("worker_init_fn", "multiprocessing_context")
+_VARIANT = "variant"  # among the saved attributes of the sampler, unless `variant_of` gives b""
 _OWN_DRAWS = "draws other random numbers on each rank: let it use a seed and the epoch"
+_State = tuple[dict[str, bytes], DrawStart | None, bool]
 
 
 class _Random(NamedTuple):
@@ -303,6 +306,8 @@ class Indexed:
         self._own_draw: Generators | None = None  # see `_Random.draw`
         self._was_moved = False  # the job has trained on another number of ranks
         self._prepare: Callable[[Division], Any] | None = None
+        self._first_sampler: Any = None  # see `keep_first_sampler`
+        self._variant = variant_of(plain.sampler, plain.dataset) if plain.batch_size else b""
         self.division = division
         self._identity = _identity_of(plain, self._shuffler)
         samplers = self._shuffler.parts if self._shuffler.is_whole else []
@@ -334,7 +339,8 @@ class Indexed:
             is_batched = self._loading.is_batched
             sampler = self._prepared.batch_sampler if is_batched else self._prepared.sampler
         elif size is not None:
-            sampler = BatchSampler(sampler.sampler, size, sampler.drop_last)
+            order = sampler.sampler if self._first_sampler is None else self._first_sampler
+            sampler = BatchSampler(order, size, sampler.drop_last)
         self._shuffler = Shuffler(sampler, size, self._loading.dataset)
         self._attributes = self._shuffler.read()
 
@@ -973,11 +979,26 @@ class Indexed:
         """Return one value, so that the state of the loader stays flat in a checkpoint."""
         if self._pass is not None:  # a step may have set the epoch of the next pass
             self._attributes |= self._shuffler.read_epochs()
-        return {"sampler": msgspec.msgpack.encode((self._attributes, self._start, self._was_moved))}
+        attributes = self._attributes | ({_VARIANT: self._variant} if self._variant else {})
+        return {"sampler": msgspec.msgpack.encode((attributes, self._start, self._was_moved))}
+
+    def keep_first_sampler(self, state: dict[str, Any]) -> None:
+        """Take the sampler of this state, if the script has another one because of the size."""
+        if state.get("sampler_class") in (None, self._identity["sampler_class"]):
+            return
+        if self._prepare is None and self.division.batch_size and state["batch_size"]:
+            from resilient.core.data.order.first_sampler import first_sampler
+
+            variant = _decode(state["sampler"], _State)[0].get(_VARIANT, b"")
+            given, dataset = self._sampler.sampler, self._loading.dataset
+            if (first := first_sampler(state, variant, given, dataset, self.division)) is not None:
+                self._first_sampler, self._variant = first, variant
+                self._identity |= {key: state[key] for key in ("sampler_class", "seed", "shuffle")}
+                self.division = self._division
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        kind = tuple[dict[str, bytes], DrawStart | None, bool]
-        self._attributes, self._start, self._was_moved = _decode(state["sampler"], kind)
+        self._attributes, self._start, self._was_moved = _decode(state["sampler"], _State)
+        self._attributes.pop(_VARIANT, None)
         self._pass, self._is_restored = None, True
         self._shuffler.write(self._attributes)
         if state[SAMPLES] is None:  # a single rank that is left has no data in common with others

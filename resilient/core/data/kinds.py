@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, IterableDataset
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    Dataset,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
 
 from resilient.core.data import libraries
 from resilient.core.data.variables import parts_in
@@ -19,6 +27,9 @@ WORKER_OPTIONS = (
     "multiprocessing_context",
 )  # fmt: skip
 """The arguments of a DataLoader that the DataLoader of each shard gets as they are."""
+
+DROPS_LAST = b"drop_last"
+_SAMPLERS = {kind.__name__: kind for kind in (DistributedSampler, RandomSampler, SequentialSampler)}
 
 
 def is_stream(dataset: Any) -> bool:
@@ -76,6 +87,34 @@ def is_standard(loader: Any, replica: tuple[int, int]) -> bool:
     """Return whether torch's own classes make the order, so that a rebuilt loader is the same."""
     sampler = plain_sampler_of(loader)
     return type(sampler) is DistributedSampler and (sampler.rank, sampler.num_replicas) == replica
+
+
+def is_standard_on_one(loader: Any, saved: Mapping[str, Any]) -> bool:
+    """Return whether this may stand for a standard loader in a job that has shrunk to one replica.
+
+    Args:
+        saved: see `LoaderContext`. The position of a kept loader needs a kept loader.
+    """
+    was_kept = any(isinstance(state, dict) and "firsts" in state for state in saved.values())
+    sampler = plain_sampler_of(loader)
+    return sampler is not None and is_single_sampler(sampler, loader.dataset) and not was_kept
+
+
+def is_single_sampler(sampler: Any, dataset: Any) -> bool:
+    """Return whether a DataLoader without `sampler=` could have made this sampler."""
+    return type(sampler) in (RandomSampler, SequentialSampler) and not variant_of(sampler, dataset)
+
+
+def variant_of(sampler: Any, dataset: Any) -> bytes:
+    """Return how a sampler differs from the usual one of torch that has its name, or b""."""
+    if (kind := _SAMPLERS.get(type(sampler).__name__)) is None:
+        return b""
+    with suppress(TypeError):  # the data need not have a length
+        if type(sampler) is DistributedSampler and len(sampler.dataset) == len(dataset):  # type: ignore[arg-type]
+            return DROPS_LAST if sampler.drop_last else b""
+        if type(sampler) is kind is not DistributedSampler and len(sampler) == len(dataset):
+            return b"other" if getattr(sampler, "replacement", False) else b""
+    return b"other"
 
 
 def iterator_of(loader: Any, epoch: int) -> Iterator[Any]:

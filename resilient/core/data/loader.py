@@ -711,6 +711,8 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
             raise ConfigError("the saved position is that of a loader that job.loader() has kept")
         if not self._is_size_given and not state.get(SHARING):
             self._adopt_size(state)
+        if self._indexed is not None and not state.get(SHARING):
+            self._indexed.keep_first_sampler(state)
         changes = _changes(state, self._identity())
         has_same_data = not _changes(state, self.source.identity())
         may_change = not state["num_taken"] or (has_same_data and self._has_same_steps(state))

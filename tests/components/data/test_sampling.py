@@ -6,7 +6,8 @@ import random
 import tracemalloc
 from collections import Counter
 from collections.abc import Callable
-from itertools import islice
+from functools import partial
+from itertools import cycle, islice
 from typing import Any
 from unittest import mock
 
@@ -18,6 +19,7 @@ from torch.utils.data import (
     DataLoader,
     DistributedSampler,
     RandomSampler,
+    SequentialSampler,
     WeightedRandomSampler,
     get_worker_info,
 )
@@ -215,6 +217,73 @@ def test_new_loaders_continue_with_the_same_steps_on_any_number_of_ranks(name, w
         last = new[0]
         found.append(samples(step))
     assert found == expected
+
+
+def with_the_usual_condition(
+    first: int, size: int, *, on_one: Any = RandomSampler, on_several: Any = DistributedSampler
+) -> list[Any]:
+    """Return the loaders of a script that has a sampler with a rank only on several ranks."""
+    samplers = [on_several(DATA, size, rank) if size > 1 else on_one(DATA) for rank in range(size)]
+    return [
+        make_loader(
+            DataLoader(DATA, 4, sampler=sampler, collate_fn=list), None,
+            rank=rank, world_size=size, num_replicas=first,
+        )
+        for rank, sampler in enumerate(samplers)
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("first", "kinds"),
+    [
+        (3, {"on_several": partial(DistributedSampler, seed=5)}),
+        (3, {"on_several": partial(DistributedSampler, drop_last=True)}),
+        (
+            2,
+            {"on_several": partial(DistributedSampler, shuffle=False), "on_one": SequentialSampler},
+        ),
+        (1, {}),
+        (1, {"on_one": lambda data: RandomSampler(data, generator=torch.Generator())}),
+        (1, {"on_one": SequentialSampler}),
+    ],
+)
+def test_a_training_keeps_its_first_sampler_from_one_rank_to_several_and_back(first, kinds):
+    def steps(sizes: list[int]) -> list[list[int]]:
+        torch.manual_seed(1)
+        last, found = None, []
+        for size in cycle(sizes):
+            state, step = torch.get_rng_state(), []
+            for loader in with_the_usual_condition(first, size, **kinds):
+                last and hand_over(last, loader)
+                getattr(loader.sampler, "set_epoch", int)(loader._hooks.epoch)
+                torch.set_rng_state(state)
+                step += joined(next(steps_of(loader, 3)))
+                if loader.is_at_end:
+                    loader._hooks.epoch += 1
+                    loader.end_epoch()
+            last, found = loader, [*found, sorted(step)]
+            if last._hooks.epoch == 3:
+                return found
+
+    found = steps([first, 1, 1, 2, 1, 3, 2])
+    assert found == steps([first])
+    assert len(set(joined(found[: len(found) // 3]))) >= len(DATA) - len(DATA) % first
+
+
+@pytest.mark.parametrize(
+    ("first", "size", "kinds"),
+    [
+        (2, 1, {"on_several": type("DistributedSampler", (DistributedSampler,), {})}),
+        (2, 1, {"on_one": partial(RandomSampler, num_samples=20)}),
+        (1, 2, {"on_one": partial(RandomSampler, replacement=True)}),
+        (1, 2, {"on_several": lambda data, *place: DistributedSampler(data[:20], *place)}),
+    ],
+)
+def test_an_order_that_the_job_cannot_continue_is_refused(first, size, kinds):
+    old, *_ = with_the_usual_condition(first, first, **kinds)
+    next(iter(old))
+    with pytest.raises(ConfigError, match="sampler_class is"):
+        hand_over(old, with_the_usual_condition(first, size, **kinds)[0])
 
 
 @pytest.mark.parametrize("world_size", [1, 2, 4])

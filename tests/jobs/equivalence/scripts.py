@@ -859,6 +859,21 @@ def own_sampler_without_set_epoch(job):
     return fit(job, DDP(net()), job.loader(data, 4, sampler=DistributedSampler(data)))
 
 
+@row("rank=1,step=16", is_stopped=True)
+def sampler_only_on_several_ranks(job):
+    data, is_distributed = Points(91), job.world_size > 1
+    sampler = DistributedSampler(data, seed=3) if is_distributed else None
+    loader = job.loader(DataLoader(data, 4, shuffle=not is_distributed, sampler=sampler))
+
+    def before_epoch(epoch):
+        if is_distributed:
+            sampler.set_epoch(epoch)
+
+    model = net()
+    found = fit(job, DDP(model) if is_distributed else model, loader, before_epoch=before_epoch)
+    return found | {"model": model}
+
+
 @row("rank=1,step=12")
 def drop_last_of_the_sampler(job):
     data = Points(91)
