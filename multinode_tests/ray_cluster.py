@@ -57,6 +57,16 @@ class Ray(Scheduler):
         self.wait_until(lambda: started in node.stdout or not node.is_running, f"{name} starts")
         assert node.is_running, node.seen()
 
+    def drain(self, name: str) -> None:
+        """Announce the preemption of a node, as the autoscaler does."""
+        reason = "--reason=DRAIN_NODE_REASON_PREEMPTION", "--reason-message=spot"
+        command = (RAY, "drain-node", *reason, "--deadline-remaining-seconds=120")
+        env = {**self.env, "RAY_ADDRESS": self.address}
+        self._commands.append(
+            its := Command(self.net.hosts[name], "drain", command, self.work, env=env)
+        )
+        self.wait_until(lambda: not its.is_running, f"{name} is draining")
+
     def drive(self, program: str, *args: str) -> Command:
         """Start this Python program on the head node."""
         (self.work / "driver.py").write_text(program)

@@ -81,6 +81,17 @@ def test_a_node_is_replaced(ray, expected):
     assert_completes(ray, driver, expected, [name != lost for name in ray.net.hosts])
 
 
+@pytest.mark.parametrize("ray", ["FSDP2"], indirect=True)
+def test_a_draining_node_hands_over_its_shard(ray, expected):
+    """The host stays up, so only the notice can end its part. Ray removes the idle node then."""
+    driver = start(ray)
+    drained = next(line.host for line in ray.steps() if line.rank == 0)
+    ray.drain(drained)
+    assert drained not in {line.host for line in ray.wait_training(3)}
+    assert_completes(ray, driver, expected, [name != drained for name in ray.net.hosts])
+    assert [line.step for line in ray.steps() if line.rank == 0] == list(range(200))
+
+
 def test_a_job_without_room_for_all_nodes_is_stopped_and_continues(ray, expected):
     """The fourth task waits for a CPU in both calls, and must not keep them from returning."""
     driver = start(ray, num_nodes=3)

@@ -36,7 +36,8 @@ def aws(url):
 
 
 def gcp(url):
-    """Read the flag, which has no deadline. The shutdown takes up to 30 s."""
+    """Read the flag, which has no deadline. The shutdown takes up to 30 s, and begins at once
+    unless the machine has a preemption notice duration."""
     flag = read(f"{url}/computeMetadata/v1/instance/preempted", {"Metadata-Flavor": "Google"})
     return 30 if flag.strip() == "TRUE" else None
 

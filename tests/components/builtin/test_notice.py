@@ -1,4 +1,4 @@
-"""The example for `--notice` reads the three clouds. Each test gives it a server on loopback."""
+"""The commands for `--notice`: that for Ray, and the example, which gets a server on loopback."""
 
 from __future__ import annotations
 
@@ -11,8 +11,11 @@ from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+
+from resilient_run.commands.launch import draining
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "spot" / "notice.py"
 Pages = dict[str, tuple[str, str, str]]
@@ -75,3 +78,32 @@ def test_a_failure_no_notice_and_a_notice_differ(cloud: str, service: tuple[str,
     pages |= pages_of(cloud, datetime.now(UTC) + timedelta(hours=1))
     code, text = ask()
     assert code == 0 and (text == "30\n" if cloud == "gcp" else 1800 < int(text) <= 3600)
+
+
+@pytest.mark.parametrize(
+    ("deadline_s", "own", "code", "text"),
+    [
+        (None, None, 1, ""),
+        (None, "echo 7 # of the user", 0, "7"),
+        (0.0, "false", 0, ""),
+        (1.0, None, 0, "0.0"),
+        (4600.0, "echo 7", 0, "3600.0"),
+        (OSError("no answer"), None, 2, "Ray does not tell its draining nodes"),
+        (OSError("no answer"), "echo 7 # of the user", 0, "7"),
+    ],
+)
+def test_a_draining_node_of_ray_has_a_notice(deadline_s, own, code, text, monkeypatch) -> None:
+    monkeypatch.setattr(draining, "EVERY_S", 0.001)
+    monkeypatch.setattr(draining, "time", SimpleNamespace(time=lambda: 1000.0))
+    questions = threading.Semaphore(0)
+
+    def ask() -> float | None:
+        questions.release()
+        if isinstance(deadline_s, Exception):
+            raise deadline_s
+        return deadline_s
+
+    with draining.notice_command(ask, own) as command:
+        assert questions.acquire() and questions.acquire()  # the first answer is written
+        done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=False)
+    assert (done.returncode, (done.stdout + done.stderr).strip().partition(":")[0]) == (code, text)

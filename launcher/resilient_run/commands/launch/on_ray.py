@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from resilient.errors import ConfigError, JobFailed
+from resilient_run.commands.launch.draining import deadline_of_node, notice_command
 from resilient_run.commands.launch.local import AgentEnd, run_agent
 from resilient_run.core.network.endpoints import join_host_port
 from resilient_run.core.rendezvous.conf import DEFAULT_TTL_S, parse_lease
@@ -32,7 +33,8 @@ def launch_on_ray(
 ) -> Any:
     """Do what `resilient.launch` does, on several nodes of the Ray cluster.
 
-    If a node is lost, Ray is asked for another one, which joins the job when it comes.
+    If a node is lost, Ray is asked for another one, which joins the job when it comes. A node
+    that Ray drains hands over its state first.
 
     Args:
         nnodes: the number of nodes, or "MIN:MAX" as for `--nnodes`.
@@ -121,7 +123,11 @@ def _run_node(host: Any, call: tuple[Any, ...]) -> AgentEnd | None:
 
     # In `ray.get`, a task lends its CPUs, and Ray would start a further agent on this node.
     may_begin = host.begin.remote(ray.get_runtime_context().get_task_id()).future().result()
-    return run_agent(*call) if may_begin else None
+    if not may_begin:
+        return None
+    function, args, options, variables = call
+    with notice_command(deadline_of_node, options.get("notice")) as command:
+        return run_agent(function, args, options | {"notice": command}, variables)
 
 
 class _RendezvousHost:
