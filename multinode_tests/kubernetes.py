@@ -17,6 +17,7 @@ import secrets
 import shutil
 import subprocess
 import sys
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from multinode_tests.hosts import Network
@@ -234,7 +235,8 @@ class Kubernetes(Scheduler):
         (self.root / "crun-without-cgroups").chmod(0o700)
         spec = json.loads(self.ask("ctr oci spec"))
         del spec["process"]["rlimits"], spec["linux"]["cgroupsPath"]
-        for path in sorted({"/usr", sys.base_prefix, sys.prefix, str(ROOT)}):
+        packages = (path for path in sys.path if path.endswith("/site-packages"))
+        for path in sorted({"/usr", sys.base_prefix, sys.prefix, str(ROOT), *packages}):
             mount = {"source": path, "destination": path, "type": "bind"}
             spec["mounts"].append({**mount, "options": ["rbind", "ro"]})
         (self.root / "container.json").write_text(json.dumps(spec))
@@ -290,11 +292,11 @@ class Kubernetes(Scheduler):
 
     # ------------------------------------------------------------ the Job
 
-    def submit(self) -> None:
+    def submit(self, changes: Mapping[str, str] = CHANGES) -> None:
         """Run the commands of docs/operate/kubernetes.md on a copy of the manifests."""
         manifests = shutil.copytree(ROOT / "examples/kubernetes", self.root / "examples/kubernetes")
         text = (manifests / "job.yaml").read_text()
-        for old, new in CHANGES.items():
+        for old, new in changes.items():
             assert old in text, f"job.yaml does not contain {old}"
             text = text.replace(old, new)
         (manifests / "job.yaml").write_text(text)
@@ -345,6 +347,10 @@ class Kubernetes(Scheduler):
     def cut_off(self, pod: Pod) -> None:
         """Drop all packets from and to this pod. Nobody is told."""
         self.ask(f"for way in from to; do ip rule add $way {pod.address} blackhole; done")
+
+    def resize(self, num_pods: int) -> None:
+        command = documented("kubernetes", "kubectl patch")
+        self.ask(command.replace('"parallelism": 2', f'"parallelism": {num_pods}'))
 
     def suspend(self, *, is_suspended: bool) -> None:
         patch = json.dumps({"spec": {"suspend": is_suspended}})

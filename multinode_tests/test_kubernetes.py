@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from multinode_tests import hosts
-from multinode_tests.kubernetes import Kubernetes, why_not
+from multinode_tests.kubernetes import CHANGES, Kubernetes, why_not
 from multinode_tests.scheduled import documented
 
 pytestmark = [
@@ -89,6 +89,23 @@ def test_a_late_pod_learns_that_the_job_is_done(kube, expected):
     assert_completes(kube, expected)
     assert kube.exit_codes() == {0: ["0"], 1: ["0"], 2: ["75", "0"], 3: ["0"]}
     assert "is done already" in kube.ask(f"kubectl logs {kube.newest_pod(2).name}")
+
+
+def test_the_job_follows_its_parallelism(machine, expected):
+    """The pods that the Job has removed run once more after the end, and complete their indices."""
+    with hosts.network() as net:
+        kube, sizes = (
+            Kubernetes(net),
+            {"nnodes=3:4": "nnodes=2:4", "parallelism: 4": "parallelism: 2"},
+        )
+        kube.submit(CHANGES | sizes)
+        kube.wait_training(2)
+        for num_pods in 4, 2:
+            kube.resize(num_pods)
+            kube.wait_training(num_pods)
+        assert_completes(kube, expected)
+        assert sorted(kube.exit_codes().values()) == [["0"], ["0"], ["75", "0"], ["75", "0"]]
+        assert [line.step for line in kube.steps() if line.rank == 0] == list(range(200))
 
 
 def test_a_suspended_job_continues_from_its_newest_step(kube, expected):
