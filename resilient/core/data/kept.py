@@ -49,7 +49,6 @@ from resilient.core.data.kinds import iterator_of
 from resilient.core.data.libraries import library_states
 from resilient.core.data.lookahead import as_lists
 from resilient.core.data.reader import END, LoaderReader, NewPass, OtherBatches, ReadError, Reads
-from resilient.core.data.same_samples.augmentation import has_random_workers
 from resilient.core.data.same_samples.probe import has_same_samples
 from resilient.core.gradients.batches import GlobalBatch, Microbatch
 from resilient.core.state.committed_step.settings import differences
@@ -190,7 +189,8 @@ class KeptLoader(StandIn, BaseLoader):
         self.seek()
         if not self._num_given:
             reader.adopt(opened.pop() if opened else reader.open())
-            self._began_s = time.monotonic()
+            if not kinds.is_builtin_iterator(self.iterable):  # else all its passes are read again
+                self._began_s = time.monotonic()
         elif self._was_dropped and reader.iterator is not self.iterable:
             raise ConfigError(READ_TWICE)
         log, self._is_looping = reader.passes[-1], True
@@ -407,16 +407,6 @@ class KeptLoader(StandIn, BaseLoader):
         self._hooks.progress()
         self._hooks.check_interrupted()
 
-    def _name_random_workers(self) -> None:
-        if not is_group_fake() and has_random_workers(self._parts, self._keep_waiting):
-            warn(
-                "random persistent workers",
-                "each recovery and each check of --verify-every would read all earlier epochs "
-                f"again, because the persistent data workers of {self._name} draw random numbers. "
-                f"To avoid this, pass {self._REBUILD}. With persistent_workers=False, they read "
-                "only the current epoch",
-            )
-
     def _refuse_same(self, what: str) -> None:
         if any(getattr(part, "num_replicas", 0) == 1 for part in self._parts):
             return
@@ -431,16 +421,25 @@ class KeptLoader(StandIn, BaseLoader):
         reader = self._reader
         if self._has_warned or reader.has_state:
             return
-        if reader.why_no_state or time.monotonic() - self._began_s > LONG_PASS_S:
+        is_long = time.monotonic() - self._began_s > LONG_PASS_S
+        if is_long and kinds.is_builtin_iterator(self.iterable):
+            self._has_warned = True
+            warn(
+                "loader without a state",
+                "each recovery and each check of --verify-every would read all batches of the "
+                f"training again, because {self._name} is an iterator without a state. To avoid "
+                "this, pass an iterable with a state_dict(), or a function that yields one epoch",
+            )
+        elif reader.why_no_state or is_long:
             self._has_warned, why = True, reader.why_no_state or "it has none"
             advice = "give it a small state_dict() of plain values, or "
             if reader.lookahead:
                 why, advice = "lookahead= reads it ahead", ""
             warn(
                 "loader without a state",
-                f"a recovery would read all batches of this epoch again, because the job cannot "
-                f"keep a state of {self._name} ({why}). To avoid this, {advice}pass "
-                f"{self._REBUILD}",
+                "each recovery and each check of --verify-every would read all batches of this "
+                f"epoch again, because the job cannot keep a state of {self._name} ({why}). To "
+                f"avoid this, {advice}pass {self._REBUILD}",
             )
 
     # ------------------------------------------------------------ after a fault
@@ -476,8 +475,6 @@ class KeptLoader(StandIn, BaseLoader):
             pass  # it may be an evaluation, even on one rank
         elif self._num_shared < NUM_SHARED and hooks.has_peers and not is_group_fake():
             self._refuse_same_samples()
-        if not hooks.step and not hooks.is_tentative and self._context.rank == 0:
-            self._name_random_workers()
         if (trained := reader.trained) is not None:
             if hooks.passes.is_cycled:
                 reader.collect_batches()

@@ -11,6 +11,9 @@ between two reads. It keeps the first and the newest of these *changes*. If some
 batches in between may rightly differ, so only the first and the newest batches must be equal. This
 is no proof if the loader may hide a buffer, so such a loader is suspected.
 
+The generators of persistent data workers are inputs, too (order/worker_generators.py). Only recent
+passes keep their inputs, and the log stores a run of equal older passes as a number.
+
 An iterator cannot leave out a batch. So the batches of a skipped step are read, and are dropped
 with their errors. The batch before them is their substitute, which a recovery produces again, too.
 If they begin a pass, its first read goes on to the batch after them. These reads are *early*.
@@ -32,12 +35,14 @@ from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
+from torch.utils.data import DataLoader
 
 from resilient.core.data.contents import BatchChecksum, copy_batch
 from resilient.core.data.interfaces import Hooks, Way
 from resilient.core.data.kinds import is_builtin_iterator
 from resilient.core.data.libraries import library_states
 from resilient.core.data.lookahead import BatchQueue
+from resilient.core.data.order.worker_generators import KEY, WorkerGenerators
 from resilient.core.data.variables import Values, Variables, encoded
 from resilient.core.gradients.batches import mix
 from resilient.core.protocol.steps import StepSpans, has_step, joined_steps
@@ -139,6 +144,48 @@ class PassLog(msgspec.Struct, array_like=True):
             self.complete_from = max(self.complete_from, changes[3][0])
             del changes[2]
 
+    def of_workers(self) -> Values:
+        """Return the generators with which persistent data workers have begun this pass."""
+        return {key: its[0][1] for key, its in self.changes.items() if key.startswith(KEY)}
+
+    def drop_workers(self) -> None:
+        """Forget the generators of the data workers, which a reading of all passes finds, too."""
+        self.changes = {key: its for key, its in self.changes.items() if not key.startswith(KEY)}
+
+    def outline(self) -> PassLog:
+        """Return what is needed to make the same reads, without their inputs and checksums."""
+        return replace(
+            self, variables=None, changes={}, complete_from=_OPENING, reads=Reads(self.reads.num),
+            used=self.used and Reads(self.used.num), first=None, failed=list(self.failed),
+        )  # fmt: skip
+
+    def toward(self, other: PassLog, index: int, num_between: int) -> PassLog:
+        """Return one of the passes that repeat this one at equal distances up to the other one."""
+        epoch = self.epoch + (other.epoch - self.epoch) * index // (num_between + 1)
+        step = self.step + (other.step - self.step) * index // (num_between + 1)
+        return replace(self.outline(), epoch=epoch, step=step)
+
+
+def _fold(folded: list[Any], log: PassLog) -> None:
+    """Add an outline to a list in which passes alternate with the numbers of those between them."""
+    if len(folded) >= 3:
+        first, num_between, last = folded[-3:]
+        beyond = first.toward(last, num_between + 2, num_between)
+        is_regular = first.toward(last, num_between + 1, num_between) == last
+        if is_regular and (beyond.epoch, beyond.step) == (log.epoch, log.step):
+            folded[-2:] = num_between + 1, log
+            return
+    folded += [0, log] if folded else [log]
+
+
+def _unfolded(items: list[Any]) -> Iterator[PassLog]:
+    for place, item in enumerate(items):
+        if isinstance(item, PassLog):
+            yield item
+        else:
+            first, last = items[place - 1], items[place + 1]
+            yield from (first.toward(last, index + 1, item) for index in range(item))
+
 
 class _Bookmark(NamedTuple):
     """The compressed state of the loader, after some reads of the pass with this number.
@@ -215,6 +262,9 @@ class LoaderReader:
         self._early: deque[Any] = deque()  # a skipped batch has left only its checksum
         self._substitute: Any = END
         self._earlier = b""  # all passes but the newest one
+        self._folded: list[Any] = []  # the outlines of `passes[1 : 1 + _num_folded]`; see `_fold`
+        self._num_folded = 0
+        self._exchanges: list[WorkerGenerators] = []
         self._bookmark: _Bookmark | None = None
         self._unverified: _Bookmark | None = None
         self._num_since_state = self._next_state = 0
@@ -266,10 +316,24 @@ class LoaderReader:
     def open(self) -> NewPass:
         """Create an iterator. It becomes the newest pass with `adopt`."""
         log = PassLog(self._hooks.current_epoch, self._hooks.step, self.variables.read())
+        self._exchange_with_workers(log)
         before, threads = self._random.read(), frozenset(threading.enumerate())
         with self._watch.reading(), self._hooks.writes.reading(is_batch=False):
             iterator = self._begin(log.epoch)
         return NewPass(iterator, log, before, self._random.read(), threads)
+
+    def _exchange_with_workers(self, log: PassLog) -> None:
+        """Let persistent data workers begin this pass as its log says, and note how they do."""
+
+        def note(key: str, state: bytes) -> None:
+            if log.variables is not None:
+                log.changes[key] = [(_OPENING, state)]
+
+        self._exchanges = [
+            WorkerGenerators(part, path, log.of_workers(), note)
+            for path, part in self.variables.parts.items()
+            if isinstance(part, DataLoader) and getattr(part, "persistent_workers", False)
+        ]
 
     def adopt(self, opened: NewPass) -> None:
         self.add_up()
@@ -432,7 +496,7 @@ class LoaderReader:
         self.drop()
         self.collected = None
         if len(self.passes) > 2 * _MAX_PASSES:
-            del self.passes[1 : 1 + _MAX_PASSES]
+            self._take_passes([self.passes[0], *self.passes[1 + _MAX_PASSES :]])
             self._bookmark = self._unverified = None
 
     def end_epoch(self) -> None:
@@ -541,12 +605,20 @@ class LoaderReader:
 
     def _encode_earlier(self) -> None:
         """Encode the passes that are over. Old ones lose their inputs, but not their lengths."""
-        self._earlier = msgspec.msgpack.encode(self.passes[:-1])
+        passes, encode = self.passes, msgspec.msgpack.encode
         needed = min(self.trained or 0, self._bookmark.number if self._bookmark else 2**63)
-        for log in self.passes[1:needed]:
-            if len(self._earlier) > _MAX_EARLIER_BYTES and log.variables is not None:
-                log.variables, log.changes, log.first = None, {}, None
-                self._earlier = msgspec.msgpack.encode(self.passes[:-1])
+        for log in passes[1 + self._num_folded : needed]:
+            log.drop_workers()
+        of_workers = (its for log in passes[needed:-1] for its in log.of_workers().values())
+        limit = _MAX_EARLIER_BYTES + sum(map(len, of_workers))
+        for number in range(1 + self._num_folded, needed):
+            has_inputs = passes[number].variables is not None
+            if has_inputs and len(encode([passes[0], *passes[number:-1]])) <= limit:
+                break
+            passes[number], self._num_folded = passes[number].outline(), number
+            _fold(self._folded, passes[number])
+        first = passes[: min(1, len(passes) - 1)]
+        self._earlier = encode([*first, *self._folded, *passes[1 + self._num_folded : -1]])
 
     def encode(self) -> bytes:
         """Return the log, or b"" before the first pass."""
@@ -567,7 +639,8 @@ class LoaderReader:
             found = msgspec.msgpack.decode(data, type=_Encoded)
             self._earlier, newest, self._bookmark, self._seeds = found[:4]
             self._before_epoch, self._after_batches = found[4:]
-            self.passes = [*msgspec.msgpack.decode(self._earlier, type=list[PassLog]), newest]
+            earlier = msgspec.msgpack.decode(self._earlier, type=list[PassLog | int])
+            self._take_passes([*_unfolded(earlier), newest])
         except msgspec.MsgspecError as error:
             raise CheckpointCorrupt(f"the position in the data cannot be read: {error}") from None
         trained, epoch = self.trained, self._hooks.epoch
@@ -577,9 +650,13 @@ class LoaderReader:
             self._before_epoch = self._after_batches
         self._encode_earlier()
 
+    def _take_passes(self, passes: list[PassLog]) -> None:
+        self.passes, self._folded, self._num_folded = passes, [], 0
+
     def forget(self) -> None:
         """Begin a new log between two epochs, because other batches follow."""
-        self.passes, self._bookmark, self._seeds = [], None, self.variables.first_generators()
+        self._take_passes([])
+        self._bookmark, self._seeds = None, self.variables.first_generators()
 
     def forget_state(self) -> None:
         self._bookmark = None
@@ -593,10 +670,10 @@ class LoaderReader:
         seeds, self._is_borrowed = self._seeds, True
         self.decode(data)
         self._seeds, self._bookmark, trained = seeds, None, self.trained
-        self.passes = [
-            replace(log, is_borrowed=True, failed=[], first=first if number == trained else None)
-            for number, log in enumerate(self.passes)
-        ]
+        for number, log in enumerate(self.passes):
+            log.is_borrowed, log.failed, log.first = True, [], first if number == trained else None
+            log.drop_workers()
+        self._take_passes(self.passes)
         self._encode_earlier()
 
     # ------------------------------------------------------------ after a fault
@@ -751,6 +828,7 @@ class LoaderReader:
             self.variables.write(log.variables)
         self._hooks.show_step(log.step)
         self._apply(changes[_OPENING])
+        self._exchange_with_workers(log)
         with self._watch.reading(), self._hooks.writes.reading(is_batch=False):
             if bookmark is None:
                 self.iterator = self._begin(log.epoch)
@@ -766,7 +844,7 @@ class LoaderReader:
         for key, value in changes.items():
             if key in Generators._fields:
                 self._random.write(Generators(**{key: value}))
-            else:
+            elif not key.startswith(KEY):
                 self.variables.assign(key, value)
 
 

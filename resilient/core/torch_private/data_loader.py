@@ -33,7 +33,7 @@ from typing import Any
 
 import numpy
 import torch
-from torch.utils.data import DataLoader, _utils
+from torch.utils.data import DataLoader, IterDataPipe, _utils
 from torch.utils.data._utils import signal_handling
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
@@ -296,6 +296,15 @@ def seed_as_data_worker(base_seed: int, worker_id: int) -> None:
     random.seed(base_seed + worker_id)
     torch.default_generator.manual_seed(base_seed + worker_id)
     numpy.random.seed(_utils.worker._generate_state(base_seed, worker_id))
+
+
+def send_at_next_pass(loader: DataLoader, value: Any) -> None:
+    """Put a value into the message with which each further pass begins, if persistent data workers
+    are running. Each worker sends it back. Only a data pipe needs its place, for a seed."""
+    iterator: Any = getattr(loader, "_iterator", None)
+    is_of_torch = type(iterator) is _MultiProcessingDataLoaderIter
+    if is_of_torch and not isinstance(loader.dataset, IterDataPipe):
+        iterator._shared_seed = value
 
 
 class _SeededIterator(_MultiProcessingDataLoaderIter):

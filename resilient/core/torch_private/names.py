@@ -26,7 +26,7 @@ NEEDED: Names = {
     "torch.utils.data._utils:worker": "WorkerInfo _generate_state _worker_info",
     "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": "_reset _try_get_data",
     "torch/utils/data/dataloader": "_base_seed _data_queue _get_iterator _index_queues _iterator "
-    "_BaseDataLoaderIter _dataset _num_yielded "
+    "_BaseDataLoaderIter _dataset _num_yielded _shared_seed "
     "_pin_memory_thread _pin_memory_thread_done_event _shutdown _worker_pids_set "
     "_persistent_workers _pin_memory_loop _worker_result_queue _workers _workers_status",
     "multiprocessing.connection:Connection": "_recv",

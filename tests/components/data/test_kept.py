@@ -16,11 +16,10 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from resilient.core.data import kept, kinds
+from resilient.core.data import kept, kinds, reader
 from resilient.core.data.contents import BatchChecksum
 from resilient.core.data.interfaces import Way
 from resilient.core.data.reader import END, LoaderReader
-from resilient.core.data.same_samples.augmentation import has_random_workers
 from resilient.errors import ConfigError
 from tests.components.data.loaders import KeptTraining
 from tests.components.data.test_prefetch import Noisy, Preloading, Priming, Threaded, Wrapper
@@ -74,6 +73,14 @@ class DrawingLength(OwnGenerator):
         return sum(1 for _ in self)
 
 
+class Counting(Noisy):
+    num_loaded = 0
+
+    def __getitem__(self, index: int):
+        self.num_loaded += 1
+        return self.num_loaded + random.random()
+
+
 def one_buffer():
     buffer = torch.zeros(2)
     for _ in range(4):
@@ -109,7 +116,8 @@ LOADERS = {
     "a function with one buffer": lambda: one_buffer,
     "a function that counts": counting_function,
     "persistent workers": lambda: DataLoader(range(8), 2, shuffle=True, **PERSISTENT),
-    "hidden: workers that draw": lambda: DataLoader(Noisy(), 2, **PERSISTENT),
+    "workers that draw": lambda: DataLoader(Noisy(), 2, **PERSISTENT),
+    "hidden: workers that count": lambda: DataLoader(Counting(), 2, **PERSISTENT),
     "hidden: a large order": InPlace,
 }
 
@@ -197,6 +205,12 @@ def test_a_long_epoch_without_a_state_gets_one_line(capfd, monkeypatch):
     assert capfd.readouterr().err.count("would read all batches of this epoch again") == 1
 
 
+def test_a_generator_gets_a_line_about_the_whole_training(capfd, monkeypatch):
+    monkeypatch.setattr(kept, "LONG_PASS_S", 0.0)
+    KeptTraining(one_buffer, train).until(1)
+    assert capfd.readouterr().err.count("would read all batches of the training again") == 1
+
+
 @pytest.mark.parametrize("later", [[9, 1, 2, 3], [0, 9, 2, 3], [0, 1, 9, 3], [0, 1]])
 def test_other_batches_are_never_accepted(later):
     training = KeptTraining(iter([[0, 1, 2, 3], later]).__next__, train)
@@ -277,11 +291,11 @@ class Cursor:
 def test_a_rank_that_borrows_a_log_keeps_its_own_cursor():
     donor, loader = KeptTraining(lambda: Cursor(0), train), Cursor(1)
     donor.until(2)
-    reader = LoaderReader(loader, lambda epoch: iter(loader), donor.hooks, 1, 100)
-    reader.borrow(donor.hooks.own_state, BatchChecksum(9).value())
-    reader.repeat_epochs(Way.START)
-    reader.adopt(reader.open())
-    assert list(iter(reader.read, END)) == [17, 19, 21, 23]
+    own = LoaderReader(loader, lambda epoch: iter(loader), donor.hooks, 1, 100)
+    own.borrow(donor.hooks.own_state, BatchChecksum(9).value())
+    own.repeat_epochs(Way.START)
+    own.adopt(own.open())
+    assert list(iter(own.read, END)) == [17, 19, 21, 23]
 
 
 class Growing:
@@ -307,6 +321,67 @@ def test_a_log_stays_small_over_many_epochs():
     found = training.until(60, 230)
     assert len(training.hooks.own_state) < 100_000
     assert found + training.until(60) == training.plain(60)
+
+
+def test_neither_the_log_nor_a_recovery_grows_with_the_epochs(monkeypatch):
+    """The smaller limit lets 1,000 epochs stand for more of them."""
+    monkeypatch.setattr(reader, "_MAX_EARLIER_BYTES", 1000)
+    training = KeptTraining(lambda: [3, 4], lambda loader, batch: batch)
+    sizes, reads = [], []
+    for num_epochs in 300, 1000:
+        training.until(num_epochs, 2 * num_epochs - 1)
+        sizes.append(len(training.hooks.own_state))
+        before = training.hooks.num_skipped
+        assert training.until(num_epochs) == [4]
+        reads.append(training.hooks.num_skipped - before)
+    assert sizes[1] <= sizes[0] + 16 < 1500 and reads == [1, 1]
+
+
+def test_the_outlines_of_old_epochs_still_lead_a_generator_to_its_position(monkeypatch):
+    monkeypatch.setattr(reader, "_MAX_EARLIER_BYTES", 0)
+    lengths = [2, 2, 2, 2, 3, 1, 3, 3, 3, 3, 3, 2, 2, 2, 2]
+
+    class Shares:
+        def __init__(self) -> None:
+            self.lengths, self.samples = iter(lengths), itertools.count()
+
+        def __iter__(self):
+            return itertools.islice(self.samples, next(self.lengths))
+
+    training = KeptTraining(Shares, lambda loader, batch: batch)
+    found = [batch for step in (14, 25, 32, None) for batch in training.until(len(lengths), step)]
+    assert found == list(range(sum(lengths))) and training.ways[1:] == [Way.START] * 3
+    restored = LoaderReader([], iter, training.hooks, 1, 100)
+    restored.decode(training.hooks.own_state)
+    steps = itertools.accumulate(lengths, initial=0)
+    expected = list(zip(itertools.count(), steps, lengths, strict=False))
+    assert [(log.epoch, log.step, log.reads.num) for log in restored.passes] == expected
+
+
+class Augmented(Noisy):
+    def __init__(self) -> None:
+        self.generator = numpy.random.default_rng(0)
+
+    def __getitem__(self, index: int):
+        return random.random() + numpy.random.rand() + torch.rand(()) + self.generator.random()
+
+
+class AugmentedStream(IterableDataset):
+    def __iter__(self):
+        return (torch.rand(()) for _ in range(4))
+
+
+@pytest.mark.parametrize("data", [Augmented, AugmentedStream])
+@pytest.mark.parametrize("wrap", [lambda loader: loader, Wrapper])
+def test_a_recovery_reads_one_epoch_of_persistent_workers_that_draw(data, wrap):
+    options = {"num_workers": 2, "persistent_workers": True, "multiprocessing_context": "fork"}
+    training = KeptTraining(lambda: wrap(DataLoader(data(), 2, **options)), train)
+    found = training.until(12, 42)
+    size, before = len(training.hooks.own_state), training.hooks.num_skipped
+    found += training.until(12)
+    assert found == training.plain(12) and len(found) == 48
+    assert training.hooks.num_skipped - before == 1 + 2, "the first batch, and those of epoch 10"
+    assert size < 130_000
 
 
 def test_the_last_step_of_an_epoch_may_be_short():
@@ -353,17 +428,3 @@ def test_only_the_plain_classes_of_torch_are_rebuilt_without_a_request():
     others = sampled(Reshuffling), DataLoader(range(8)), Wrapper(sampled()), patched
     assert kinds.is_standard(sampled(), (0, 1)) and not kinds.is_standard(sampled(), (0, 2))
     assert not any(kinds.is_standard(loader, (0, 1)) for loader in others)
-
-
-@pytest.mark.parametrize("draw", [int, random.random, numpy.random.rand, lambda: torch.rand(1)])
-@pytest.mark.parametrize("is_persistent", [False, True])
-def test_persistent_workers_that_draw_random_numbers_are_found(draw, is_persistent) -> None:
-    class Samples:
-        def __len__(self) -> int:
-            return 4
-
-        def __getitem__(self, index: int) -> object:
-            return draw()
-
-    loader = DataLoader(Samples(), num_workers=1, persistent_workers=is_persistent)
-    assert has_random_workers([loader], lambda: None) == (is_persistent and draw is not int)

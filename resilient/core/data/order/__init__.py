@@ -1,1 +1,1 @@
-"""The order of an epoch, as a built loader keeps it. Begin to read at draws.py."""
+"""The order and the random numbers with which an epoch begins. Begin to read at draws.py."""

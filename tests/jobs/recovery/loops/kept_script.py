@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.data import DataLoader
 
 import resilient
 
@@ -20,6 +21,7 @@ parser.add_argument("--fsdp", action="store_true")
 parser.add_argument("--stop", type=int, help="the step after which the job stops")
 parser.add_argument("--die", action="store_true", help="once, after the batches of epoch 0")
 parser.add_argument("--leave-out", choices=["sized", "hidden"], help="another batch on each rank")
+parser.add_argument("--workers", action="store_true", help="persistent ones, which draw")
 ARGS = parser.parse_args()
 
 
@@ -39,7 +41,14 @@ class Batches:
         self.start = state["position"]
 
 
+def noisy(samples: list[int]) -> torch.Tensor:
+    return torch.rand(len(samples), 3) + samples[0]
+
+
 def batches_of(rank: int):
+    if ARGS.workers:
+        samples = range(rank, 16, 2)
+        return DataLoader(samples, 2, num_workers=1, persistent_workers=True, collate_fn=noisy)
     if not ARGS.leave_out:
         return Batches(rank)
     batches = list(Batches(rank))
@@ -59,7 +68,7 @@ def main(job: resilient.Job) -> None:
     optimizer = torch.optim.Adam(model.parameters())
     loader, stats = job.loader(batches_of(job.rank), state_every=2), resilient.State(total=0.0)
     job.protect(model=model, optimizer=optimizer, loader=loader, stats=stats)
-    for _ in job.epochs(2):
+    for _ in job.epochs(5 if ARGS.workers else 2):
         for batch in loader:
             if batch is None:
                 continue
@@ -77,4 +86,5 @@ def main(job: resilient.Job) -> None:
     torch.save({"params": params, "total": stats.total}, ARGS.out / f"final-{job.rank}.pt")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -43,6 +43,15 @@ def test_a_start_from_disk_reads_again_without_a_fault(launch, unbroken, tmp_pat
 
 
 @pytest.mark.slow
+def test_neither_a_check_nor_a_kill_reads_the_old_epochs_of_persistent_workers(launch, unbroken):
+    options = "--verify-every=10", "--inject=kill:rank=1,step=14"
+    run = launch(*options, arguments=("--workers",), **JOB).wait()
+    assert run.code == 0 and {9, 14, 19} <= dict(ways(run)).keys(), run.text()
+    assert not any(way for _, way in ways(run)), run.text()
+    assert_same_state(run, unbroken("--workers", **JOB))
+
+
+@pytest.mark.slow
 def test_ranks_that_leave_out_different_batches_get_advice_that_works(launch, unbroken):
     run = launch("--hang-timeout=3", arguments=("--leave-out=sized",), **JOB).wait()
     assert run.code and "job.loader(lambda: loader)" in run.stderr, run.text()
