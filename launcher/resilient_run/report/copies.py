@@ -147,10 +147,11 @@ def _disk_text(plan: Plan, node: NodeCopies) -> str:
     if options.every_s is not None:
         every = counted(options.every, "step") if options.every else short_time(options.every_s)
         return f"a checkpoint on disk every {every} (--checkpoint-every)"
-    from resilient.ext.storage.interval import disk_interval_s  # the extension may be deleted
+    from resilient.ext.storage import interval  # the extension may be deleted
 
-    cost_s, between_s = node.disk_cost_s, plan.resume_point.setbacks.given_s
-    every = short_time(disk_interval_s(cost_s, plan.world_size, between_s))
+    cost_s, faults, size = node.disk_cost_s, plan.resume_point.faults, plan.world_size
+    between_s = interval.time_between_faults_s(faults, size, node.disk_step, node.interval)
+    every = short_time(interval.disk_interval_s(cost_s, size, between_s))
     why = f"the last one took {short_time(cost_s)}" if cost_s else "its cost is not known yet"
     return f"a checkpoint on disk every {every}: {why}"
 

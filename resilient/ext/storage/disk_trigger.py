@@ -20,7 +20,7 @@ from resilient.core.devices.generation import GenerationContext
 from resilient.core.loop.between_steps.monitors import DurableCopies
 from resilient.core.loop.context import ProcessContext
 from resilient.core.loop.steps import Steps
-from resilient.ext.storage.interval import disk_interval_s, is_time_for_disk
+from resilient.ext.storage.interval import disk_interval_s, is_time_for_disk, time_between_faults_s
 from resilient.ext.storage.messages import MayPersist, StoragePoint, StorageSettings
 from resilient.ext.storage.state import WRITE_TIMEOUT_S, DiskSaver, DiskSurvey
 from resilient.ext.storage.turns import DiskTurn, disk_cost_ns
@@ -208,7 +208,10 @@ class _Timer:
         checkpoints = self._ranks.memory_checkpoints
         self._memory = None if checkpoints is None else checkpoints.memory
         self._voted_ns = time.monotonic_ns()
-        self._between_s = generation_context.resume_point.setbacks.given_s
+        self._faults, self._copies = (
+            generation_context.resume_point.faults,
+            context.protected.memory,
+        )
         self.has_agreed = generation_context.generation == 0
         known = None if self.has_agreed or self._memory is None else DiskTurn.noted_in(self._memory)
         self.note(known or DiskTurn(0, self._voted_ns, 0))
@@ -228,7 +231,10 @@ class _Timer:
 
     def _interval_s(self, cost_ns: int) -> float:
         world_size = self._ranks.world_size
-        return self._given_s or disk_interval_s(cost_ns / 1e9, world_size, self._between_s)
+        between_s = time_between_faults_s(
+            self._faults, world_size, self.turn.step, self._copies.choice
+        )
+        return self._given_s or disk_interval_s(cost_ns / 1e9, world_size, between_s)
 
     def asks(self, *, num_ahead: int, is_granted: bool) -> bool:
         """Return whether this rank asks for a checkpoint. Call this once in each step.

@@ -5,7 +5,7 @@ The interval follows from the same rule as that of the memory checkpoints, withi
 
 from __future__ import annotations
 
-from resilient.core.protocol.setbacks import GPU_MTTF_S, worthwhile_s
+from resilient.core.protocol.setbacks import GPU_MTTF_S, CopyInterval, Setbacks, worthwhile_s
 
 MIN_DISK_INTERVAL_S, MAX_DISK_INTERVAL_S = 300.0, 1800.0
 """The bounds of the time between two checkpoints on disk. A short job writes only its last step."""
@@ -19,10 +19,24 @@ def disk_interval_s(cost_s: float, world_size: int, between_s: float = 0.0) -> f
 
     Args:
         cost_s: the time that the last one took, or 0 before the first one.
-        between_s: the value of `--time-between-faults`, or 0.
+        between_s: a result of `time_between_faults_s`, or 0.
     """
     wanted_s = worthwhile_s(cost_s, between_s or GPU_MTTF_S / world_size)
     return min(max(wanted_s, cost_s / MAX_DISK_SHARE, MIN_DISK_INTERVAL_S), MAX_DISK_INTERVAL_S)
+
+
+def time_between_faults_s(
+    faults: Setbacks, world_size: int, step: int, choice: CopyInterval | None
+) -> float:
+    """Return the expected time between the faults of this job, or 0 if it is not known.
+
+    Args:
+        step: that of the newest checkpoint on disk, on which all ranks agree.
+        choice: has the time of a step.
+    """
+    if choice is None:
+        return faults.given_s
+    return faults.time_between_s(GPU_MTTF_S / world_size, step, choice.step_s)
 
 
 def is_time_for_disk(age_s: float, ahead_s: float, interval_s: float) -> bool:

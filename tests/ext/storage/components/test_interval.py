@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from resilient.ext.storage.interval import disk_interval_s, is_time_for_disk
+from resilient.core.protocol.setbacks import CopyInterval, Setbacks
+from resilient.ext.storage.interval import disk_interval_s, is_time_for_disk, time_between_faults_s
 
 HOUR = 3600
 
@@ -26,3 +27,12 @@ def test_frequent_faults_shorten_the_interval_of_the_disk() -> None:
     assert disk_interval_s(1.5, 8) == 1500
     # Young's formula gives 569 s.
     assert disk_interval_s(1.5, 8, between_s=30 * HOUR) == pytest.approx(569, abs=2)
+
+
+@pytest.mark.parametrize(
+    ("faults", "interval_s"),
+    [(Setbacks(), 1500), (Setbacks((600,)), 1500), (Setbacks((300, 600, 900)), 300)],
+)
+def test_the_interval_of_the_disk_follows_the_faults_of_the_job(faults, interval_s) -> None:
+    between_s = time_between_faults_s(faults, 8, 1000, CopyInterval(4, 0.1, 1.0, HOUR))
+    assert disk_interval_s(1.5, 8, between_s) == interval_s
