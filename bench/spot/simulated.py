@@ -3,11 +3,15 @@
 Each node has one rank. The simulator checks its promises, and counts the steps that are repeated.
 Its processes start and restore within seconds, so the lost time shows what the decisions cost, and
 not what a real model would. It includes the time in which new nodes wait for their ranks.
+
+The row of torchrun is computed. Each change of the nodes restarts it from its newest checkpoint,
+and it has the best interval for the trace. It notices each change at once.
 """
 
 from __future__ import annotations
 
 from functools import partial
+from itertools import accumulate, pairwise
 
 from bench.harness import parser_for
 from bench.spot.trace import Change, excerpt, most_nodes, read, rented_s
@@ -79,14 +83,28 @@ class TracedCluster(Cluster):
 
 def settings_for(num_nodes: int, step_s: float, *, is_sharded: bool) -> Settings:
     config = Config(
-        max_nodes=num_nodes, is_durable=True, makes_copies=True, min_nodes_timeout_s=86400
-    )
+        max_nodes=num_nodes, is_durable=True, makes_copies=True, min_nodes_timeout_s=86400,
+        adapts_growth=True,
+    )  # fmt: skip
     return Settings(
         config, (1,) * num_nodes, length=None, step_s=step_s, spread=0.0, late_collective=False,
         sloppy=False, checkpoint_steps=max(round(300 / step_s), 1), hang_timeout_s=20 * step_s,
-        group_timeout_s=0.0, memory_steps=4, renew_s=3.0,
+        group_timeout_s=0.0, memory_steps=4, renew_s=3.0, pauses_at_commit=True,
         parallel=Parallel(shard_data=True) if is_sharded else None,
     )  # fmt: skip
+
+
+def lost_by_torchrun(
+    trace: list[Change], end_s: float, step_s: float, every: int, *, restart_s: float, save_s: float
+) -> float:
+    """Return the lost share of the rented time with a checkpoint after each so many steps."""
+    sizes = accumulate(1 if change.is_added else -1 for change in trace)
+    spans = pairwise([*(change.time_s for change in trace), end_s])
+    saved_s = sum(
+        size * every * step_s * (max(last_s - first_s - restart_s, 0) // (every * step_s + save_s))
+        for size, (first_s, last_s) in zip(sizes, spans, strict=True)
+    )
+    return 1 - saved_s / rented_s(trace, end_s)
 
 
 def main() -> None:
@@ -95,6 +113,8 @@ def main() -> None:
     parser.add_argument("--step", type=float, default=5.0, help="the seconds of a step")
     parser.add_argument("--hours", type=float, default=float("inf"), help="end after this time")
     parser.add_argument("--layouts", nargs="+", choices=["ddp", "fsdp"], default=["ddp", "fsdp"])
+    parser.add_argument("--restart", type=float, default=8.3, help="its seconds under torchrun")
+    parser.add_argument("--save", type=float, default=1.0, help="the seconds of its checkpoint")
     args = parser.parse_args()
     trace = excerpt(read(args.trace), last_s=3600 * args.hours)
     end_s, num_nodes = trace[-1].time_s + AFTERWARDS_S, most_nodes(trace)
@@ -113,6 +133,12 @@ def main() -> None:
                 f"| {layout} | {notice_s:g} s | {len(cluster.checks.plans)} | {num_steps} | "
                 f"{cluster.num_made - num_steps} | {lost:.2%} |"
             )
+    costs = {"restart_s": args.restart, "save_s": args.save}
+    lost, every = min(
+        (lost_by_torchrun(trace, end_s, args.step, every, **costs), every)
+        for every in range(1, 1000)
+    )
+    print(f"\ntorchrun would lose {lost:.2%}, with a checkpoint every {every} steps")
 
 
 if __name__ == "__main__":

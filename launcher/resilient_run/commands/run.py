@@ -401,6 +401,7 @@ def _make_config(
         time_between_faults_s=args.time_between_faults or 0.0,
         min_nodes=min_nodes,
         max_nodes=max_nodes,
+        adapts_growth="grow_delay_s" not in times,
         extras=extras(*extensions.create(extensions.LAUNCHER, "config_extra", args)),
         **times,
     )

@@ -35,7 +35,7 @@ class AgentConnection(Protocol):
     Attributes:
         has_stop_notice, deferred_exit, paused_generation, pauses_after_commit, is_interruptible:
             see `AgentClient`.
-        is_unfit: see `wire.Pause`.
+        is_unfit, has_time: see `wire.Pause`.
     """
 
     page: Page
@@ -43,6 +43,7 @@ class AgentConnection(Protocol):
     deferred_exit: SystemExit | None
     paused_generation: int
     is_unfit: bool
+    has_time: bool
     has_agent: bool
     pauses_after_commit: bool
     is_interruptible: bool
@@ -70,7 +71,7 @@ class NoAgent:
         self.has_stop_notice = self.is_interruptible = self.ends_at_abort = False
         self.deferred_exit: SystemExit | None = None
         self.paused_generation = -1
-        self.has_agent = self.is_unfit = self.pauses_after_commit = False
+        self.has_agent = self.is_unfit = self.has_time = self.pauses_after_commit = False
 
     def send(self, message: wire.Message) -> None:
         pass

@@ -7,6 +7,9 @@ ranks have committed the step before. Its own state is still unchanged, and no o
 change without its vote. With NCCL, another host may have run on behind its gate, and may be unable
 to return. So the rank votes there, and pauses only if the vote shows that all ranks do. But a rank
 whose device has failed a health check makes no further step, because this step may be wrong.
+
+This gives up the gradients of one step. So if the pause has time, the rank first makes this step,
+and pauses directly after its commit. If the body of the loop goes on there, it pauses as usual.
 """
 
 from __future__ import annotations
@@ -102,8 +105,10 @@ class OptimizerHooks(StepStrategy):
         steps.notice_local_step()
         may_pause = not self.has_prepared and not steps.is_after_batches
         is_behind = self._live.is_behind  # so a pause waits for the next commit
+        steps.votes.may_put_off_pause = steps.phase is StepPhase.STEPPING  # no evaluation follows
         if may_pause and steps.commits.is_asked_to_pause:
-            if self._client.is_unfit or not (steps.votes.are_on_device or is_behind):
+            is_later = steps.votes.are_on_device or is_behind or steps.votes.put_off_pause()
+            if self._client.is_unfit or not is_later:
                 steps.commits.pause()
             steps.check()
         self.has_prepared = True

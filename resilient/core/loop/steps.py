@@ -596,6 +596,8 @@ class Steps:
             hook()
         if self.commits.is_asked_to_pause and self._context.client.pauses_after_commit:
             self.commits.pause()  # no vote precedes the next update, where a rank usually pauses
+        elif self.votes.has_put_off_pause and not (self.body.goes_on or self.commits.is_behind):
+            self.commits.pause()
 
     def compare_ranks(self) -> None:
         """Find out which small values and which tensors differ between the ranks. Collective."""

@@ -74,6 +74,7 @@ class Votes:
         was_flagged: some rank has done so in the step before the newest such vote. All ranks have
             read that verdict, so they agree.
         is_flagged: some rank has done so in the newest such vote that all ranks have read.
+        may_put_off_pause, has_put_off_pause: see `put_off_pause`.
         propose_next_step: is called in each such vote of the hosts, and returns a step.
         next_step: the lowest of these steps in the newest vote.
         request: is called before each such vote. It learns whether the one before had a request,
@@ -94,6 +95,7 @@ class Votes:
         self.verdict: Verdict | None = None
         self.flags: list[Callable[[], bool]] = []
         self.was_flagged = self.is_flagged = False
+        self.may_put_off_pause = self.has_put_off_pause = False
         self.propose_next_step: Callable[[], int] = int
         self.next_step = self._read_next_step = 0
         self.request: Callable[[bool], bool] | None = None
@@ -139,7 +141,8 @@ class Votes:
             client = self._context.client
             if may_pause and self.are_on_device and client.paused_generation == self._generation:
                 self._flags = self._vote(VotePlace.OPTIMIZER, False, _PAUSE)
-                if self._flags is not None and flags_in(self._flags) == _PAUSE * self._world_size:
+                total = 0 if self._flags is None else flags_in(self._flags)
+                if total == _PAUSE * self._world_size and not self.put_off_pause():
                     client.abort(self._generation)
                     self._context.check(self._generation)
             else:
@@ -149,6 +152,13 @@ class Votes:
             if self._flags is not None and not self.are_on_device:
                 flags, self.next_step = flags_in(self._flags), self._read_next_step
             self.is_flagged, self._has_voted_in_step = flags >= _FLAG, True
+
+    def put_off_pause(self) -> bool:
+        """Return whether the pause that is due now comes after this step. This happens once."""
+        if self.has_put_off_pause or not (self.may_put_off_pause and self._context.client.has_time):
+            return False
+        self.has_put_off_pause = True
+        return True
 
     def pass_step(self) -> None:
         """End a step without a commit. A later vote confirms its remaining collectives."""

@@ -78,7 +78,7 @@ class AgentClient:
         has_stop_notice: the node was asked to stop, and waits for the script.
         deferred_exit: what a signal handler of the script has raised; see `defer_exits`.
         paused_generation: the newest generation for which `wire.Pause` has come, or -1.
-        is_unfit: what this message has said about the device.
+        is_unfit, has_time: what this message has said.
         pauses_after_commit: a pause would first complete the step, so an unfit rank aborts instead.
         is_interruptible: the training thread runs code of the script between two steps, such as an
             evaluation. This code may take long, and may never call a method that notices an abort.
@@ -114,7 +114,7 @@ class AgentClient:
         self.has_stop_notice = False
         self.deferred_exit: SystemExit | None = None
         self._defers_exits = self._has_called_handler = False
-        self.is_unfit, self.paused_generation = False, -1
+        self.is_unfit, self.has_time, self.paused_generation = False, False, -1
         self.has_agent, self.pauses_after_commit = True, False
         self.is_interruptible = self.ends_at_abort = False
         self.is_connecting = False
@@ -474,7 +474,8 @@ class AgentClient:
         if isinstance(message, wire.Pause):
             if message.is_unfit and self.pauses_after_commit:
                 self.abort(message.generation)
-            self.is_unfit, self.paused_generation = message.is_unfit, message.generation
+            self.is_unfit, self.has_time = message.is_unfit, message.has_time
+            self.paused_generation = message.generation
             return
         if isinstance(message, Notice):
             self._notices[type(message)] = message

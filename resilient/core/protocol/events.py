@@ -592,10 +592,15 @@ class AbortGeneration(Effect, frozen=True):
 
 
 class PauseGeneration(Effect, frozen=True):
-    """Let these workers leave the generation at the next point at which an abort loses no step."""
+    """Let these workers leave the generation at the next point at which an abort loses no step.
+
+    Attributes:
+        has_time: see `wire.Pause`.
+    """
 
     generation: int
     workers: tuple[Worker, ...]
+    has_time: bool = False
 
     def shares(self) -> Iterable[tuple[str, Effect]]:
         return _shares_by_workers(self)

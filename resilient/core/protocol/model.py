@@ -892,6 +892,8 @@ class Config(Struct, frozen=True):
         last_call_s: how long the start waits for further nodes, after min_nodes have joined.
         min_nodes_timeout_s: the job ends if it has had fewer than min_nodes for this long.
         grow_delay_s: a new node gets ranks at the earliest this long after the generation began.
+        adapts_growth: the user has not chosen this delay, so it applies only to a node that was
+            lost before, and to an unmodified script; see members/scale_up.py.
         orphan_timeout_s: how long a node without a lease may continue to train. If no rank of the
             last generation can be reached, the next generation waits this long, because the old one
             may still train.
@@ -920,6 +922,7 @@ class Config(Struct, frozen=True):
     last_call_s: float = 30.0
     min_nodes_timeout_s: float = 600.0
     grow_delay_s: float = 30.0
+    adapts_growth: bool = False
     orphan_timeout_s: float = 300.0
     lease_s: float = 10.0
     outage_timeout_s: float = 900.0

@@ -136,7 +136,7 @@ def pass_gates(job: resilient.Job, first_step: int) -> None:
     def is_open(gate: str) -> bool:
         job.log()  # this raises an exception after a fault
         if job._call.context.client.paused_generation == job.generation:
-            return True  # the rank leaves the generation before its optimizer
+            return True  # the rank leaves the generation in this step, or directly after it
         return (OUT / f"open-{gate}").exists() or (OUT / "hurry").exists()
 
     for gate in GATES:

@@ -240,6 +240,8 @@ class Settings:
         has_one_fault: see `with_bad_machine`.
         has_nan: see `with_nan`.
         verify_steps: number of steps between two that are computed again; 0: there are none.
+        pauses_at_commit: the body of the loop ends with the commit, so a pause that has time can
+            come there.
     """
 
     config: Config
@@ -269,6 +271,7 @@ class Settings:
     verify_steps: int = 0
     num_sections: int = 0
     has_open_steps: bool = False
+    pauses_at_commit: bool = False
     ttl_s: float = 10.0
     renew_s: float = 2.0
     request_timeout_s: float = 1.0

@@ -50,7 +50,7 @@ class GenerationModel:
         self._nodes = sorted({member.slot.node for member in plan.members})
         self._joining = False
         self._waiting: list[Process] = []  # ranks that wait for the rank which sends them the state
-        self._stepping = False
+        self._stepping = self._has_put_off_pause = False
         self._stall = 0
         self._given: dict[int, SimulatedCopy] = {}
         self._persisted: int | None = None
@@ -329,8 +329,7 @@ class GenerationModel:
             for process in ranks:
                 process.begin_step()
                 process.commit()
-            self._stepping = False
-            self._try_step()
+            self._end_step()
             return
         longest_s = 0.0
         for process in ranks:
@@ -338,12 +337,12 @@ class GenerationModel:
             done_s = got_s + rng.uniform(0.001, 0.3)
             longest_s = max(longest_s, done_s)
             self._spread_step(process, got_s, done_s)
+        self.cluster.timeline.after(longest_s + 0.001, self._end_step)
 
-        def over() -> None:
-            self._stepping = False
+    def _end_step(self) -> None:
+        self._stepping = False
+        if not (self._has_put_off_pause and self._trains() and self._some_pause()):
             self._try_step()
-
-        self.cluster.timeline.after(longest_s + 0.001, over)
 
     def _spread_step(self, process: Process, got_s: float, done_s: float) -> None:
         """Let this rank receive the result after got_s, and commit the step after done_s. If it
@@ -432,6 +431,10 @@ class GenerationModel:
     def _some_pause(self) -> bool:
         """Let the ranks leave that have heard of a pause. Nobody makes the step without them."""
         asked = [its for _, its in sorted(self.ranks.items()) if its.paused == self.generation]
+        may_wait = self.cluster.settings.pauses_at_commit and not self._has_put_off_pause
+        if asked and may_wait and asked[0].pause_has_time:
+            self._has_put_off_pause = True
+            return False
         for process in asked:
             self.cluster.checks.disk_checks.on_pause(self.generation, process.step)
             process.abort(self.generation)

@@ -112,6 +112,7 @@ class Process:
         self.refused: Poison | None = None
         self.leaving = False
         self.aborted = self.paused = -1
+        self.pause_has_time = False
         self.stuck = False
         self.stopped = False
         self.unkillable = False

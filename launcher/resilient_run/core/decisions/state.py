@@ -295,6 +295,7 @@ class GenerationState(Struct, frozen=True):
     Attributes:
         began_s: when its plan was published, or an unmodified script was started.
         reached_step: the value of `committed_step` at that time.
+        usual_life_s: how long the recent generations before it have lasted; inf if none is known.
         is_restored: all its ranks have got their state.
         stepped: it has committed a step.
         entry_s: the time from its plan to its first step.
@@ -321,6 +322,7 @@ class GenerationState(Struct, frozen=True):
 
     began_s: float = 0.0
     reached_step: int = 0
+    usual_life_s: float = inf
     is_restored: bool = False
     stepped: bool = False
     entry_s: float = 0.0

@@ -139,11 +139,12 @@ def test_etcd(parse: Any) -> None:
     assert meeting.spec["the script and its arguments"] == "train.py"
     assert (options.config.min_nodes, options.config.max_nodes) == (2, 4)
     assert (options.config.min_nodes_timeout_s, options.config.last_call_s) == (60, 0)
-    assert options.config.grow_delay_s == 1
+    assert options.config.grow_delay_s == 1 and not options.config.adapts_growth
     assert (options.host, options.interface) == ("127.0.0.1", "lo")
     assert (options.ports, options.master_port) == (range(29500, 29601), 29501)
     assert options.node_config.fence_margin_s == 1.25
     again = parse(ETCD)  # a second agent of that job on this host
+    assert again.config.adapts_growth
     assert again.node == f"{options.node}.2"
 
 

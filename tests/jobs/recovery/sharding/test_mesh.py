@@ -191,9 +191,9 @@ ON_GPUS_TOO = ("fsdp", "tp2-less-a-rank", "pp2-or-dp")
 def test_nodes_are_lost_and_come_back(name, launcher, etcd, whole, tmp_path):
     chain, out, toy = CHAINS[name], tmp_path / "out", "raise:check_restored:0:FROM"
     gates = [GATE * number for number in range(1, len(chain.meshes))]
-    # Each node that comes or goes may cause a generation with one step. An epoch has three steps.
+    # Each node that comes or goes may cause a generation with two steps. An epoch has three steps.
     num_nodes = 1 if chain.events[-1] == "rank" else abs(int(chain.events[-1]))
-    steps = str(3 * math.ceil((gates[-1] + num_nodes + 1) / 3))
+    steps = str(3 * math.ceil((gates[-1] + 2 * num_nodes + 1) / 3))
     environment = environment_of(
         out, chain.parallel, STEPS=steps, GATES=" ".join(map(str, gates)), TOY=toy,
         BARE="1" if chain.is_bare else "",

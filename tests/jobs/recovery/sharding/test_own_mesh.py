@@ -86,6 +86,7 @@ def test_from_four_to_two_to_four_ranks(launcher, etcd, plain, tmp_path: Path, k
     assert job.finish() == [0, 0], job.seen()
     run = Run.of_agents([first, third], job.out)
     assert run.world_size == 4 and "from disk" not in run.stderr, run.text()
+    assert run.plans()[-1].resume_point.step == 8, "the scale-up has given up the step in progress"
     assert_weights(run, plain(kind), ROUNDING)
 
 

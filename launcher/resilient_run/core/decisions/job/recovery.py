@@ -85,6 +85,7 @@ from resilient_run.core.decisions.members.placement import (
     show,
     without_waiting,
 )
+from resilient_run.core.decisions.members.scale_up import usual_life_s
 from resilient_run.core.decisions.members.standby import slots_of
 from resilient_run.core.decisions.policy import (
     Act,
@@ -719,12 +720,13 @@ def _publish(draft: DecisionDraft, plan: Plan) -> None:
     continue_from(draft, plan.generation, point.version)
     draft.know(point.step)
     was_young = state.is_young and point.kind is ResumeKind.MEMORY
+    life_s = usual_life_s(state.generation, draft.now_s)
     draft.set(
         # A job that begins again has given up the checkpoints that its nodes still have.
         is_young=point.kind is ResumeKind.INITIAL
         or (was_young and not state.has_memory_checkpoint),
         stores={g: s for g, s in state.stores.items() if g > plan.generation},
-        generation=GenerationState(draft.now_s, draft.state.committed_step),
+        generation=GenerationState(draft.now_s, draft.state.committed_step, life_s),
         recovery=RecoveryState(),
         num_total_losses=progress.num_total_losses(state, point.step),
     )

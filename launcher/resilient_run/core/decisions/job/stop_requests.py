@@ -25,6 +25,7 @@ even if a repeat of its request comes later, or reaches another leader.
 from __future__ import annotations
 
 from collections.abc import Sequence, Set
+from math import inf
 
 from msgspec.structs import replace
 
@@ -137,7 +138,9 @@ def pause_for_signals(draft: DecisionDraft) -> bool:
     signalled = (state.records.asked & state.plan.nodes) - state.records.drained
     if known := signalled & state.node_drains.keys():
         by_s = min(state.node_drains[node].pause_by_s for node in known)
-        pause(draft, begin_hand_over(draft), by_s)
+        # An abort within the optimizer could cost shards, so the step must fit with a margin.
+        has_time = draft.now_s + 1.5 * (state.usual_step_s or inf) < by_s
+        pause(draft, begin_hand_over(draft), by_s, has_time=has_time)
     elif signalled:
         pause_soon(draft, begin_hand_over(draft))
     return bool(signalled)

@@ -1,13 +1,18 @@
 """Decides when a scale-up is worth its cost.
 
-A scale-up interrupts every rank. So the job scales up only after the generation has run for a
-while. This time doubles with each earlier loss of the new node, because such a node may be lost
-again soon. With a mesh, the job scales up only if the new mesh is faster.
+A scale-up interrupts every rank, and the new ranks need some time to make up for this: the *payback
+time*. The next recovery would take them in at no cost. So the job scales up at once if its
+generations usually last for longer than that, and otherwise when this one has done so. It then
+loses at most twice as much as if it knew the future.
+
+A node that was lost before may be lost again soon. It waits for `grow_delay`, which doubles with
+each loss. With a mesh, the job scales up only if the new mesh is faster.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from math import inf, sqrt
 from typing import TYPE_CHECKING
 
 from resilient.core import on_demand
@@ -16,7 +21,7 @@ from resilient.core.protocol.model import Plan
 from resilient.core.protocol.ranks import full
 from resilient_run.core.decisions.members.placement import allowed, is_faster
 from resilient_run.core.decisions.members.standby import idle_workers, standby_nodes, usable_nodes
-from resilient_run.core.decisions.state import JobState
+from resilient_run.core.decisions.state import GenerationState, JobState
 
 if TYPE_CHECKING:
     from resilient.core.protocol.mesh import choice
@@ -48,7 +53,28 @@ def scale_up_due_s(state: JobState) -> float | None:
         lost = min((state.records[node].num_losses for node in ready), default=None)
     if lost is None:
         return None
-    return state.generation.began_s + config.grow_delay_s * 2.0 ** min(lost, MAX_LOSSES_COUNTED)
+    delay_s = config.grow_delay_s * 2.0 ** min(lost, MAX_LOSSES_COUNTED)
+    if config.adapts_growth and not lost:
+        payback_s = _payback_s(state, plan)
+        delay_s = payback_s if payback_s > state.generation.usual_life_s else 0.0
+    return state.generation.began_s + delay_s
+
+
+def _payback_s(state: JobState, plan: Plan) -> float:
+    """Return the time in which the waiting ranks do the work that a scale-up costs the others."""
+    room = max(state.config.max_nodes - plan.num_nodes, 0)
+    ready = [len(standby.ready) for standby in standby_nodes(state) if standby.ready]
+    set_up_s = max(state.generation.entry_s - (state.usual_step_s or 0.0), 0.0)
+    return set_up_s * plan.world_size / max(sum(ready[:room]), 1)
+
+
+def usual_life_s(ended: GenerationState, now_s: float) -> float:
+    """Return `usual_life_s` for the next generation. The mean is geometric, so that a few short
+    generations outweigh weeks of calm."""
+    if not ended.stepped:
+        return ended.usual_life_s
+    life_s = now_s - ended.began_s
+    return life_s if ended.usual_life_s == inf else sqrt(life_s * ended.usual_life_s)
 
 
 def script_scale_up_due_s(state: JobState) -> float | None:
