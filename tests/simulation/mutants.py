@@ -895,7 +895,7 @@ def stops_without_the_absent_nodes(right: Callable[..., bool], *_: Any) -> bool:
 
 @mistake((stop_requests, "pause"), seed=7, **_DISK)
 def aborts_at_a_signal(
-    right: Callable[..., None], draft: DecisionDraft, reason: str, by_s: float
+    right: Callable[..., None], draft: DecisionDraft, reason: str, by_s: float, **_: bool
 ) -> None:
     """A signal interrupts the ranks wherever they are."""
     right(draft, reason, draft.now_s)
@@ -1118,7 +1118,9 @@ def keeps_a_wrong_arena(
 
 
 @mistake((transitions, "pause"), seed=14, family="drains")
-def drains_without_a_pause(right: Callable[..., None], draft: DecisionDraft, reason: str) -> None:
+def drains_without_a_pause(
+    right: Callable[..., None], draft: DecisionDraft, reason: str, **_: bool
+) -> None:
     """The ranks are aborted in the middle of their step."""
     (orders.abort if draft.state.records.drained else right)(draft, reason)
 

@@ -357,7 +357,7 @@ def ignore_nodes_with_excluded_slots(patch: pytest.MonkeyPatch) -> None:
 @story(Outcome.DONE)
 def a_node_joins_while_the_only_rank_changes_its_state(patch: pytest.MonkeyPatch) -> None:
     """The scale-up interrupts the rank at once."""
-    patch.setattr(transitions, "pause", orders.abort)
+    patch.setattr(transitions, "pause", lambda draft, reason, **_: orders.abort(draft, reason))
 
 
 @story(Outcome.DONE)

@@ -6,7 +6,7 @@ kept loader could return to its position only by reading all these epochs again.
 The loader is the script's own, so its workers run no code of the job. But torch sends each of them
 a message when a pass begins, and waits for it to come back. The worker has then loaded all earlier
 requests, and none of the new ones. Pickle does the rest: a `_Question` in this message turns into
-an `_Answer` in the worker, which turns into a call of `WorkerGenerators._receive` in the rank.
+a `_WorkerReply` in the worker, and this one into a call of `WorkerGenerators._receive` in the rank.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class _Question:
 
 
 @dataclass(frozen=True)
-class _Answer:
+class _WorkerReply:
     number: int
     key: str
     state: bytes
@@ -77,7 +77,7 @@ class _Answer:
         return _deliver, (self.number, self.key, self.state)
 
 
-def _answer(number: int, prefix: str, states: Mapping[str, bytes]) -> _Answer:
+def _answer(number: int, prefix: str, states: Mapping[str, bytes]) -> _WorkerReply:
     """Take the given state, if there is one, and return the present one. This runs in a worker."""
     info: Any = get_worker_info()
     key, state = f"{prefix}{info.id}", b""
@@ -94,7 +94,7 @@ def _answer(number: int, prefix: str, states: Mapping[str, bytes]) -> _Answer:
         finally:
             generators.write(now)
         state = b"" if drawn == Drawn() else msgspec.msgpack.encode(drawn)
-    return _Answer(number, key, state)
+    return _WorkerReply(number, key, state)
 
 
 def _deliver(number: int, key: str, state: bytes) -> None:

@@ -62,3 +62,51 @@ def test_a_size_on_which_the_set_up_fails_costs_no_step(launch, launcher):
     assert run.code == 0 and "the job avoids a world size of 1" in run.stderr, run.text()
     last = run.plans()[-1]
     assert (last.world_size, last.resume_point.step) == (2, 4), run.text()
+
+
+CONDITIONAL = """
+import torch, resilient
+from torch.utils.data import DataLoader, DistributedSampler
+
+class Prefetcher:
+    def __init__(self, loader):
+        self.loader = loader
+
+    def __iter__(self):
+        return (batch.float() for batch in self.loader)
+
+@resilient.train
+def main(job):
+    data, model, sampler = torch.arange(24), torch.nn.Linear(1, 1), None
+    if job.world_size > 1:
+        model, sampler = torch.nn.parallel.DistributedDataParallel(model), DistributedSampler(data)
+    own = DataLoader(data, 4, shuffle=sampler is None, sampler=sampler)
+    loader = job.loader(Prefetcher(own), rebuild=True)
+    optimizer = torch.optim.SGD(model.parameters())
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for epoch in job.epochs(3):
+        if sampler is not None:
+            sampler.set_epoch(epoch)
+        for batch in loader:
+            model(batch[:, None]).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            print("".join(f"{job.step}:{sample:.0f}\\n" for sample in batch), end="")
+            if job.step == 1:
+                job.stop()
+
+main()
+"""
+
+
+@pytest.mark.slow
+def test_a_sampler_only_on_several_ranks_goes_from_one_to_two_to_one(launch, launcher, tmp_path):
+    script, directory = launcher.script(CONDITIONAL), f"--checkpoint-dir={tmp_path / 'saved'}"
+    first = launch(directory, script=script, num_ranks=1).wait()
+    assert first.code == 75, first.text()
+    options = directory, "--replace=no", "--inject=kill:rank=0,step=9"
+    second = launch(*options, script=script, num_ranks=2).wait()
+    assert second.code == 0 and [its.world_size for its in second.plans()] == [2, 1], second.text()
+    trained = {tuple(map(int, its.split(":"))) for its in (first.stdout + second.stdout).split()}
+    by_epoch = sorted((step // 6, sample) for step, sample in trained)
+    assert by_epoch == [(epoch, sample) for epoch in range(3) for sample in range(24)]
