@@ -27,7 +27,7 @@ from msgspec.structs import asdict
 
 from resilient.errors import UnsupportedFormat
 
-FORMAT_VERSION = 9
+FORMAT_VERSION = 10
 OLDEST_VERSION = 5
 
 _DICT = 2  # the tag of a dict in a node; see state/encoding.py
@@ -100,12 +100,14 @@ def manifest(data: bytes, version: int) -> bytes:
 
 def metadata(data: bytes, version: int) -> bytes:
     """Migrate the MessagePack of a `Metadata`."""
-    if version >= 7:
+    if version >= 10:
         return data
     value = decode(data)
     if version < 6:
         _metadata_to_6(value)
-    _metadata_to_7(value)
+    if version < 7:
+        _metadata_to_7(value)
+    _metadata_to_10(value)
     value["record"] = value["record"] and record(value["record"], version)
     return encode(value)
 
@@ -192,6 +194,22 @@ def has_built_loader(node: Any) -> bool:
     Format 5 has only such loaders, also where a framework would now keep its own.
     """
     return {"num_taken", "global_batch_size", "accumulate"} <= items_in(node).keys()
+
+
+# ---------------------------------------------------------------- from format 9 to 10
+
+
+def _metadata_to_10(value: dict[str, Any]) -> None:
+    """Note that no sampler is known to be torch's usual one, so that the job creates none itself.
+
+    The log of a kept loader has only got further kinds of entries.
+    """
+    objects = value["objects"]
+    for name, node in list(objects.items()):
+        if has_built_loader(node) and (sampler := items_in(node).get("sampler")):
+            attributes, *rest = decode(sampler)
+            marked = encode([attributes | {"variant": b"other"}, *rest])
+            objects[name] = _with_items(node, sampler=marked)
 
 
 # ---------------------------------------------------------------- from format 6 to 7
