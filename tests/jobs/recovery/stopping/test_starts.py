@@ -462,7 +462,7 @@ def main(job, ending):
     more = {"head": head, "of_head": torch.optim.Adagrad(head.parameters())} if job.step else {}
     loader = job.loader(torch.ones(2, 1), 1)
     job.protect(model=model, optimizer=optimizer, loader=loader, **more)
-    epochs = job.epochs()  # as a progress bar keeps it
+    epochs = job.epochs(2 + job.step)  # as a progress bar keeps it. Only a new limit undoes a break
     for epoch in epochs:
         for x in loader:
             model(x).backward()
