@@ -208,10 +208,8 @@ class _Timer:
         checkpoints = self._ranks.memory_checkpoints
         self._memory = None if checkpoints is None else checkpoints.memory
         self._voted_ns = time.monotonic_ns()
-        self._faults, self._copies = (
-            generation_context.resume_point.faults,
-            context.protected.memory,
-        )
+        self._faults = generation_context.resume_point.faults
+        self._copies = context.protected.memory
         self.has_agreed = generation_context.generation == 0
         known = None if self.has_agreed or self._memory is None else DiskTurn.noted_in(self._memory)
         self.note(known or DiskTurn(0, self._voted_ns, 0))

@@ -32,9 +32,9 @@ def time_between_faults_s(
 
     Args:
         step: that of the newest checkpoint on disk, on which all ranks agree.
-        choice: has the time of a step.
+        choice: has the time of a step, unless the job makes no memory checkpoints.
     """
-    if choice is None:
+    if choice is None or not choice.step_s:
         return faults.given_s
     return faults.time_between_s(GPU_MTTF_S / world_size, step, choice.step_s)
 

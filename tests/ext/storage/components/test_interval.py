@@ -36,3 +36,8 @@ def test_frequent_faults_shorten_the_interval_of_the_disk() -> None:
 def test_the_interval_of_the_disk_follows_the_faults_of_the_job(faults, interval_s) -> None:
     between_s = time_between_faults_s(faults, 8, 1000, CopyInterval(4, 0.1, 1.0, HOUR))
     assert disk_interval_s(1.5, 8, between_s) == interval_s
+
+
+@pytest.mark.parametrize("choice", [None, CopyInterval(0, 0.0, 0.0, 0.0)])
+def test_a_job_without_memory_checkpoints_has_the_usual_interval(choice) -> None:
+    assert disk_interval_s(1.5, 8, time_between_faults_s(Setbacks(), 8, 1000, choice)) == 1500
