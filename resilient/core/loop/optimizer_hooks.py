@@ -105,7 +105,7 @@ class OptimizerHooks(StepStrategy):
         steps.notice_local_step()
         may_pause = not self.has_prepared and not steps.is_after_batches
         is_behind = self._live.is_behind  # so a pause waits for the next commit
-        steps.votes.may_put_off_pause = steps.phase is StepPhase.STEPPING  # no evaluation follows
+        steps.votes.may_put_off_pause = steps.phase is StepPhase.STEPPING  # else it ends an epoch
         if may_pause and steps.commits.is_asked_to_pause:
             is_later = steps.votes.are_on_device or is_behind or steps.votes.put_off_pause()
             if self._client.is_unfit or not is_later:

@@ -139,7 +139,9 @@ def pause_for_signals(draft: DecisionDraft) -> bool:
     if known := signalled & state.node_drains.keys():
         by_s = min(state.node_drains[node].pause_by_s for node in known)
         # An abort within the optimizer could cost shards, so the step must fit with a margin.
-        has_time = draft.now_s + 1.5 * (state.usual_step_s or inf) < by_s
+        # The host of a GPU may have cast the vote of this step already.
+        num_steps = 2.5 if state.footprint.has_device else 1.5
+        has_time = draft.now_s + num_steps * (state.usual_step_s or inf) < by_s
         pause(draft, begin_hand_over(draft), by_s, has_time=has_time)
     elif signalled:
         pause_soon(draft, begin_hand_over(draft))

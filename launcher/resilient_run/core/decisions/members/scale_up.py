@@ -64,8 +64,9 @@ def _payback_s(state: JobState, plan: Plan) -> float:
     """Return the time in which the waiting ranks do the work that a scale-up costs the others."""
     room = max(state.config.max_nodes - plan.num_nodes, 0)
     ready = [len(standby.ready) for standby in standby_nodes(state) if standby.ready]
+    num_new = sum(ready[:room]) + (0 if plan.mesh is None else len(idle_workers(state)))
     set_up_s = max(state.generation.entry_s - (state.usual_step_s or 0.0), 0.0)
-    return set_up_s * plan.world_size / max(sum(ready[:room]), 1)
+    return set_up_s * plan.world_size / max(num_new, 1)
 
 
 def usual_life_s(ended: GenerationState, now_s: float) -> float:
