@@ -228,7 +228,7 @@ class Job:
             replica = call.generation_context.replica
             is_shared = replica[1] < self.world_size  # a built loader seeds its data workers then
             rebuild = is_standard(dataset, replica)
-            if not rebuild and replica[1] == 1 < (num_replicas or call.first_world_size):
+            if not rebuild and replica[1] == 1 < call.first_world_size:
                 rebuild = is_standard_on_one(dataset, call.saved_objects)
             rebuild = rebuild and not (is_shared and dataset.num_workers)
         rebuild |= bool(is_exact(call) or max_batch_size or whole_batches or equal_batches)

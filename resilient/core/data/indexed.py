@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 import torch
-from torch.utils.data import BatchSampler, DataLoader
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from resilient.core import on_demand
 from resilient.core.checks.suspicions import suspect
@@ -73,6 +73,9 @@ else:
 
 _FIXED = ("worker_init_fn", "multiprocessing_context")
 _VARIANT = "variant"  # among the saved attributes of the sampler, unless `variant_of` gives b""
+_OWN_ORDER = b"own order"
+"""The variant of a sampler whose next orders only the script knows, because it has a generator of
+the script, or has not got the number of the epoch."""
 _OWN_DRAWS = "draws other random numbers on each rank: let it use a seed and the epoch"
 _State = tuple[dict[str, bytes], DrawStart | None, bool]
 
@@ -308,6 +311,7 @@ class Indexed:
         self._prepare: Callable[[Division], Any] | None = None
         self._first_sampler: Any = None  # see `keep_first_sampler`
         self._variant = variant_of(plain.sampler, plain.dataset) if plain.batch_size else b""
+        self._has_other_epoch = False
         self.division = division
         self._identity = _identity_of(plain, self._shuffler)
         samplers = self._shuffler.parts if self._shuffler.is_whole else []
@@ -466,6 +470,8 @@ class Indexed:
         for part in shuffler.parts:
             if isinstance(part, EpochSampler) and part.follows_job:
                 part.epoch = epoch
+            elif type(part) is DistributedSampler:
+                self._has_other_epoch = part.shuffle and part.epoch != epoch
         if is_alone or not (trains or shuffler.is_whole):
             start = DrawStart(RandomState().read(), shuffler.read())
             drawn = shuffler.draw()
@@ -979,7 +985,9 @@ class Indexed:
         """Return one value, so that the state of the loader stays flat in a checkpoint."""
         if self._pass is not None:  # a step may have set the epoch of the next pass
             self._attributes |= self._shuffler.read_epochs()
-        attributes = self._attributes | ({_VARIANT: self._variant} if self._variant else {})
+        has_own_order = self._has_other_epoch or "1.generator" in self._attributes
+        variant = _OWN_ORDER if has_own_order else self._variant
+        attributes = self._attributes | ({_VARIANT: variant} if variant else {})
         return {"sampler": msgspec.msgpack.encode((attributes, self._start, self._was_moved))}
 
     def keep_first_sampler(self, state: dict[str, Any]) -> None:
@@ -998,7 +1006,7 @@ class Indexed:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._attributes, self._start, self._was_moved = _decode(state["sampler"], _State)
-        self._attributes.pop(_VARIANT, None)
+        self._has_other_epoch = self._attributes.pop(_VARIANT, None) == _OWN_ORDER
         self._pass, self._is_restored = None, True
         self._shuffler.write(self._attributes)
         if state[SAMPLES] is None:  # a single rank that is left has no data in common with others

@@ -28,8 +28,8 @@ WORKER_OPTIONS = (
 )  # fmt: skip
 """The arguments of a DataLoader that the DataLoader of each shard gets as they are."""
 
-DROPS_LAST = b"drop_last"
-_SAMPLERS = {kind.__name__: kind for kind in (DistributedSampler, RandomSampler, SequentialSampler)}
+DROPS_LAST, UNUSUAL = b"drop_last", b"other"
+_SAMPLERS = {kind.__name__ for kind in (DistributedSampler, RandomSampler, SequentialSampler)}
 
 
 def is_stream(dataset: Any) -> bool:
@@ -107,14 +107,14 @@ def is_single_sampler(sampler: Any, dataset: Any) -> bool:
 
 def variant_of(sampler: Any, dataset: Any) -> bytes:
     """Return how a sampler differs from the usual one of torch that has its name, or b""."""
-    if (kind := _SAMPLERS.get(type(sampler).__name__)) is None:
+    if type(sampler).__name__ not in _SAMPLERS:
         return b""
     with suppress(TypeError):  # the data need not have a length
         if type(sampler) is DistributedSampler and len(sampler.dataset) == len(dataset):  # type: ignore[arg-type]
             return DROPS_LAST if sampler.drop_last else b""
-        if type(sampler) is kind is not DistributedSampler and len(sampler) == len(dataset):
-            return b"other" if getattr(sampler, "replacement", False) else b""
-    return b"other"
+        if type(sampler) in (RandomSampler, SequentialSampler) and len(sampler) == len(dataset):
+            return UNUSUAL if getattr(sampler, "replacement", False) else b""
+    return UNUSUAL
 
 
 def iterator_of(loader: Any, epoch: int) -> Iterator[Any]:

@@ -219,6 +219,12 @@ def test_new_loaders_continue_with_the_same_steps_on_any_number_of_ranks(name, w
     assert found == expected
 
 
+def with_a_later_epoch(*arguments: Any) -> DistributedSampler:
+    sampler = DistributedSampler(*arguments)
+    sampler.set_epoch(7)
+    return sampler
+
+
 def with_the_usual_condition(
     first: int, size: int, *, on_one: Any = RandomSampler, on_several: Any = DistributedSampler
 ) -> list[Any]:
@@ -243,7 +249,6 @@ def with_the_usual_condition(
             {"on_several": partial(DistributedSampler, shuffle=False), "on_one": SequentialSampler},
         ),
         (1, {}),
-        (1, {"on_one": lambda data: RandomSampler(data, generator=torch.Generator())}),
         (1, {"on_one": SequentialSampler}),
     ],
 )
@@ -275,6 +280,8 @@ def test_a_training_keeps_its_first_sampler_from_one_rank_to_several_and_back(fi
     [
         (2, 1, {"on_several": type("DistributedSampler", (DistributedSampler,), {})}),
         (2, 1, {"on_one": partial(RandomSampler, num_samples=20)}),
+        (2, 1, {"on_several": with_a_later_epoch}),
+        (1, 2, {"on_one": partial(RandomSampler, generator=torch.Generator())}),
         (1, 2, {"on_one": partial(RandomSampler, replacement=True)}),
         (1, 2, {"on_several": lambda data, *place: DistributedSampler(data[:20], *place)}),
     ],

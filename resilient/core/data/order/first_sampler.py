@@ -34,7 +34,8 @@ def first_sampler(
             return None
         # This branch of the script calls no `set_epoch`, so the sampler follows the job.
         return EpochSampler(dataset, 1, 0, state["shuffle"], state["seed"], variant == DROPS_LAST)
-    if not division.num_shards == 1 < size or variant or type(given) is not DistributedSampler:
+    has_grown_from_one = division.num_shards == 1 < size
+    if not has_grown_from_one or variant or type(given) is not DistributedSampler:
         return None
     is_usual = variant_of(given, dataset) in (b"", DROPS_LAST)
     if not is_usual or (given.rank, given.num_replicas) != (rank, size):
