@@ -14,6 +14,7 @@ SCRIPT = """
 import argparse, ctypes, os, sys, time
 import torch, torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
 
 class Samples(torch.utils.data.Dataset):
     def __len__(self):
@@ -21,7 +22,7 @@ class Samples(torch.utils.data.Dataset):
 
     def __getitem__(self, index):
         if index == 41: SAMPLE
-        return torch.full((4,), float(index))
+        return [float(index)] * 4  # the tensor of a killed data worker would give another error
 
 def main():
     dist.init_process_group("gloo")
@@ -29,8 +30,8 @@ def main():
     model = DistributedDataParallel(torch.nn.Linear(4, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-6)
     sampler = torch.utils.data.DistributedSampler(Samples(), shuffle=False)
-    loader = torch.utils.data.DataLoader(Samples(), 4, sampler=sampler, num_workers=WORKERS)
-    for step, x in enumerate(loader):
+    loader = DataLoader(Samples(), 4, sampler=sampler, num_workers=WORKERS, collate_fn=list)
+    for step, x in enumerate(map(torch.tensor, loader)):
         if step == 3 and rank == 1: STEP
         model(x).sum().backward()
         optimizer.step()
