@@ -64,7 +64,7 @@ def test_nodes_are_replaced(launcher, etcd, unbroken, tmp_path, layout):
     num_slots, argument = 1 + (layout == "mesh"), f"--layout={layout}"
     options = "--nnodes=2:2", "--memory-checkpoint-every=2", "--hang-timeout=off", "--spares=0"
     job = HeldNodes(
-        launcher, etcd.endpoint, tmp_path / "out", argument, "--hold", "5", "5", "6", "11", "12",
+        launcher, etcd.endpoint, tmp_path / "out", argument, "--hold", "5", "5", "6", "10", "12",
         script=SCRIPT, options=(*options, "--arena=no"), num_slots=num_slots,
     )  # fmt: skip
     first, second = job.start(), job.start()
