@@ -128,7 +128,13 @@ def _workers_below(pid: int) -> Iterator[tuple[str, int]]:
             continue
         yield target, child
         if target == "rank":
-            yield from (("data", worker) for worker in _children(child))
+            yield from (("data", worker) for worker in _data_workers_of(child))
+
+
+def _data_workers_of(rank: int) -> Iterator[int]:
+    """The children of a rank are only its fork server and its resource tracker."""
+    for child in _children(rank):
+        yield from _children(child)
 
 
 def _targets_of(agent: Run) -> list[tuple[str, int]]:
