@@ -295,8 +295,10 @@ def test_a_survivor_that_is_too_full_is_replaced_and_keeps_its_state(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("fault", "part"), [("kill", "set-up"), ("raise", "first-step")])
-def test_the_same_holds_for_a_survivor_with_a_shard(launch, unbroken, small_gpus, part, fault):
+def test_the_same_holds_for_a_survivor_with_a_shard(launch, unbroken, monkeypatch, part, fault):
     """After an exception, the shards come from the old processes, and not from a checkpoint."""
+    # The new back end also connects the two axes of the mesh that have only one rank.
+    monkeypatch.setenv("EMULATOR_MEMORY_MIB", "1700" if IS_NEW else "700")
     parallel = "shard_data=True" + (", copy_every=0" if fault == "raise" else "")
     expected = unbroken_on_mesh(unbroken, parallel, 2)
     run = on_mesh(launch, parallel, 2, f"--inject={fault}:rank=1,step=4", how=(f"--full={part}",))

@@ -121,6 +121,8 @@ def main(job: resilient.Job) -> None:
         num_workers=ARGS.num_workers,
     )
     torch.manual_seed(100 + job.rank)
+    if ARGS.compile:
+        job.mark_handled("counters")
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
     note_entry(job)
     used = open(ARGS.out / f"samples-{os.getpid()}.txt", "a", buffering=1)

@@ -81,6 +81,8 @@ def fail_from_step_4(job: Job) -> None:
 def protect(job: Job, protect=Job.protect, **objects) -> None:
     if ARGS.full == "set-up":
         take_half(job)
+    if ARGS.bad_gpu is not None:
+        job.mark_handled("model.<hooks>")
     protect(job, **objects)
     if ARGS.full == "first-step":
         take_half(job)
