@@ -104,7 +104,7 @@ test-torchtitan: titan-venv ## test torchtitan
 
 titan-venv: $(GPU_VENV)-titan/.titan gpu-venv
 
-# ms-swift 4.6.0 and DeepSpeed 0.18.4 need torch.jit.script, which torch 2.16 has removed.
+# ms-swift 4.6.0 and DeepSpeed 0.18 need torch.jit.script, which torch 2.16 has removed.
 test-programs: ## test LLaMA-Factory, ms-swift, TRL and DeepSpeed 0.18, on torch 2.15 unless TORCH is older
 	+@$(EACH) $(AT_MOST_TORCH_2_15) test-releases
 

@@ -3,6 +3,7 @@
 The plain runs get this file, too.
 """
 
+import multiprocessing
 import os
 from pathlib import Path
 
@@ -38,6 +39,8 @@ def multiply_in_fp32(module):
         module._MM_OUT_DTYPE = False
 
 
+if "EMULATOR_DIR" in os.environ:  # it cannot send the model in a collator to a data worker
+    multiprocessing.set_start_method("fork")
 when_imported("trl.kernels.chunked_logprob", multiply_in_fp32)
 when_imported("transformers.trainer", add_gate)
 when_imported("torch.distributed", drop_device_id)
