@@ -64,8 +64,8 @@ ROLLOUTS: dict[str, Names] = {
 ADAPTIVE_ENTROPY: Names = {"trl/trainer/grpo_trainer": "_last_world_entropy entropy_coef"}
 VLLM_SERVER: Names = {
     # Releases without `_merge_lora` merge an adapter into the parameters, which changes their bits.
-    "trl/generation/vllm_generation": "_merge_lora image_features reset_prefix_cache sync_weights "
-    "update_named_params vllm_client",
+    "trl/generation/vllm_generation": "_merge_lora image_features is_vllm_available "
+    "reset_prefix_cache sync_weights update_named_params vllm_client",
     "trl/generation/vllm_client": "base_url close_communicator communicator get_server_info "
     "group_port init_communicator session",
     "vllm/distributed/device_communicators/pynccl": "PyNcclCommunicator all_reduce broadcast "

@@ -21,6 +21,7 @@ import atexit
 import copy
 import functools
 import socket
+import sys
 import threading
 import time
 import traceback
@@ -93,14 +94,17 @@ def _watch_constructor(module: Any) -> None:
                 sync()
 
             patch(generation, "sync_weights", around(connect_and_sync))
-            if hasattr(client, "get_server_info"):
-                patch(client, "get_server_info", around(_as_service))
 
         with ExitStack() as block:
             if _call.job is not None:
                 patch(module.VLLMClient, "__init__", around(_as_service), until=block)
                 patch(module.VLLMClient, "init_communicator", around(put_off), until=block)
+                if hasattr(module.VLLMClient, "get_server_info"):
+                    patch(module.VLLMClient, "get_server_info", around(_as_service), until=block)
             create(generation, *args, **kwargs)
+        client = getattr(generation, "vllm_client", None)
+        if _call.job is not None and hasattr(client, "get_server_info"):
+            patch(client, "get_server_info", around(_as_service))  # the trainer asks, too
 
     create = patch(
         module.VLLMGeneration, "__init__", lambda below: functools.wraps(below)(construct)
@@ -158,6 +162,11 @@ class GuardedGeneration:
             )
         require(VLLM_SERVER)
         generation = trainer.vllm_generation
+        if getattr(generation, "lora_sync", False):
+            raise ConfigError(
+                "job.adapt() cannot check which adapter vLLM's server has: start the server "
+                "without --enable-lora, so that TRL sends the merged weights"
+            )
         generation.is_guarded = True
         self._job, self._client = job, getattr(generation, "vllm_client", None)  # only on rank 0
         self._link: _WeightLink | None = None
@@ -193,6 +202,12 @@ class GuardedGeneration:
         """
         client, self._has_failed = self._client, False
         with ExitStack() as block:
+            # With vLLM 0.33 or later, TRL would leave the update to an engine of vLLM, which can be
+            # neither aborted nor labeled. Its own client sends the same weights.
+            module = sys.modules["trl.generation.vllm_generation"]
+            patch(module, "is_vllm_available", lambda _: _is_old_vllm_enough, until=block)
+            if hasattr(client, "reset_encoder_cache"):
+                patch(client, "reset_encoder_cache", lambda _: lambda: None, until=block)
             if client is not None:
                 patch(client, "update_named_params", lambda _: self._send, until=block)
                 patch(client, "reset_prefix_cache", lambda _: lambda: None, until=block)
@@ -401,6 +416,8 @@ class _WeightLink:
         with torch.cuda.stream(stream):  # the training thread computes the tensors on this one
             self._client.update_named_params(metadata, tensors(wanted))
         self._client.reset_prefix_cache()
+        if hasattr(self._client, "reset_encoder_cache"):
+            self._client.reset_encoder_cache()
 
     def _check_label(self) -> None:
         label = self._request("GET", self._url("weight_info")).json()["weight_version"]
@@ -438,6 +455,10 @@ class _WeightLink:
             for name in ("headers", "auth", "proxies", "verify", "cert", "trust_env"):
                 setattr(session, name, getattr(self._session, name))
             return session.request(method, url, **options)
+
+
+def _is_old_vllm_enough(min_version: str | None = None) -> bool:
+    return min_version is None
 
 
 def _fulfil(future: Future[Any], result: Any) -> None:

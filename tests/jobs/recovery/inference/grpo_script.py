@@ -29,6 +29,7 @@ from transformers import (  # noqa: E402
     Qwen2ForCausalLM,
     TrainerCallback,
 )
+from trl.generation import vllm_generation  # noqa: E402
 from trl.generation.vllm_client import VLLMClient  # noqa: E402
 
 import resilient  # noqa: E402
@@ -44,6 +45,8 @@ parser.add_argument("--lora", action="store_true")
 parser.add_argument("--evaluate", action="store_true")
 parser.add_argument("--swap", help="the step in which a new server answers the generation")
 ARGS = parser.parse_args()
+if ARGS.plain:  # TRL then sends the weights itself, as it does to a server before 0.33
+    vllm_generation.is_vllm_available = lambda min_version=None: min_version is None
 WORDS = ["<pad>", "<eos>", *(f"w{number}" for number in range(22))]
 Trainer, Config = getattr(trl, f"{ARGS.kind}Trainer"), getattr(trl, f"{ARGS.kind}Config")
 
@@ -126,7 +129,9 @@ def main(job: resilient.Job) -> None:
         peft_config=LoraConfig(r=2, task_type="CAUSAL_LM") if ARGS.lora else None,
         callbacks=[NotesStep()],
     )
-    job.adapt(trainer)
+    if not ARGS.plain:
+        job.mark_handled("tests.support.clock")
+        job.adapt(trainer)
     trainer.train()
     state = {
         name: tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
@@ -140,6 +145,6 @@ def main(job: resilient.Job) -> None:
 
 
 if ARGS.plain:
-    main(SimpleNamespace(rank=int(os.environ["RANK"]), adapt=lambda trainer: None))
+    main(SimpleNamespace(rank=int(os.environ["RANK"])))
 else:
     resilient.train(main)()

@@ -102,6 +102,8 @@ class Engine:
     def reset_prefix_cache(self) -> dict:
         return {"success": True}
 
+    reset_encoder_cache = reset_prefix_cache
+
     def completions(self, prompt: list[list[int]], n: int, max_tokens: int, **_: object) -> dict:
         self.aborted.clear()
         if reach("generation"):
@@ -128,11 +130,13 @@ class Engine:
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         model = {"logprobs_mode": "processed_logprobs", "return_sampling_mask": False}
+        config = {"weight_transfer_config": {}, "lora_config": None}
+        config["model_config"] = model | {"quantization": None}
         answers = {
             "/health": {},
             "/v1/models": {"data": [{"id": "policy"}]},
             "/get_world_size": {"world_size": 1},
-            "/server_info": {"vllm_config": {"weight_transfer_config": {}, "model_config": model}},
+            "/server_info": {"vllm_config": config},
             "/weight_info": {"weight_version": ENGINE.label},
         }
         self.answer(200, answers[self.path.partition("?")[0]])

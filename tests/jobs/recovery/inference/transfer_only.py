@@ -20,6 +20,13 @@ import torch
 
 SITE = Path(sysconfig.get_path("platlib"))
 PACKAGES = SITE / "other-vllm"
+ENGINES = {
+    "base": ("ParamMeta", "WeightSource", "WeightTransferInitInfo"),
+    "clients": ("HTTPVLLMWeightSyncClient", "LLMWeightSyncClient"),
+    "inproc_engine": ("InprocTrainerInitInfo", "InprocTrainerWeightTransferEngine"),
+    "nccl_engine": ("NCCLTrainerInitInfo", "NCCLTrainerWeightTransferEngine"),
+}
+"""The names of the engines that TRL imports. Each fails if it is used."""
 
 
 def add_module(name: str, *, is_package: bool = False, **values: Any) -> None:
@@ -48,7 +55,8 @@ def install() -> None:
     add_module("vllm.platforms", current_platform=platform)
     add_module("vllm.logger", init_logger=lambda name: MagicMock())
     add_module("vllm.sampling_params", StructuredOutputsParams=None)
-    add_module("vllm.distributed.weight_transfer.base", WeightTransferInitInfo=object)
+    for module, names in ENGINES.items():
+        add_module(f"vllm.distributed.weight_transfer.{module}", **dict.fromkeys(names, object))
     add_module("vllm.utils.system_utils", suppress_stdout=MagicMock())
     addresses = {"get_ip": lambda: "127.0.0.1", "get_open_port": None, "get_tcp_uri": None}
     add_module("vllm.utils.network_utils", **addresses)
