@@ -116,5 +116,4 @@ class Case:
         assert notes_in(*outs) == notes_in(plain), "\n".join(its.text() for its in runs)
         own, usual = (max(peak for *_, peak in lines_in(*its)) for its in (outs, [plain]))
         print(f"peak memory: {own} bytes, and {usual} under torchrun")
-        # Each vote and each copy of a buffer takes a block of 512 bytes, however small it is.
-        assert own <= max(1.1 * usual, usual + 12 * 512)
+        assert own <= 1.1 * usual

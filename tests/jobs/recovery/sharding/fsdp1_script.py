@@ -24,13 +24,17 @@ parser.add_argument("--stop-after", type=int)
 for flag in "plain", "orig-params", "bf16", "offload", "nested", "assign", "upcast", "tensor":
     parser.add_argument(f"--{flag}", action="store_true")
 args = parser.parse_args()
+# An offloaded model leaves so little on the GPU that the smallest blocks would decide its peak.
+WIDTH = 117 if args.offload else 37
 
 
 class Block(nn.Sequential):
     def __init__(self) -> None:
-        super().__init__(nn.Linear(37, 37), nn.Tanh(), nn.Dropout(0.1), nn.Linear(37, 37))
+        super().__init__(
+            nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Dropout(0.1), nn.Linear(WIDTH, WIDTH)
+        )
         self[3].weight = self[0].weight
-        self.register_buffer("offset", torch.randn(37))
+        self.register_buffer("offset", torch.randn(WIDTH))
 
     def forward(self, x):
         return super().forward(x) + self.offset.to(x.dtype)
@@ -46,7 +50,7 @@ class Versioned(nn.Identity):
 
 class Cut(nn.Sequential):
     def __init__(self) -> None:
-        super().__init__(nn.Linear(37, 22), nn.Tanh(), nn.Linear(22, 37))
+        super().__init__(nn.Linear(WIDTH, 22), nn.Tanh(), nn.Linear(22, WIDTH))
 
 
 def with_tensor_parallelism(model: nn.Sequential, device: torch.device):
@@ -66,7 +70,7 @@ def main(job=None) -> None:
         device = torch.device("cuda", torch.cuda.current_device())
     inputs = torch.randn(20 * dist.get_world_size(), 31)
     data = TensorDataset(inputs, inputs[:, :5].argmax(1))
-    model = nn.Sequential(nn.Linear(31, 37), Block(), Block(), nn.Linear(37, 5))
+    model = nn.Sequential(nn.Linear(31, WIDTH), Block(), Block(), nn.Linear(WIDTH, 5))
     model[0].bias.requires_grad_(not args.orig_params)
     model[3].again = model[0]  # a second path, which no forward pass takes
     if not args.tensor:  # the export of a divided model has no extra state
