@@ -12,6 +12,7 @@ import stat
 import struct
 import sys
 import termios
+import threading
 from pathlib import Path
 
 import pyte
@@ -42,8 +43,8 @@ def test_the_progress_line_stays_below_the_output_of_the_script(monkeypatch) -> 
     with os.fdopen(theirs, "w") as terminal:
         console = Console(terminal)
         os.write(theirs, b"a\nb\nc\nepoch 0: ")  # the cursor is in the last row
-        console.show(STATUS)
-        console.show({**STATUS, "steps": {0: 62}, "since_s": 2.0})
+        console.show(lambda: STATUS)
+        console.show(lambda: {**STATUS, "steps": {0: 62}, "since_s": 2.0})
         console._stream.wait_written()
         os.write(theirs, b"done\nd\n|")
         console.close()
@@ -75,6 +76,8 @@ def _read_to_the_end(terminal: int) -> str:
 def test_a_message_is_not_glued_to_a_progress_bar(kind: str, tmp_path: Path, monkeypatch) -> None:
     tqdm = pytest.importorskip("tqdm").tqdm
     monkeypatch.setattr(tqdm, "monitor_interval", 0)  # its thread would outlive the test
+    # Its own lock would start a resource tracker, which keeps the terminal open.
+    monkeypatch.setattr(tqdm, "_lock", threading.RLock(), raising=False)
     if kind == "file":
         theirs = os.open(tmp_path / "log", os.O_WRONLY | os.O_CREAT)
         ours = os.open(tmp_path / "log", os.O_RDONLY)
@@ -152,7 +155,7 @@ def test_each_death_of_a_recovery_is_named(tmp_path: Path, capfd) -> None:
 
 def test_nothing_is_drawn_elsewhere(capfd) -> None:
     console = Console()
-    console.show(STATUS)
+    console.show(lambda: STATUS)
     console.close()
     assert capfd.readouterr().err == ""
 
