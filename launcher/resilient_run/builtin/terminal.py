@@ -22,7 +22,6 @@ from resilient_run.output.error_file import write_error_file
 from resilient_run.report import features
 from resilient_run.report.text.words import fault_text, place_text
 
-SHOW_S = 0.25
 WHILE_TRAINING = (
     WaitKind.SCALE_UP,
     features.machines.NEXT_TEST_WAIT,
@@ -39,9 +38,6 @@ class TerminalService(AgentService):
         self._step_read = math.nan, 0  # the time of the last decision, and the step at this time
         self._expects_train_function = _expects_train_function(options)
 
-    async def open(self) -> None:
-        asyncio.get_running_loop().call_later(SHOW_S, self._show)
-
     def on_effect(self, effect: object) -> None:
         if isinstance(effect, nm.EnterGeneration) and not self._agent.leadership.leads:
             asyncio.get_running_loop().call_soon(self._console.tell_plan, effect.plan)
@@ -55,13 +51,12 @@ class TerminalService(AgentService):
         loop, step = asyncio.get_running_loop(), self._step_read[1]
         loop.call_soon(self._console.tell, before, event, decision, now_s, step)
 
-    def _show(self) -> None:
+    def poll(self) -> None:
         agent = self._agent
         if agent.pump.is_done:
             return
-        asyncio.get_running_loop().call_later(SHOW_S, self._show)
         if agent.pool.managed:
-            self._console.show(describe(agent))
+            self._console.show(lambda: describe(agent))
         if agent.network.session is None:
             return  # the agent names the waits before the rendezvous
         if what := self._awaited():

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -373,8 +373,8 @@ class Console:
 
     # ------------------------------------------------------------ the progress line
 
-    def show(self, status: dict[str, Any]) -> None:
-        """Update the progress line, if stderr is a terminal. Call this a few times per second.
+    def show(self, status: Callable[[], dict[str, Any]]) -> None:
+        """Update the progress line, if stderr is a terminal.
 
         The workers write to the same terminal at any time. So the line has the last row for itself,
         and only the rows above it scroll.
@@ -383,7 +383,7 @@ class Console:
         if num_rows < 3 or self._is_closed:
             self._release_row()
             return
-        text = f"{PROGRAM}: {self._progress(status)}"[: num_columns - 1]
+        text = f"{PROGRAM}: {self._progress(status())}"[: num_columns - 1]
         # Move the cursor out of the last row, and erase the old line if the terminal has grown.
         room = "" if num_rows == self._num_rows else "\x1bD\x1b7\r\x1b[J\x1b8\x1bM"
         self._num_rows = num_rows

@@ -97,6 +97,25 @@ def test_learned_timeout(usual_s: float, longest_s: float, expected_s: float) ->
     assert d.learned_timeout_s(usual_s, longest_s) == expected_s
 
 
+@pytest.mark.parametrize(
+    ("step_s", "num_steps", "limits", "expected_s"),
+    [
+        (0.5, 3, {}, 0.1),
+        (0.5, 16, {}, 0.4),
+        (0.5, 100, {}, 0.8),
+        (0.02, 1000, {}, 0.4),  # no time of a step is overwritten unread
+        (0.5, 100, {"hang_timeout_s": 2.0}, 0.4),
+    ],
+)
+def test_a_calm_generation_is_observed_less_often(step_s, num_steps, limits, expected_s) -> None:
+    bench = Bench(A, **limits)
+    bench.enter(A)
+    bench.train(A, num_steps=num_steps, step_s=step_s)
+    assert bench.detector.pause_s(bench.now_s) == pytest.approx(expected_s)
+    bench.detector.stop()
+    assert bench.detector.pause_s(bench.now_s) == d.SHORTEST_PAUSE_S
+
+
 def test_a_standstill_is_found_at_the_learned_timeout_and_names_everybody() -> None:
     bench = Bench(A, B)
     bench.enter(A, B)

@@ -50,7 +50,6 @@ from resilient_run.core.waits import Reminder
 from resilient_run.core.workers.logs import Logs
 from resilient_run.core.workers.pool import PoolCallbacks, WorkerPool
 
-TICK_S = 0.25
 STORE_LINGER_S = 0.25
 
 
@@ -91,6 +90,7 @@ class Agent:
         )
         callbacks = PoolCallbacks(
             feed=pump.feed,
+            polled=self._tick,
             hold=pump.hold,
             connect=lambda rank: self._network.connect_to_next_node(rank),
             lost=lambda: self._zygote.replace(),
@@ -155,7 +155,6 @@ class Agent:
         await self._open()
         preparations = self._begin_preparations()
         is_warm = self._pool.open()
-        asyncio.get_running_loop().call_later(TICK_S, self._tick)
         try:
             await self._wait_for(self._zygote.watch_imports(is_warm), is_warm)
             for what, task in preparations:
@@ -267,7 +266,6 @@ class Agent:
         """Bring the warnings and the journal up to date."""
         if self._pump.is_done:
             return
-        asyncio.get_running_loop().call_later(TICK_S, self._tick)
         if self._pump.state.lease.incarnation is not None:
             self._pump.report_warnings()
         self._leadership.warnings.print_due(time.monotonic())

@@ -34,8 +34,10 @@ from resilient_run.core.zygote import store_process
 from resilient_run.core.zygote.zygote import ForkStore
 
 LOOK_S = 0.25
-"""Seconds between two looks at a store. The first look starts its process: a store is opened during
-a recovery, which a fork would delay. Until then, the kernel holds the connections."""
+"""Seconds until the first look at a store, which starts its process: a store is opened during a
+recovery, which a fork would delay. Until then, the kernel holds the connections."""
+MAX_LOOK_FACTOR = 8
+"""The time between two looks grows up to this multiple of LOOK_S."""
 BASE_BYTES = 2**30
 BYTES_PER_RANK = 2**20
 """The memory that a store may take is BASE_BYTES, and this much for each rank."""
@@ -143,8 +145,9 @@ class _Store:
         self._empty_bytes = 0
         self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
 
-    def _look(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+    def _look(self, factor: float = 1.0) -> None:
+        later = min(1.1 * factor, MAX_LOOK_FACTOR)
+        self._timer = asyncio.get_running_loop().call_later(factor * LOOK_S, self._look, later)
         with suppress(OSError):  # the next look tries again
             self.repair(FULL)
 

@@ -43,7 +43,7 @@ class PoolHooks:
         """Give up what depends on the device of a slot that has been added to `unfit_slots`."""
 
     def poll(self) -> None:
-        """Read the heartbeat pages. This is called ten times a second."""
+        """Read the heartbeat pages. This is called one to ten times a second."""
 
     def orphaned_copies(self) -> Iterable[StateCopy]:
         """Return the copies of the state that this service keeps for workers that have ended."""

@@ -26,7 +26,11 @@ long as the node would need to fill its unused budget at this rate."""
 
 
 class MemoryBudget:
-    """Watches the memory of one node."""
+    """Watches the memory of one node.
+
+    Attributes:
+        pause_s: the longest time between two measurements.
+    """
 
     def __init__(
         self,
@@ -43,7 +47,7 @@ class MemoryBudget:
         self._spare_bytes = 0  # the most that a spare has needed, or will probably need
         # A dying process shows no memory, but still has it. So a size counts until the reaping.
         self._sizes: dict[Worker, int] = {}
-        self._has_room, self._due_s = True, 0.0
+        self._has_room, self._due_s, self.pause_s = True, 0.0, LONGEST_PAUSE_S
         self._said: frozenset[Use] = frozenset()
 
     def expect_spares(self, first: WorkerProcess) -> None:
@@ -71,7 +75,8 @@ class MemoryBudget:
         ledger.set_spares(num_spares * self._spare_bytes, sum(self._sizes.values()))
         refused = ledger.refused()
         unused_bytes = 0 if refused else ledger.read()[1].budget_bytes - ledger.total_bytes
-        self._due_s = time.monotonic() + min(unused_bytes / FILL_BYTES_PER_S, LONGEST_PAUSE_S)
+        self.pause_s = min(unused_bytes / FILL_BYTES_PER_S, LONGEST_PAUSE_S)
+        self._due_s = time.monotonic() + self.pause_s / 2  # the poll after that one may be too late
         if self._has_room is (Use.SPARES in refused):
             self._has_room = not self._has_room
             self._see(ev.RoomForSpares(self._options.node, self._has_room))

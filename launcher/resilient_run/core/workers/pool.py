@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -29,6 +30,7 @@ from resilient.core.protocol.model import DEVICE_LOST_EXIT_CODE, FaultKind, Memb
 from resilient.errors import ConfigError
 from resilient_run.core.agent_options import AgentOptions
 from resilient_run.core.decisions.cluster import node_messages as nm
+from resilient_run.core.decisions.cluster.hang_detector import SHORTEST_PAUSE_S
 from resilient_run.core.decisions.cluster.parts import NodePlan
 from resilient_run.core.exit_codes import exit_code
 from resilient_run.core.network.ports import allow_many_files
@@ -47,7 +49,6 @@ if TYPE_CHECKING:
 else:
     affinity = on_demand.module("resilient_run.core.zygote.affinity")
 
-POLL_S = 0.1
 _FAILED_ABORTS = (-signal.SIGSEGV, -signal.SIGABRT, DEVICE_LOST_EXIT_CODE)
 """The statuses of a process whose abort of NCCL has crashed, or has not ended."""
 
@@ -57,12 +58,14 @@ class PoolCallbacks(NamedTuple):
 
     Attributes:
         feed: takes the events for `node.step`.
+        polled: is called after each look at the workers.
         hold: takes whether further effects must wait. They go on with the next event.
         connect: see `Connect`.
         lost, fail, say: see `TableCallbacks`.
     """
 
     feed: Callable[[nm.NodeEvent], None]
+    polled: Callable[[], None]
     hold: Callable[[bool], None]
     connect: Connect
     lost: Callable[[], None]
@@ -126,6 +129,7 @@ class WorkerPool:
         self._trains_on: wire.TrainsOn | None = None
         self._errors: dict[Worker, tuple[str, str]] = {}  # types and lines, in this generation
         self._aborted_generation = -1
+        self._next_poll: asyncio.TimerHandle | None = None
 
     def _see(self, event: ev.Event) -> None:
         self._callbacks.feed(nm.Seen(event))
@@ -144,13 +148,20 @@ class WorkerPool:
     def open(self) -> asyncio.Future[None]:
         """Start to watch the zygote and the workers. The future is done when workers can be
         forked."""
-        asyncio.get_running_loop().call_later(POLL_S, self._poll)
+        self._poll_after(SHORTEST_PAUSE_S)
         return self.processes.watch_zygote()
 
+    def _poll_after(self, pause_s: float) -> None:
+        if self._next_poll is not None:
+            self._next_poll.cancel()
+        self._next_poll = asyncio.get_running_loop().call_later(pause_s, self._poll)
+
     def _poll(self) -> None:
+        """Do all periodic work of the agent, because each wake-up takes a core from the ranks."""
         if self.is_closed:
             return
-        asyncio.get_running_loop().call_later(POLL_S, self._poll)
+        pause_s = self.heartbeats.detector.pause_s(time.monotonic())
+        self._poll_after(max(min(pause_s, self.memory.budget.pause_s), SHORTEST_PAUSE_S))
         self.heartbeats.poll()
         for hook in self._hooks:
             hook.poll()
@@ -159,6 +170,7 @@ class WorkerPool:
             self.memory.budget.poll(self.processes.values())
         if self.plan is not None and not self.trains(self.plan):
             self.memory.report()
+        self._callbacks.polled()
 
     async def close(self) -> bool:
         """Kill the workers, and stop watching them. Return whether they have ended in time. The
@@ -325,6 +337,7 @@ class WorkerPool:
         for worker in workers:
             self.processes.send(worker, abort)
         self.heartbeats.stop()
+        self._poll_after(SHORTEST_PAUSE_S)
         processes = [self.processes[worker] for worker in workers if worker in self.processes]
         stopped = probe.stopped_inside(generation, processes)
         if stopped is not None:

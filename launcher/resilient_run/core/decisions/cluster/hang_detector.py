@@ -66,6 +66,9 @@ FIRST_STEP_S = 300.0
 REPEAT_S = FLOOR_S / 3  # the time between two reports of the same WorkersStill
 STALE_S = 5.0  # a sight of this age says nothing about a wait, because the GIL was held since
 EPSILON_S = 1e-9
+SHORTEST_PAUSE_S = 0.1  # between two observations
+PAUSE_PER_AGE = 0.05  # a young generation is watched closely, because faults often come in a row
+STEPS_PER_PAUSE = 20  # the page of a worker keeps the times of a few more steps
 
 
 _OF_THE_RUNTIME = (Activity.JOINING, Activity.RESTORING)
@@ -296,8 +299,16 @@ class Detector:
 
     # ------------------------------------------------------------ observing
 
+    def pause_s(self, now_s: float) -> float:
+        """Return the time until the next observation. It stays well within a quantum."""
+        if not self._members or self._closing or (usual_s := self.usual_step_s) is None:
+            return SHORTEST_PAUSE_S
+        by_age_s = PAUSE_PER_AGE * (now_s - self._started_s)
+        longest_s = min(by_age_s, STEPS_PER_PAUSE * usual_s, 0.8 * self._quantum_s)
+        return max(longest_s, SHORTEST_PAUSE_S)
+
     def observe(self, pulses: Iterable[Pulse], now_s: float) -> Findings:
-        """Take one reading of every living worker. Call this every 50 to 100 ms.
+        """Take one reading of every living worker. Call this again after `pause_s`.
 
         Returns:
             hung: all workers that make no progress, ascending. `step` is their lowest step. The
