@@ -244,6 +244,9 @@ class Hooks(Protocol):
     def may_resize(self) -> bool:
         """Whether the loader is protected, and may have to serve another size or another mesh."""
 
+    def ends_within(self, num_steps: int) -> bool:
+        """Return whether the loop over the epochs is known to make at most so many more steps."""
+
     def keep_size(self, why: str) -> None:
         """Let the job keep its current size and its mesh from now on, if the loader is protected.
         Any rank may call this at any time. A job that could have changed its size prints one line.

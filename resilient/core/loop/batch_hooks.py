@@ -167,6 +167,9 @@ class BatchHooks:
         """Whether the job has another number of replicas than the training had at first."""
         return self._generation_context.replica[1] != self._epochs.loaders[0].first_world_size
 
+    def ends_within(self, num_steps: int) -> bool:
+        return 0 < self._context.page.read().total_steps <= self.step + num_steps
+
     def keep_size(self, why: str) -> None:
         # A job of a fixed size reports this, too, because a standby node may have more slots.
         if self.protected and not self.is_tentative and not self._keeps_size:

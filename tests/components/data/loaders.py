@@ -23,6 +23,7 @@ class Hooks:
 
     protected = trains = expects_commit = True
     has_unused_batch = is_after_batches = has_peers = is_tentative = is_accepted = may_join = False
+    is_last_epoch = False
     step = way = 0
     may_resize, why_fixed = True, ""
     skipped: StepSpans = ()
@@ -72,6 +73,9 @@ class Hooks:
 
     def call_before_records(self, update: Callable[[], None]) -> None:
         self.update = update
+
+    def ends_within(self, num_steps: int) -> bool:
+        return self.is_last_epoch
 
     def keep_size(self, why: str) -> None:
         self.may_resize, self.why_fixed = False, self.why_fixed or why

@@ -281,6 +281,7 @@ def test_a_training_keeps_its_first_sampler_from_one_rank_to_several_and_back(fi
         (2, 1, {"on_several": type("DistributedSampler", (DistributedSampler,), {})}),
         (2, 1, {"on_one": partial(RandomSampler, num_samples=20)}),
         (2, 1, {"on_several": with_a_later_epoch}),
+        (2, 1, {}),  # the script calls no `set_epoch`
         (1, 2, {"on_one": partial(RandomSampler, generator=torch.Generator())}),
         (1, 2, {"on_one": partial(RandomSampler, replacement=True)}),
         (1, 2, {"on_several": lambda data, *place: DistributedSampler(data[:20], *place)}),
@@ -288,9 +289,22 @@ def test_a_training_keeps_its_first_sampler_from_one_rank_to_several_and_back(fi
 )
 def test_an_order_that_the_job_cannot_continue_is_refused(first, size, kinds):
     old, *_ = with_the_usual_condition(first, first, **kinds)
+    if type(old.sampler) is DistributedSampler and kinds:
+        old.sampler.set_epoch(int(old.sampler.epoch))
     next(iter(old))
     with pytest.raises(ConfigError, match="sampler_class is"):
         hand_over(old, with_the_usual_condition(first, size, **kinds)[0])
+
+
+def test_the_only_epoch_needs_no_set_epoch():
+    old, new = with_the_usual_condition(2, 2), with_the_usual_condition(2, 1)[0]
+    for loader in old:
+        loader._hooks.is_last_epoch = True
+        next(steps_of(loader, 3))
+        assert repr(loader.sampler.epoch) == "0"
+    hand_over(old[0], new)
+    expected = joined(joined(next(steps_of(loader, 3))) for loader in old)
+    assert sorted(joined(next(steps_of(new, 3)))) == sorted(expected)
 
 
 @pytest.mark.parametrize("world_size", [1, 2, 4])
