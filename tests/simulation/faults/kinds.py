@@ -412,7 +412,7 @@ def with_stops(seed: int, chosen: Settings) -> Settings:
 
 def plain_settings(seed: int, num_nodes: int) -> Settings:
     """Return the job of this seed with an empty directory, and a script that handles no signal."""
-    rng = Random(f"{seed}/settings")
+    rng, of_pauses = Random(f"{seed}/settings"), Random(f"{seed}/pauses")
     slots = tuple([rng.choice([1, 2, 2, 3])] * num_nodes)
     max_nodes = rng.randint(max(1, num_nodes - 2), num_nodes)
     min_nodes = rng.randint(1, max(1, max_nodes // 2))
@@ -434,6 +434,7 @@ def plain_settings(seed: int, num_nodes: int) -> Settings:
         last_call_s=rng.choice([0.5, 5.0]),
         min_nodes_timeout_s=rng.choice([60.0, 600.0, 600.0]),
         grow_delay_s=rng.choice([2.0, 10.0, 30.0]),
+        adapts_growth=of_pauses.random() < 0.5,
         orphan_timeout_s=rng.choice([15.0, 60.0]),
     )
     length = rng.choice([None, None, None, 40, 150])
@@ -453,4 +454,5 @@ def plain_settings(seed: int, num_nodes: int) -> Settings:
         renew_s=rng.choice([1.0, 2.0, 3.0]),
         memory_steps=(memory_steps := rng.choice([0, 0, 0, 1, 4, 10])),
         parallel=rng.choice(MESHES) if memory_steps and rng.random() < 0.5 else None,
+        pauses_at_commit=of_pauses.random() < 0.5,
     )

@@ -33,6 +33,7 @@ from resilient.ext.storage.messages import Persist, Persisted
 from resilient_run.core.decisions.cluster.log import Published
 from resilient_run.core.decisions.job import coordinator, failover
 from resilient_run.core.decisions.members.placement import show
+from resilient_run.core.decisions.members.scale_up import scale_up_due_s
 from resilient_run.core.rendezvous import codec
 from resilient_run.ext.machines.messages import OpenTrials
 from tests.scenarios.scenario import Scenario, show_effect, show_slot
@@ -753,3 +754,15 @@ def test_the_first_ranks_follow_the_node_ranks_and_not_the_names(parallel: Paral
     world.tell(ev.NodeJoined("a", 2, 1, node_rank=1))
     world.tell(ev.NodeJoined("b", 2, 2))
     assert world.state.phase is Phase.RESTORING and list(world.plan.nodes) == ["b", "a"]
+
+
+def test_the_idle_nodes_of_a_mesh_help_to_pay_for_a_scale_up() -> None:
+    world = World(4, FREE, Config(num_spares=0, adapts_growth=True))
+    world.begin(1)
+    world.lose("c")
+    world.out(1)
+    assert world.idle == "d/0 d/1"
+    world.now_s += 12
+    world.begin(2)
+    world.join("e")
+    assert scale_up_due_s(world.state) == 12 * 4 / (2 + 2)
