@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from itertools import batched
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from resilient.core.torch_private.tensors import local_tensor, plain_storage, un
 
 FINITE, MINUS_INFINITE, INFINITE, NAN = range(4)
 """The *grade* of a tensor is that of its worst element. A mask has only negative infinities."""
+_TENSORS_AT_ONCE = 256  # each needs a few more objects, which the heap would keep
 
 
 class Scan:
@@ -45,13 +47,12 @@ class Scan:
 
     def read_host(self, copies: Mapping[str, Tensor] | None = None) -> None:
         """Read the tensors on the CPU, or else these copies of them, and release them."""
-        tensors, self._on_host = self._on_host, {}
-        if copies is not None:
-            found = {name: _numbers_in(copies[name]) for name in tensors}
-            tensors = {name: numbers for name, numbers in found.items() if numbers is not None}
-        if tensors:
-            with unobserved():
-                self._extremes.append((list(tensors), _extremes_of(tensors)))
+        sources, self._on_host = self._on_host, {}
+        for names in batched(sources, _TENSORS_AT_ONCE, strict=False):
+            found = {k: sources[k] if copies is None else _numbers_in(copies[k]) for k in names}
+            if tensors := {name: numbers for name, numbers in found.items() if numbers is not None}:
+                with unobserved():
+                    self._extremes.append((list(tensors), _extremes_of(tensors)))
 
     def grades(self) -> dict[str, int]:
         """Return the grades of the tensors that are not finite, in the order of the tensors."""

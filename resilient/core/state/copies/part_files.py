@@ -345,4 +345,5 @@ def view_of(
     """Return a tensor whose elements begin at this byte of a buffer."""
     if not (count := prod(shape)):
         return torch.empty(shape, dtype=dtype, device="cpu")
-    return torch.frombuffer(data, dtype=dtype, count=count, offset=start).view(shape)
+    # A view would keep a second tensor alive.
+    return torch.frombuffer(data, dtype=dtype, count=count, offset=start).resize_(shape)
