@@ -55,7 +55,7 @@ class DiskSaver(StateExtension):
     def __init__(self, protected: Protected, directory: str) -> None:
         self._context, self._live = protected.context, protected.live
         self._memory, self._sources = protected.memory, protected.sources
-        self._rank_state, self._extensions = protected.rank_state, protected.extensions
+        self._extensions = protected.extensions
         self._records, self.directory = protected.records, directory
         self.start_id = 0
         self._after_checkpoint = protected.after_checkpoint
@@ -96,12 +96,10 @@ class DiskSaver(StateExtension):
 
     def _write_records(self, step: int, records: Mapping[int, bytes]) -> bool:
         """Write the records of a step, and return False if the storage has failed."""
-        rank, layout = self._rank_state.place
         for num_sections, data in records.items():
-            record = record_of(data)  # an older one may belong to a rank that this process has had
-            owner = record.rank if record.layout == layout else rank
+            rank = record_of(data).rank  # this process may have got another one since
             try:
-                checkpoint_writer.write_record(self.directory, step, owner, data, num_sections)
+                checkpoint_writer.write_record(self.directory, step, rank, data, num_sections)
             except OSError as error:
                 if not is_superseded(self.directory, step, num_sections):
                     text = f"rank {rank} cannot write to the checkpoint directory: {error}"

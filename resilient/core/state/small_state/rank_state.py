@@ -186,11 +186,6 @@ class RankState:
         draft = self._draft(values, self.records.num_sections + 1)
         return self._for_snapshot(OpenRecord(draft), large)
 
-    @property
-    def place(self) -> tuple[int, tuple[int, ...]]:
-        """The rank and the mesh for which the records are made."""
-        return self._rank, self._layout
-
     def restored_digests(self) -> list[tuple[StateDigest, ...]]:
         """Return the digests in the two records of `restore`, unless they are of another mesh."""
         records = self._restored.own, self._restored.reference
