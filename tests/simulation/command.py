@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, replace
+from multiprocessing import get_context
 
 from resilient.core.stderr import say
 from resilient.errors import ConfigError
@@ -166,7 +167,7 @@ def _summaries(
         yield from map(summarize, seeds)
         return
     at_once = max(1, min(MAX_SEEDS_AT_ONCE, len(seeds) // (4 * num_jobs)))
-    with ProcessPoolExecutor(min(num_jobs, MAX_JOBS, len(seeds))) as pool:
+    with ProcessPoolExecutor(min(num_jobs, MAX_JOBS, len(seeds)), get_context("fork")) as pool:
         yield from pool.map(summarize, seeds, chunksize=at_once)
 
 

@@ -30,6 +30,7 @@ parser.add_argument("--layout", choices=["ddp", "fsdp", "mesh"], required=True)
 parser.add_argument("--hold", type=int, nargs="*", default=[])
 parser.add_argument("--steps", type=int, default=16)
 parser.add_argument("--too-small", type=int, help="on so many ranks, each is killed in its setup")
+parser.add_argument("--other-data", type=int, help="on so many ranks, job.protect refuses the data")
 ARGS = parser.parse_args()
 PARALLEL = {
     "fsdp": resilient.Parallel(shard_data=True, copy_every=4),
@@ -63,7 +64,8 @@ def main(job: resilient.Job) -> None:
         signal.raise_signal(signal.SIGKILL)
     forward = model[0][f"stage{job.rank // 2}"] if ARGS.layout == "mesh" else model
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
-    loader = job.loader(torch.randn(2 * ARGS.steps * BATCH_SIZE, WIDTH), BATCH_SIZE)
+    num_samples = 2 * ARGS.steps * BATCH_SIZE + (job.world_size == ARGS.other_data)
+    loader = job.loader(torch.randn(num_samples, WIDTH), BATCH_SIZE)
     stats = resilient.State(total=0.0)
     torch.manual_seed(50 + job.rank)
     random.seed(job.rank)

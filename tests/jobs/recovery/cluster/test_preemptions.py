@@ -26,7 +26,7 @@ def test_the_leader_and_its_neighbour_leave(launcher, etcd, unbroken, tmp_path, 
     job.start(), job.start(), job.start()
     job.wait_held(0, 3)
     stays, neighbour, leader = sorted(job.agents, key=lambda its: its.ask_status()["leads"])
-    (tmp_path / "notice").write_text("299\n")
+    (tmp_path / "notice").write_text("302\n")  # it is due in two seconds, and never changes
     (tmp_path / "notice").rename(tmp_path / f"notice-{job.agents.index(neighbour)}")
     wait_until(lambda: "this node is preempted in" in neighbour.stderr, "the notice", job.seen)
     leader.signal(signal.SIGTERM)
@@ -53,6 +53,27 @@ def test_a_size_that_lacks_host_memory_costs_no_slot(launcher, etcd, unbroken, t
     run = Run.of_agents([leader, job.start()], job.out)
     assert run.code == 0 and not run.effects("ExcludeSlot"), job.seen()
     assert run.world_size == 2 and run.plans()[-1].resume_point.step >= 4, job.seen()
+    assert_same_state(run, unbroken("--layout=ddp", script=SCRIPT, num_ranks=2))
+
+
+@pytest.mark.slow
+def test_a_job_that_waits_after_a_failed_size_saves_every_rank(launcher, etcd, unbroken, tmp_path):
+    """The survivor has had rank 1, and has tried rank 0. No notice has come."""
+    directory = tmp_path / "checkpoints"
+    options = "--nnodes=1:2", *OPTIONS, "--commits=all", f"--checkpoint-dir={directory}"
+    job = HeldNodes(
+        launcher, etcd.endpoint, tmp_path / "out", "--layout=ddp", "--other-data=1", "--hold", "6",
+        script=SCRIPT, options=options,
+    )  # fmt: skip
+    job.start(), job.start()
+    (lost, _), (survivor, _) = job.wait_held(0)
+    job.kill(lost)
+    wait_until(lambda: any(directory.glob("step-*6/index.json")), "a checkpoint", job.seen)
+    survivor.signal(signal.SIGTERM)
+    assert survivor.wait() == 75 and "avoids a world size of 1" in survivor.stderr, job.seen()
+    job.arguments = job.arguments[:-2]
+    run = Run.of_agents([job.start(), job.start()], job.out)
+    assert run.code == 0 and run.plans()[-1].resume_point.step == 6, job.seen()
     assert_same_state(run, unbroken("--layout=ddp", script=SCRIPT, num_ranks=2))
 
 

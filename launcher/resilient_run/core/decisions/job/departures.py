@@ -5,12 +5,13 @@ node for the plan. It does the following, with the most valuable thing first:
 
 1. The workers of the node give the shards that no other node has to waiting workers, their *heirs*.
    The small state of a rank is also on the next node. It goes to an heir if this node leaves, too.
-2. A job that lacks nodes saves its state, because the other nodes may be preempted soon.
+2. A job that lacks nodes saves its state, because the other nodes may be preempted soon. It also
+   does so if its nodes have vanished without a notice.
 3. The node is released, if the job has its newest step without it. Otherwise it stays as a donor
    for as long as it can.
 
 None of this has a wait of its own, except that a plan waits for the heirs. The coordinator comes
-here only in a recovery with `signalled` nodes, so a job on one node never imports this module.
+here only in a recovery that has `signalled` nodes or lacks nodes, so most jobs never import this.
 """
 
 from __future__ import annotations

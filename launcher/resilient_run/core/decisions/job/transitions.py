@@ -379,7 +379,7 @@ def _advance_collecting(draft: DecisionDraft) -> None:
 
 def _advance_recovery(draft: DecisionDraft) -> None:
     recovery.advance(draft)
-    if draft.state.recovery.signalled:
+    if draft.state.recovery.signalled or draft.state.waits_for(WaitKind.NODES):
         departures.advance(draft)
 
 
