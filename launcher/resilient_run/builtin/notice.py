@@ -34,9 +34,15 @@ class NoticeService(AgentService):
             self._task.cancel()
 
     async def _watch(self) -> None:
-        while (within_s := await self._ask()) > max(LEAD_S, self._grace_s):
+        by_s = math.inf
+        while True:
+            # A command may repeat the first length of a notice. It may also withdraw the notice.
+            within_s, now_s = await self._ask(), time.monotonic()
+            by_s = math.inf if within_s == math.inf else min(by_s, now_s + within_s)
+            if by_s - now_s <= max(LEAD_S, self._grace_s):
+                break
             await asyncio.sleep(EVERY_S)
-        self._agent.pump.feed(nm.Preempted(within_s))
+        self._agent.pump.feed(nm.Preempted(min(within_s, max(by_s - now_s, 0.0))))
 
     async def _ask(self) -> float:
         """Return the time that this machine has left."""
