@@ -5,7 +5,7 @@ resources:
   accelerators: A100:8
   use_spot: true
   job_recovery:
-    max_restarts_on_errors: 100  # a node that has left ends with exit code 75
+    recover_on_exit_codes: [68, 74, 75]  # the node has left or was cut off, and the job can continue
 
 workdir: .
 
@@ -17,11 +17,11 @@ envs:
 
 setup: |
   uv venv --python 3.14 ~/venv
-  uv pip install --python ~/venv '.[etcd]' s3fs
+  uv pip install --python ~/venv '.[etcd,s3]'
 
 run: |
   source ~/venv/bin/activate
-  resilient-run --nnodes 4:8 --nproc-per-node 8 --max-restarts 10 \
+  resilient-run --nnodes 6:8 --nproc-per-node 8 --max-restarts 10 \
       --rdzv-backend etcd3 --rdzv-endpoint "$ETCD:2379" --rdzv-id "$JOB" --rdzv-conf join_timeout=86400 \
       --checkpoint-dir "$BUCKET/$JOB" --notice "python examples/spot/notice.py $CLOUD" \
       train.py

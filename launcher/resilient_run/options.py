@@ -389,7 +389,7 @@ TABLE = {
     Option("--rehearse", NODE, "Let spares and standby nodes run one throwaway step in advance, so "
            "that a replacement does not have to compile the model."),
     Option("--replace {yes,no}", JOB, "Whether to replace a dead rank. With no, the other ranks "
-           "continue without it.", default="yes"),
+           "continue without it if they can.", default="yes"),
     Option("--min-world-size N", JOB, "Allow the job to continue on as few as N ranks. By default "
            "it needs all ranks, unless --nnodes MIN:MAX or --replace no allows fewer."),
     Option("--max-restarts N", JOB, "How often in a row a script without @resilient.train is "

@@ -708,7 +708,10 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
             ConfigError: the state belongs to other data, or to another order of the samples.
         """
         if "num_taken" not in state:
-            raise ConfigError("the saved position is that of a loader that job.loader() has kept")
+            raise ConfigError(
+                "the saved position is that of a loader that job.loader() has kept: pass "
+                "rebuild=False to it"
+            )
         if not self._is_size_given and not state.get(SHARING):
             self._adopt_size(state)
         if self._indexed is not None and not state.get(SHARING):
@@ -720,6 +723,8 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
             advice = "The function must build the same loader in each call"
             if self._note_changes is not None:
                 advice = "Change these values between two epochs"
+            if state.get("sampler_class") != self._identity().get("sampler_class"):
+                advice += ". Use the same sampler on any number of ranks, and call its set_epoch"
             if _OTHER_SAMPLES in changes:
                 advice += f". {SAME_DATA}"
             raise ConfigError(

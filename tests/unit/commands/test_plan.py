@@ -256,8 +256,7 @@ def test_short_steps_get_sparse_commits_unless_faults_are_frequent(plan):
 
 def test_the_spot_preset_recommends_the_command_of_the_manual(capsys) -> None:
     assert tools.main(["plan", "--preset=spot", "--nodes=8", "--json"]) == 0
-    name, size, *options = json.loads(capsys.readouterr().out)["options"].split()
-    assert name == "--nnodes" and size.endswith(":8")
+    options = json.loads(capsys.readouterr().out)["options"].split()
     for path in ("docs/operate/spot.md", "examples/spot/skypilot.yaml"):
         words = (Path(__file__).parents[3] / path).read_text().replace("\\\n", "").split()
         assert " ".join(options) in " ".join(words), path
