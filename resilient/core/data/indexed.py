@@ -314,7 +314,7 @@ class Indexed:
         self._first_sampler: Any = None  # see `keep_first_sampler`
         self._variant = variant_of(plain.sampler, plain.dataset) if plain.batch_size else b""
         self._has_other_epoch = False
-        if type(plain.sampler) is DistributedSampler:
+        if type(plain.sampler) is DistributedSampler and plain.sampler.shuffle:
             plain.sampler.epoch = plain.sampler.epoch or _NOT_SET
         self.division = division
         self._identity = _identity_of(plain, self._shuffler)
