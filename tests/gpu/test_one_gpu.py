@@ -95,10 +95,10 @@ def test_fsdp_recovers(launch, unbroken):
 )
 def test_the_kernels_of_libraries_give_the_bits_of_torchrun(launcher, tmp_path, habits):
     """The emulator lacks cuDNN, flash attention and Inductor. The dropout of an LSTM has a
-    generator of its own, which only the first recovery recreates, by repeating all steps."""
+    generator of its own, which a young job recreates by repeating all its steps."""
     torchrun(KERNELS, "torchrun", tmp_path, habits, env=ONE_GPU)
     job = {"script": KERNELS, "arguments": ("ours", str(tmp_path), habits), "env": ONE_GPU}
-    for faults in (), FAULTS[:1] if habits == "lstm sections" else FAULTS:
+    for faults in (), FAULTS:
         run = Launch(launcher, *faults, **job, num_ranks=2).wait(600)
         assert run.code == 0 and run.generations > len(faults) and not run.missed, run.text()
         for rank in range(2):
