@@ -45,6 +45,7 @@ from resilient.core.data.interfaces import (
     TooFewBatches,
 )
 from resilient.core.data.kinds import variant_of
+from resilient.core.data.order import set_epoch
 from resilient.core.data.processes import FORK, Loading, LoadRequest, Requests, WorkerRandom
 from resilient.core.data.samples import checksum_of_samples
 from resilient.core.data.sampling import OR_KEEP, UNEQUAL_SHARDS, DrawStart, EpochSampler, Shuffler
@@ -76,8 +77,6 @@ _VARIANT = "variant"  # among the saved attributes of the sampler, unless `varia
 _OWN_ORDER = b"own order"
 """The variant of a sampler whose next orders only the script knows, because it has a generator of
 the script, or has not got the number of the epoch."""
-_NOT_SET = False
-"""The epoch of a `DistributedSampler` before its first pass. It is 0, but `set_epoch(0)` shows."""
 _OWN_DRAWS = "draws other random numbers on each rank: let it use a seed and the epoch"
 _State = tuple[dict[str, bytes], DrawStart | None, bool]
 
@@ -315,7 +314,7 @@ class Indexed:
         self._variant = variant_of(plain.sampler, plain.dataset) if plain.batch_size else b""
         self._has_other_epoch = False
         if type(plain.sampler) is DistributedSampler and plain.sampler.shuffle:
-            plain.sampler.epoch = plain.sampler.epoch or _NOT_SET
+            set_epoch.watch()
         self.division = division
         self._identity = _identity_of(plain, self._shuffler)
         samplers = self._shuffler.parts if self._shuffler.is_whole else []
@@ -475,9 +474,9 @@ class Indexed:
             if isinstance(part, EpochSampler) and part.follows_job:
                 part.epoch = epoch
             elif type(part) is DistributedSampler:
-                stays = part.epoch is _NOT_SET and not self._hooks.ends_within(self.steps_per_epoch)
-                self._has_other_epoch = part.shuffle and (stays or part.epoch != epoch)
-                part.epoch = int(part.epoch) if trains else part.epoch
+                follows = epoch > 0 or part in set_epoch.with_each_epoch
+                is_known = follows or self._hooks.ends_within(self.steps_per_epoch)
+                self._has_other_epoch = part.shuffle and not (is_known and part.epoch == epoch)
         if is_alone or not (trains or shuffler.is_whole):
             start = DrawStart(RandomState().read(), shuffler.read())
             drawn = shuffler.draw()

@@ -6,8 +6,10 @@ import random
 import tracemalloc
 from collections import Counter
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from itertools import cycle, islice
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -281,7 +283,6 @@ def test_a_training_keeps_its_first_sampler_from_one_rank_to_several_and_back(fi
         (2, 1, {"on_several": type("DistributedSampler", (DistributedSampler,), {})}),
         (2, 1, {"on_one": partial(RandomSampler, num_samples=20)}),
         (2, 1, {"on_several": with_a_later_epoch}),
-        (2, 1, {}),  # the script calls no `set_epoch`
         (1, 2, {"on_one": partial(RandomSampler, generator=torch.Generator())}),
         (1, 2, {"on_one": partial(RandomSampler, replacement=True)}),
         (1, 2, {"on_several": lambda data, *place: DistributedSampler(data[:20], *place)}),
@@ -289,11 +290,37 @@ def test_a_training_keeps_its_first_sampler_from_one_rank_to_several_and_back(fi
 )
 def test_an_order_that_the_job_cannot_continue_is_refused(first, size, kinds):
     old, *_ = with_the_usual_condition(first, first, **kinds)
-    if type(old.sampler) is DistributedSampler and kinds:
-        old.sampler.set_epoch(int(old.sampler.epoch))
+    if type(old.sampler) is DistributedSampler:
+        old.sampler.set_epoch(old.sampler.epoch)
     next(iter(old))
     with pytest.raises(ConfigError, match="sampler_class is"):
         hand_over(old, with_the_usual_condition(first, size, **kinds)[0])
+
+
+@pytest.mark.parametrize(
+    ("source", "follows"),
+    [
+        ("for e in range(1): sampler.set_epoch(e)", True),
+        ("for _, epoch in enumerate([0]): sampler.set_epoch(epoch=epoch)", True),
+        ("(lambda epoch: sampler.set_epoch(epoch))(0)", True),
+        ("job.current_epoch = 0; sampler.set_epoch(job.current_epoch)", True),
+        ("for e in range(1): set_epoch = sampler.set_epoch; set_epoch(e)", True),
+        ("pass", False),
+        ("for epoch in range(1): sampler.set_epoch(0)", False),
+        ("for epoch in range(1): sampler.set_epoch(job.step)", False),
+        ("for epoch in range(1): sampler.set_epoch(epoch // 2)", False),
+        ("seed = 0; sampler.set_epoch(seed)", False),
+    ],
+)
+@pytest.mark.parametrize("form", ["{}", "def main():\n {}\nmain()"], ids=["module", "function"])
+def test_the_first_epoch_continues_on_one_rank_only_if_the_later_ones_are_known(
+    source, follows, form
+):
+    old, new = with_the_usual_condition(2, 2)[0], with_the_usual_condition(2, 1)[0]
+    exec(form.format(source), {"sampler": old.sampler, "job": SimpleNamespace(step=0)})
+    next(iter(old))
+    with nullcontext() if follows else pytest.raises(ConfigError, match="call its set_epoch"):
+        hand_over(old, new)
 
 
 def test_the_only_epoch_needs_no_set_epoch():
@@ -301,7 +328,6 @@ def test_the_only_epoch_needs_no_set_epoch():
     for loader in old:
         loader._hooks.is_last_epoch = True
         next(steps_of(loader, 3))
-        assert repr(loader.sampler.epoch) == "0"
     hand_over(old[0], new)
     expected = joined(joined(next(steps_of(loader, 3))) for loader in old)
     assert sorted(joined(next(steps_of(new, 3)))) == sorted(expected)
