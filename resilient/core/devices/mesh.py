@@ -12,14 +12,20 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Callable, Iterable
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from resilient.core import on_demand
 from resilient.core.patches import patch
 from resilient.core.torch_private.tensors import fsdp_modules, fsdp_parameters, sharded_parameters
 from resilient.errors import ConfigError, StaleGeneration
+
+if TYPE_CHECKING:
+    from resilient.core.torch_private import list_plans
+else:
+    list_plans = on_demand.module("resilient.core.torch_private.list_plans")
 
 # This is not a WeakSet, because it must contain several meshes that compare equal.
 _living: list[weakref.ref[DeviceMesh]] = []
@@ -61,6 +67,7 @@ def watch_meshes() -> None:
 
     def make_and_remember(self: DeviceMesh, *args: Any, **kwargs: Any) -> None:
         _living.append(weakref.ref(self))
+        list_plans.shorten_plans()
         make(self, *args, **kwargs)
 
     make = patch(DeviceMesh, "__init__", lambda _: make_and_remember)

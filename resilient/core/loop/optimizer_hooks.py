@@ -28,7 +28,7 @@ from resilient.core.loop.extension import StepStrategy
 from resilient.core.loop.steps import StepPhase, Steps
 from resilient.core.loop.votes import ABORT_WAIT_S
 from resilient.core.patches import around, patch
-from resilient.core.torch_private.closures import before_update
+from resilient.core.state.committed_step.closures import before_update
 from resilient.core.torch_private.waits import never_compile
 from resilient.errors import ConfigError
 

@@ -26,6 +26,7 @@ from resilient.core.protocol.page import Page
 from resilient.core.protocol.startup import WorkerSettings
 from resilient.core.state.committed import KnownWrites
 from resilient.core.state.committed_step.changes import ScriptChanges
+from resilient.core.state.committed_step.closures import before_update
 from resilient.core.state.committed_step.context import RankContext
 from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.committed_step.memory import MemorySaver
@@ -45,7 +46,6 @@ from resilient.core.state.small_state.rank_state import (
     RankState,
 )
 from resilient.core.state.verdict import Verdict
-from resilient.core.torch_private.closures import before_update
 from resilient.core.torch_private.waits import never_compile
 from resilient.errors import ConfigError
 

@@ -134,6 +134,13 @@ RECOMPILE_LIMITS = Feature(
         "torch/_dynamo/convert_frame": "exceeds_recompile_limit",
     },
 )
+LIST_PLANS = Feature(
+    "the first optimizer step of a sharded model takes longer after a recovery",
+    {
+        "torch/distributed/tensor/_sharding_prop": "ShardingPropagator "
+        "propagate_op_sharding_non_cached needs_redistribute output_spec args_schema"
+    },
+)
 QUIET_SCHEDULERS = Feature(
     "a scheduler may warn about the order of the steps after a recovery",
     {"torch/optim/lr_scheduler": "_opt_called"},

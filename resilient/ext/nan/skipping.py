@@ -14,7 +14,7 @@ from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.patches import around, patch
 from resilient.core.protocol.events import WorkerRestored
 from resilient.core.protocol.steps import next_run
-from resilient.core.torch_private.closures import closure_in
+from resilient.core.state.committed_step.closures import closure_in
 from resilient.core.torch_private.tensors import runs_step_hooks, update_cell_of
 from resilient.errors import ConfigError
 from resilient.ext.nan.messages import InheritedSkips, NanPrecautions

@@ -2,6 +2,7 @@
 
 Each of them uses only those above it. Their methods are called from the training thread.
 
+    closures.py     finds the moment at which an optimizer begins to change the state
     names.py        finds the names under which an export writes the tensors
     context.py      knows the rank, its peers and its options
     live.py         keeps the last committed step, and knows whether it is intact
