@@ -357,7 +357,7 @@ class RecoveryState(Struct, frozen=True):
         signalled: the nodes that leave after a signal or a notice, including those that have left.
         bequests: their workers that were told to give state to others, each with `has_shards`.
         heirs, heirs_by_s: the workers that still receive such state, and their time limit.
-        is_saved: the job has tried to save its state since the last of these signals.
+        saves_s: when a job that waits for nodes will try to save its state. None: not planned yet.
     """
 
     faults: tuple[Fault, ...] = ()
@@ -367,7 +367,7 @@ class RecoveryState(Struct, frozen=True):
     bequests: frozenset[tuple[Worker, bool]] = frozenset()
     heirs: frozenset[Worker] = frozenset()
     heirs_by_s: float = -inf
-    is_saved: bool = False
+    saves_s: tuple[float, ...] | None = None
     extras: tuple[Extra[Any], ...] = ()
 
 

@@ -17,9 +17,12 @@ class WriteNarrator(Narrator):
         old, new = before[LastWrite], after[LastWrite]
         if before.ending is not None and new.problem not in ("", old.problem):
             by_s = min(new.by_s, after.drain.by_s) if after.drain else new.by_s
+            more = (
+                "" if before.ending.is_precaution else f", and tries again for {by_s - now_s:.0f} s"
+            )
             yield (
                 f"the last step cannot be written to disk: {new.problem}. The job keeps it in "
-                f"memory, and tries again for {by_s - now_s:.0f} s"
+                f"memory{more}"
             )
         elif (
             before.ending and before.ending.is_precaution and not after.ending and now_s >= old.by_s

@@ -57,8 +57,8 @@ def test_a_size_that_lacks_host_memory_costs_no_slot(launcher, etcd, unbroken, t
 
 
 @pytest.mark.slow
-def test_a_job_that_waits_after_a_failed_size_saves_every_rank(launcher, etcd, unbroken, tmp_path):
-    """The survivor has had rank 1, and has tried rank 0. No notice has come."""
+def test_a_stop_after_a_failed_size_saves_every_rank(launcher, etcd, unbroken, tmp_path):
+    """The survivor has had rank 1, and has tried rank 0."""
     directory = tmp_path / "checkpoints"
     options = "--nnodes=1:2", *OPTIONS, "--commits=all", f"--checkpoint-dir={directory}"
     job = HeldNodes(
@@ -68,9 +68,9 @@ def test_a_job_that_waits_after_a_failed_size_saves_every_rank(launcher, etcd, u
     job.start(), job.start()
     (lost, _), (survivor, _) = job.wait_held(0)
     job.kill(lost)
-    wait_until(lambda: any(directory.glob("step-*6/index.json")), "a checkpoint", job.seen)
+    wait_until(lambda: "avoids a world size of 1" in survivor.stderr, "the verdict", job.seen)
     survivor.signal(signal.SIGTERM)
-    assert survivor.wait() == 75 and "avoids a world size of 1" in survivor.stderr, job.seen()
+    assert survivor.wait() == 75, job.seen()
     job.arguments = job.arguments[:-2]
     run = Run.of_agents([job.start(), job.start()], job.out)
     assert run.code == 0 and run.plans()[-1].resume_point.step == 6, job.seen()

@@ -95,6 +95,7 @@ from resilient.core.protocol.events import Event
 from resilient.core.protocol.model import (
     Config,
     Phase,
+    WaitKind,
 )
 from resilient.core.protocol.ranks import (
     from_ranks,
@@ -278,10 +279,12 @@ def _conclude(draft: DecisionDraft, before: JobState, event: Event, *, has_more:
     tell(draft, news.Decided(before, event))
     after = draft.state
     invariants.check(before, after, draft.now_s, is_settled=not has_more)
+    saves_s = after.recovery.saves_s if after.waits_for(WaitKind.NODES) else None
+    times_s = [after.deadline_s, *(at_s for at_s in saves_s or () if at_s > draft.now_s)]
     return Decision(
         after,
         tuple(draft.effects),
-        after.deadline_s,
+        min((at_s for at_s in times_s if at_s is not None), default=None),
         "; ".join(draft.reasons) or "noted",
         tuple(draft.noted),
         after.root_cause if after.root_cause is not before.root_cause else None,

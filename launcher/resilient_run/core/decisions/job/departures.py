@@ -5,8 +5,8 @@ node for the plan. It does the following, with the most valuable thing first:
 
 1. The workers of the node give the shards that no other node has to waiting workers, their *heirs*.
    The small state of a rank is also on the next node. It goes to an heir if this node leaves, too.
-2. A job that lacks nodes saves its state, because the other nodes may be preempted soon. It also
-   does so if its nodes have vanished without a notice.
+2. A job that lacks nodes saves its state, because the other nodes may be preempted soon. If its
+   nodes have vanished without a notice, it waits a little first, because a write delays the plan.
 3. The node is released, if the job has its newest step without it. Otherwise it stays as a donor
    for as long as it can.
 
@@ -39,6 +39,7 @@ from resilient.core.protocol.ranks import from_ranks
 from resilient.core.protocol.resume_point import alone, choose_copies, without_ranks
 from resilient_run.core.decisions.draft import DecisionDraft
 from resilient_run.core.decisions.job.ending import save_first
+from resilient_run.core.decisions.job.orders import start_reader
 from resilient_run.core.decisions.job.stop_requests import release
 from resilient_run.core.decisions.members.donors import as_groups
 from resilient_run.core.decisions.members.holders import num_ranks, readers_by_node, waiting_outside
@@ -46,6 +47,9 @@ from resilient_run.core.decisions.members.waits import describe_nodes
 from resilient_run.core.decisions.state import JobState
 
 _SHORT_WAITS = (WaitKind.STORE, WaitKind.SCAN, WaitKind.HAND_OVER)
+SAVE_DELAY_S = 60.0
+"""The time between two attempts to save the state. A node that only restarts is back by then."""
+NUM_SAVES = 3
 
 
 class _Estate(NamedTuple):
@@ -79,11 +83,20 @@ def advance(draft: DecisionDraft) -> None:
 
 
 def _begin_to_save(draft: DecisionDraft) -> bool:
-    """Try once to save the state. Return whether this is under way."""
-    state = draft.state
-    if state.recovery.is_saved or state.phase is not Phase.COLLECTING:
+    """Try to save the state if an attempt is due. Return whether one is under way."""
+    state, saves_s = draft.state, draft.state.recovery.saves_s
+    if not state.config.is_durable or state.phase is not Phase.COLLECTING:
         return False
-    draft.set_recovery(is_saved=True)
+    if saves_s is None:
+        first_s = draft.now_s + (0.0 if state.recovery.signalled else SAVE_DELAY_S)
+        saves_s = tuple(first_s + number * SAVE_DELAY_S for number in range(NUM_SAVES))
+        unread = state.nodes.keys() - readers_by_node(state).keys() - state.records.leaving
+        for node in filter(state.memory_of, sorted(unread)):
+            start_reader(draft, node)
+    later_s = tuple(at_s for at_s in saves_s if at_s > draft.now_s)
+    draft.set_recovery(saves_s=later_s)
+    if later_s == saves_s:
+        return False
     save_first(draft, "the job waits for more nodes", has_time=False)
     if draft.state.ending is None:
         draft.set(wait=state.wait)

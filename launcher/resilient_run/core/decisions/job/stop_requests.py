@@ -103,7 +103,7 @@ def take_ranks_away(draft: DecisionDraft, nodes: Set[str]) -> None:
     state = draft.state
     if nodes:
         draft.set(records=state.records.at_least(nodes, Departure.LEAVING))
-        draft.set_recovery(signalled=state.recovery.signalled | nodes, is_saved=False)
+        draft.set_recovery(signalled=state.recovery.signalled | nodes, saves_s=None)
 
 
 def note_left(draft: DecisionDraft, node: str) -> None:
