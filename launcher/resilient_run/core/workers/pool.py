@@ -160,8 +160,6 @@ class WorkerPool:
         """Do all periodic work of the agent, because each wake-up takes a core from the ranks."""
         if self.is_closed:
             return
-        pause_s = self.heartbeats.detector.pause_s(time.monotonic())
-        self._poll_after(max(min(pause_s, self.memory.budget.pause_s), SHORTEST_PAUSE_S))
         self.heartbeats.poll()
         for hook in self._hooks:
             hook.poll()
@@ -170,6 +168,8 @@ class WorkerPool:
             self.memory.budget.poll(self.processes.values())
         if self.plan is not None and not self.trains(self.plan):
             self.memory.report()
+        pause_s = self.heartbeats.detector.pause_s(time.monotonic())
+        self._poll_after(max(min(pause_s, self.memory.budget.pause_s), SHORTEST_PAUSE_S))
         self._callbacks.polled()
 
     async def close(self) -> bool:

@@ -56,7 +56,7 @@ from resilient.core.state.threads import start_thread
 from resilient.core.state.watch import WriteWatch
 from resilient.errors import CheckpointMissing
 
-_WATCH_S = 0.1  # the agent measures the node as often
+_WATCH_S = 0.1  # the agent measures a nearly full node as often
 
 
 class SlotContent(NamedTuple):
