@@ -52,6 +52,9 @@ _NEAR_FAULT = 2
 """The steps on each side of the newest fault that are committed. If the fault comes again, the job
 then has the last good step, to look for a NaN in it or to write it to disk."""
 
+_LONGEST_PERIOD = 1024
+"""For so many steps after a single early section, the job expects a second one at any time."""
+
 
 class SparseCommits:
     """Decides for each step of one call of the train function whether it is only counted.
@@ -76,6 +79,7 @@ class SparseCommits:
         self.wishes: list[Callable[[], bool]] = []
         self._choice: CopyInterval | None = None
         self._is_on, self._undo = False, ExitStack()
+        self._first_flagged = 0  # the first step for which the ranks have voted with `_flag`
         fault_steps = generation_context.resume_point.faults.steps
         newest = fault_steps[-1] if fault_steps else -_NEAR_FAULT
         self._near_fault = range(newest - _NEAR_FAULT, newest + _NEAR_FAULT + 1)
@@ -101,13 +105,15 @@ class SparseCommits:
             needs: see `StepHooks.needs_commit`.
         """
         if (choice := self._memory.choice) is not self._choice and choice is not None:
-            self._follow(choice)
+            self._follow(choice, step)
         if not self._is_on or step in self._near_fault or step <= self._protected.first_public_step:
+            return False
+        if step < self._first_flagged:
             return False
         is_wished = self._votes.is_flagged if self._generation_context.has_peers else self._flag()
         return not (is_wished or any(is_needed(step) for is_needed in needs))
 
-    def _follow(self, choice: CopyInterval) -> None:
+    def _follow(self, choice: CopyInterval, step: int) -> None:
         """Take the mode on which the ranks have agreed."""
         self._choice = choice
         if choice.is_sparse == self._is_on:
@@ -121,6 +127,7 @@ class SparseCommits:
             self.close()
             return
         self._votes.flags.append(self._flag)
+        self._first_flagged = step + 1 + self._votes.are_on_device
         self._votes.propose_next_step = self._propose_vote
         patch(torch, "save", around(self._save), until=self._undo)
         if self._votes.are_on_device:
@@ -153,6 +160,8 @@ class SparseCommits:
         """Return the next step of which this rank will need a commit. It may have passed."""
         step, (_, last) = self._context.step + 1, self._end
         if self._section_step is None:
+            return last - 1
+        if not self._section_period and step > self._section_step + _LONGEST_PERIOD:
             return last - 1
         return min(last - 1, step + (self._section_step - step) % (self._section_period or 1))
 
