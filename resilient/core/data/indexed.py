@@ -313,8 +313,6 @@ class Indexed:
         self._first_sampler: Any = None  # see `keep_first_sampler`
         self._variant = variant_of(plain.sampler, plain.dataset) if plain.batch_size else b""
         self._has_other_epoch = False
-        if type(plain.sampler) is DistributedSampler and plain.sampler.shuffle:
-            set_epoch.watch()
         self.division = division
         self._identity = _identity_of(plain, self._shuffler)
         samplers = self._shuffler.parts if self._shuffler.is_whole else []

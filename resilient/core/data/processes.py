@@ -27,6 +27,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from resilient.core import on_demand
 from resilient.core.checks.suspicions import suspect
 from resilient.core.data.contents import BatchChecksum, checksum_of
+from resilient.core.data.order import set_epoch
 from resilient.core.data.variables import Values, VariableWatch
 from resilient.core.patches import around, patch
 from resilient.core.state.objects.plain import Fields
@@ -288,6 +289,7 @@ class FirstPasses(Fields):
         self._patches = contextlib.ExitStack()
         patch(DataLoader, "__init__", around(self._create), until=self._patches)
         around_new_iterators(self._begin, self._patches)
+        set_epoch.watch()  # the script may call it before `job.loader`
 
     def _create(self, usual: Any, loader: DataLoader, /, *args: Any, **kwargs: Any) -> None:
         usual(loader, *args, **kwargs)

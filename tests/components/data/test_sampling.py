@@ -26,6 +26,7 @@ from torch.utils.data import (
     get_worker_info,
 )
 
+from resilient.core.data.order import set_epoch
 from resilient.core.data.order.draws import in_batches, read_all
 from resilient.core.data.sampling import Shuffler
 from resilient.core.state.encoding import pack
@@ -231,6 +232,7 @@ def with_the_usual_condition(
     first: int, size: int, *, on_one: Any = RandomSampler, on_several: Any = DistributedSampler
 ) -> list[Any]:
     """Return the loaders of a script that has a sampler with a rank only on several ranks."""
+    set_epoch.watch()
     samplers = [on_several(DATA, size, rank) if size > 1 else on_one(DATA) for rank in range(size)]
     return [
         make_loader(
@@ -262,7 +264,8 @@ def test_a_training_keeps_its_first_sampler_from_one_rank_to_several_and_back(fi
             state, step = torch.get_rng_state(), []
             for loader in with_the_usual_condition(first, size, **kinds):
                 last and hand_over(last, loader)
-                getattr(loader.sampler, "set_epoch", int)(loader._hooks.epoch)
+                epoch = loader._hooks.epoch
+                getattr(loader.sampler, "set_epoch", int)(epoch)
                 torch.set_rng_state(state)
                 step += joined(next(steps_of(loader, 3)))
                 if loader.is_at_end:
@@ -291,7 +294,8 @@ def test_a_training_keeps_its_first_sampler_from_one_rank_to_several_and_back(fi
 def test_an_order_that_the_job_cannot_continue_is_refused(first, size, kinds):
     old, *_ = with_the_usual_condition(first, first, **kinds)
     if type(old.sampler) is DistributedSampler:
-        old.sampler.set_epoch(old.sampler.epoch)
+        epoch = old.sampler.epoch
+        old.sampler.set_epoch(epoch)
     next(iter(old))
     with pytest.raises(ConfigError, match="sampler_class is"):
         hand_over(old, with_the_usual_condition(first, size, **kinds)[0])
@@ -300,16 +304,17 @@ def test_an_order_that_the_job_cannot_continue_is_refused(first, size, kinds):
 @pytest.mark.parametrize(
     ("source", "follows"),
     [
-        ("for e in range(1): sampler.set_epoch(e)", True),
+        ("for e in job.epochs(1): sampler.set_epoch(e)", True),
         ("for _, epoch in enumerate([0]): sampler.set_epoch(epoch=epoch)", True),
         ("(lambda epoch: sampler.set_epoch(epoch))(0)", True),
         ("job.current_epoch = 0; sampler.set_epoch(job.current_epoch)", True),
-        ("for e in range(1): set_epoch = sampler.set_epoch; set_epoch(e)", True),
+        ("for e in job.epochs(1): set_epoch = sampler.set_epoch; set_epoch(e)", True),
         ("pass", False),
         ("for epoch in range(1): sampler.set_epoch(0)", False),
         ("for epoch in range(1): sampler.set_epoch(job.step)", False),
         ("for epoch in range(1): sampler.set_epoch(epoch // 2)", False),
-        ("seed = 0; sampler.set_epoch(seed)", False),
+        ("for seed in range(1): sampler.set_epoch(seed)", False),
+        ("job.epoch = 0; sampler.set_epoch(job.epoch)", False),
     ],
 )
 @pytest.mark.parametrize("form", ["{}", "def main():\n {}\nmain()"], ids=["module", "function"])
@@ -317,7 +322,9 @@ def test_the_first_epoch_continues_on_one_rank_only_if_the_later_ones_are_known(
     source, follows, form
 ):
     old, new = with_the_usual_condition(2, 2)[0], with_the_usual_condition(2, 1)[0]
-    exec(form.format(source), {"sampler": old.sampler, "job": SimpleNamespace(step=0)})
+    exec(
+        form.format(source), {"sampler": old.sampler, "job": SimpleNamespace(step=0, epochs=range)}
+    )
     next(iter(old))
     with nullcontext() if follows else pytest.raises(ConfigError, match="call its set_epoch"):
         hand_over(old, new)

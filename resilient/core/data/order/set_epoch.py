@@ -2,7 +2,8 @@
 
 A job that shrinks to one rank must set them itself (first_sampler.py). But in epoch 0, the sampler
 is the same after `set_epoch(epoch)`, after `set_epoch(0)`, and without any call. Only the argument
-in the script tells them apart.
+in the script tells them apart. This is no proof. If it errs, each epoch on one rank still has a new
+order of all samples, which is what `shuffle=True` asks for there.
 """
 
 from __future__ import annotations
@@ -20,10 +21,9 @@ from torch.utils.data import DistributedSampler
 from resilient.core.imports import instruction_at
 from resilient.core.patches import patch
 
-_NAMES = ("epoch", "current_epoch")
-
 with_each_epoch: WeakSet[Any] = WeakSet()
-"""The samplers that have got the variable of a loop, or one with one of `_NAMES`."""
+"""The samplers that have got the variable of a loop over `job.epochs`, a variable `epoch`, or an
+attribute `current_epoch`."""
 
 
 @functools.cache
@@ -49,9 +49,12 @@ def _passes_epoch(code: CodeType, offset: int) -> bool:
     instructions = [its for its in dis.get_instructions(code) if its.opname != "EXTENDED_ARG"]
     call = [its.offset for its in instructions].index(instruction_at(code, offset))
     argument = instructions[call - 1 - (instructions[call].opname == "CALL_KW")]
-    targets = [store for loop, store in pairwise(instructions) if loop.opname == "FOR_ITER"]
-    names = *_NAMES, *(_names_in(store)[0] for store in targets if "STORE" in store.opname)
-    return "LOAD" in argument.opname and _names_in(argument)[-1] in names
+    if argument.opname == "LOAD_ATTR":
+        return bool(argument.argval == "current_epoch")
+    lines = {its.line_number for its in instructions if its.argval == "epochs"}
+    loops = (pair for pair in pairwise(instructions) if pair[0].opname == "FOR_ITER")
+    names = (_names_in(store)[0] for loop, store in loops if loop.line_number in lines)
+    return "LOAD" in argument.opname and _names_in(argument)[-1] in ("epoch", *names)
 
 
 def _names_in(instruction: dis.Instruction) -> list[str]:
