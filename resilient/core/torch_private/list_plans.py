@@ -12,11 +12,14 @@ import functools
 from dataclasses import replace
 from typing import Any
 
+import torch
+
 from resilient.core.imports import when_imported
 from resilient.core.patches import patch
 from resilient.core.torch_private.names import LIST_PLANS
 
 _OPERATORS = ("aten::_foreach_", "aten::_fused_adam", "aten::_fused_sgd", "aten::_fused_adagrad")
+_NUMBERS = (int, float, complex, torch.SymInt, torch.SymFloat, torch.SymBool)
 
 
 @functools.cache  # only the first call has an effect
@@ -70,4 +73,4 @@ def _is_list(value: Any) -> bool:
 def _key_of(value: Any) -> Any:
     """The value of a number does not change a plan. A spec has the mesh, the placements and the
     form of a tensor."""
-    return type(value) if isinstance(value, (int, float, complex)) else value
+    return type(value) if isinstance(value, _NUMBERS) else value
