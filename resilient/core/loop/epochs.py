@@ -75,11 +75,13 @@ class EpochNumbers:
     """The numbers of the remaining epochs.
 
     Args:
-        at_break: gets the frame that leaves a loop over them early. Each loop has an iterator of
-            its own for this, because a progress bar may keep this object for longer.
+        at_break: gets the frame that leaves a loop over them early, or None for an error. Each loop
+            has an iterator of its own for this, because a progress bar may keep this object.
     """
 
-    def __init__(self, numbers: Iterator[int], at_break: Callable[[FrameType], None]) -> None:
+    def __init__(
+        self, numbers: Iterator[int], at_break: Callable[[FrameType | None], None]
+    ) -> None:
         self._numbers, self._at_break = numbers, at_break
 
     def __iter__(self) -> Iterator[int]:
@@ -87,8 +89,8 @@ class EpochNumbers:
             for number in self._numbers:  # noqa: UP028  `yield from` would close them
                 yield number
         except GeneratorExit:
-            if (frame := _frame_of_loop(sys._getframe().f_back)) and is_left_by_script(frame):
-                self._at_break(frame)
+            frame = _frame_of_loop(sys._getframe().f_back)
+            self._at_break(frame if is_left_by_script(frame) else None)
             raise
 
     def __next__(self) -> int:
@@ -299,7 +301,11 @@ class Epochs(Replicated, StepHooks):
         """Return whether the script has left the restored loop for good, and with these limits."""
         return self._is_over and (num_epochs, max_steps) == (self._total, self._total_steps)
 
-    def _at_break(self, frame: FrameType) -> None:
+    def _at_break(self, frame: FrameType | None) -> None:
+        if frame is None:
+            for extension in self._extensions:
+                extension.lose_loop()
+            return
         self._knew_of_stop = self.may_follow_signal
         # Python ignores exceptions while it closes a generator. The next call of a method of the
         # job raises the error again.

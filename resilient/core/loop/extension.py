@@ -204,6 +204,9 @@ class CallExtension(StepHooks):
             is_sure: False: the script has left the loop, perhaps after it has loaded other weights.
         """
 
+    def lose_loop(self) -> None:
+        """An error is leaving a loop over `job.epochs`. This must not wait for the device."""
+
     # ------------------------------------------------------------ the end
 
     def begin_return(self, *, is_stopped: bool) -> None:

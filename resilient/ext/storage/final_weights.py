@@ -5,7 +5,7 @@ weights and the optimizer of the last step would be a state that the training ha
 state is set aside at each moment after which no step may follow; see `KeptResult.keep`:
 
 * a loop over `job.epochs` ends, or a framework ends its training
-* the script calls `load_state_dict` of an optimizer or of a trained module, outside of a step
+* the script calls `load_state_dict` of an optimizer or of a trained module, except in a task
 
 If the script overwrites its parameters in another way after its last commit, the job says that its
 last step is not on disk; see `KeptResult.end_function`.
@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import sys
 import traceback
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from torch import nn
@@ -25,6 +25,7 @@ from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.loop.steps import StepPhase
 from resilient.core.patches import around, patch
 from resilient.core.state.gather import distinct_words
+from resilient.core.state.watch import WriteWatch
 
 
 class FinalWeights(CallExtension):
@@ -39,6 +40,7 @@ class FinalWeights(CallExtension):
         self._loop_ended_at = -1  # the step after which the newest loop has ended
         self._section_ended_at = -1  # the step after which the newest `job.section` has ended
         self._loads: dict[int, int] = {}  # the first step with a load, by its place in the script
+        self._at_error: tuple[int, WriteWatch] | None = None  # see `lose_loop`
         self._undo = ExitStack()
 
     def before_loop(self, objects: Objects) -> None:
@@ -80,7 +82,7 @@ class FinalWeights(CallExtension):
         steps = self._steps
         if steps.is_after_batches or steps.is_made:
             return True
-        is_between = steps.phase is StepPhase.STEPPING and not steps.pending and steps.step > 0
+        is_between = steps.phase is StepPhase.STEPPING and steps.step > 0
         is_undone = steps.has_loaders and not steps.has_committed  # code before the first batch
         is_in_task = steps.sections.is_running and not steps.sections.is_of_script
         return is_between and not is_undone and not is_in_task
@@ -97,10 +99,21 @@ class FinalWeights(CallExtension):
         self._loop_ended_at = self._steps.step
         self._keep(is_sure=is_sure)
 
+    def lose_loop(self) -> None:
+        """Watch the parameters of a counted step, because the script may catch the error and end.
+
+        Most errors lead to a recovery, which a copy would delay.
+        """
+        steps, registry = self._steps, self._protected.registry
+        if steps.commits.is_behind and registry and self._protected.context.stores_checkpoints:
+            with suppress(RuntimeError):  # the device is lost
+                self._at_error = steps.step + steps.is_made, WriteWatch(registry.parameters)
+
     def _keep(self, *, is_sure: bool) -> None:
         steps = self._steps
         steps.settle()
         is_open = steps.is_made or steps.is_after_batches or steps.sections.is_amending
+        is_open |= bool(steps.pending) or steps.commits.is_behind
         self._result.keep(is_committed=not is_open, is_sure=is_sure)
 
     def begin_return(self, *, is_stopped: bool) -> None:
@@ -120,6 +133,15 @@ class FinalWeights(CallExtension):
         if (1,) in (distinct_words(has_result, None) if self._has_peers else {has_result}):
             with self._steps.sections.begin("the result") as section:
                 section.end()
+
+    def finish(self) -> None:
+        """Give up the last step if the script has overwritten it since `lose_loop`."""
+        registry, committed = self._protected.registry, self._protected.live.committed
+        if self._at_error and registry and committed and not self._result.is_kept:
+            step, watch = self._at_error
+            committed.is_dirty |= step == committed.step and bool(
+                watch.written(registry.parameters)
+            )
 
     def close(self) -> None:
         self._undo.close()

@@ -491,6 +491,62 @@ def test_the_last_checkpoint_has_the_last_step_whatever_the_script_does_next(lau
     assert "head is new; of_head is new" in run.stderr, run.stderr
 
 
+WITHIN_A_STEP = """
+import copy, sys, torch, resilient
+
+@resilient.train
+def main(job, leaves, does):
+    model = torch.nn.Linear(1, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    best, loader = copy.deepcopy(model.state_dict()), job.loader(torch.ones(100, 1), 1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+
+    def end():
+        if does != "nothing":
+            model.load_state_dict(best) if does == "loads" else model.weight.data.zero_()
+
+    try:
+        for epoch in job.epochs(1):
+            for x in loader:
+                if job.step == 43 and leaves == "returns":
+                    return end()
+                if job.step == 43:
+                    raise KeyError
+                model(x).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+    except KeyError:
+        end()
+
+main(*sys.argv[1:])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.cpu_only
+@pytest.mark.parametrize("commits", ["all", "sparse"])
+@pytest.mark.parametrize(
+    "ending", ["returns loads", "raises loads", "raises nothing", "raises writes"]
+)
+def test_a_training_that_ends_before_a_step_saves_no_other_weights(
+    launcher, tmp_path, commits, ending
+):
+    """Each of the 43 steps has the gradient 1."""
+    directory, script = tmp_path / "checkpoints", launcher.script(WITHIN_A_STEP)
+    options = (
+        f"--checkpoint-dir={directory}",
+        f"--commits={commits}",
+        "--memory-checkpoint-every=10",
+    )
+    run = launcher("--standalone", *options, script, *ending.split())
+    assert run.wait() == (74 if ending == "raises writes" else 0), run.stderr
+    if run.status:
+        assert not list(directory.glob("step-*43")), run.stderr
+    else:
+        assert checkpoint_reader.load(directory, 43).snapshot().parameters["model.weight"] == -43
+
+
 RATE_OF_STEP = """
 import sys, torch, resilient
 
