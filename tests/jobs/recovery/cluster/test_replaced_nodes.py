@@ -29,7 +29,8 @@ class HeldNodes(Nodes):
     def start_standby(self, leader: Agent) -> None:
         def num_joined() -> int:
             events = map(event_of, read_journal(leader.directory))
-            return len({its["node"] for its in events if its["type"] == "NodeJoined"})
+            # A new node may get the name of a lost one.
+            return len({its["incarnation"] for its in events if its["type"] == "NodeJoined"})
 
         before = num_joined()
         self.start()
