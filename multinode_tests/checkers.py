@@ -33,12 +33,15 @@ def every_step_once(history: History, num_steps: int, unrecorded: Collection[int
     assert generations == sorted(generations), generations
     held: dict[str, tuple[int, int]] = {}  # process -> generation and step of its last commit
     following = dict(zip(history.generations, history.generations[1:], strict=False))
+    # The line of a commit comes only in the next step, and the fault may precede it.
+    used = {(line.process, line.generation): line.step for line in history.of("used")}
     for line in history.of("commit", "enter"):
         if line.what == "commit":
             held[line.process] = (line.generation, line.step)
         elif line.process in held:
             generation, step = held[line.process]
-            if following.get(generation) == line.generation and step not in unrecorded:
+            is_excused = step in unrecorded or used.get((line.process, generation)) in unrecorded
+            if following.get(generation) == line.generation and not is_excused:
                 assert line.step > step, f"{line} has committed step {step} before"
 
 
