@@ -26,6 +26,7 @@ from resilient.core.loop.steps import StepPhase
 from resilient.core.patches import around, patch
 from resilient.core.state.gather import distinct_words
 from resilient.core.state.watch import WriteWatch
+from resilient.errors import ConfigError, Interrupted
 
 
 class FinalWeights(CallExtension):
@@ -100,21 +101,26 @@ class FinalWeights(CallExtension):
         self._keep(is_sure=is_sure)
 
     def lose_loop(self) -> None:
-        """Watch the parameters of a counted step, because the script may catch the error and end.
+        """Watch the parameters of an open step, because the script may catch the error and end.
 
         Most errors lead to a recovery, which a copy would delay.
         """
         steps, registry = self._steps, self._protected.registry
-        if steps.commits.is_behind and registry and self._protected.context.stores_checkpoints:
-            with suppress(RuntimeError):  # the device is lost
+        if self._is_open() and registry and self._protected.context.stores_checkpoints:
+            # After an abort, or if the device is lost, no commit follows.
+            with suppress(Interrupted, ConfigError, RuntimeError):
+                steps.check()
                 self._at_error = steps.step + steps.is_made, WriteWatch(registry.parameters)
 
-    def _keep(self, *, is_sure: bool) -> None:
+    def _is_open(self) -> bool:
+        """Return whether a commit may still take the state as that of the newest step."""
         steps = self._steps
-        steps.settle()
         is_open = steps.is_made or steps.is_after_batches or steps.sections.is_amending
-        is_open |= bool(steps.pending) or steps.commits.is_behind
-        self._result.keep(is_committed=not is_open, is_sure=is_sure)
+        return is_open or bool(steps.pending) or steps.commits.is_behind
+
+    def _keep(self, *, is_sure: bool) -> None:
+        self._steps.settle()
+        self._result.keep(is_committed=not self._is_open(), is_sure=is_sure)
 
     def begin_return(self, *, is_stopped: bool) -> None:
         """Let the next commit take the result, because the train function has returned."""

@@ -493,13 +493,17 @@ def test_the_last_checkpoint_has_the_last_step_whatever_the_script_does_next(lau
 
 WITHIN_A_STEP = """
 import copy, sys, torch, resilient
+from torch.distributed.fsdp import fully_shard
 
 @resilient.train
 def main(job, leaves, does):
-    model = torch.nn.Linear(1, 1, bias=False)
+    model = torch.nn.Linear(1, job.world_size, bias=False)
     torch.nn.init.zeros_(model.weight)
+    if job.world_size > 1:
+        fully_shard(model)
     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-    best, loader = copy.deepcopy(model.state_dict()), job.loader(torch.ones(100, 1), 1)
+    best = copy.deepcopy(model.state_dict())
+    loader = job.loader(torch.ones(86 if leaves == "after" else 200, 1), 2)
     job.protect(model=model, optimizer=optimizer, loader=loader)
 
     def end():
@@ -507,44 +511,57 @@ def main(job, leaves, does):
             model.load_state_dict(best) if does == "loads" else model.weight.data.zero_()
 
     try:
-        for epoch in job.epochs(1):
+        for epoch in job.epochs(2):
             for x in loader:
                 if job.step == 43 and leaves == "returns":
                     return end()
                 if job.step == 43:
                     raise KeyError
-                model(x).backward()
+                model(x).sum(1).mean().backward()
+                is_last = job.step == 42
                 optimizer.step()
                 optimizer.zero_grad()
+                if is_last and leaves == "updated":
+                    raise KeyError
+            raise KeyError
     except KeyError:
         end()
 
 main(*sys.argv[1:])
 """
+ENDINGS = [
+    *("returns loads", "raises loads", "raises nothing", "raises writes"),
+    *("updated nothing", "updated writes", "after nothing", "after writes"),
+]
 
 
 @pytest.mark.slow
 @pytest.mark.cpu_only
 @pytest.mark.parametrize("commits", ["all", "sparse"])
 @pytest.mark.parametrize(
-    "ending", ["returns loads", "raises loads", "raises nothing", "raises writes"]
+    ("ending", "num_ranks"),
+    [*((ending, 1) for ending in ENDINGS), ("raises loads", 2), ("updated writes", 2)],
 )
 def test_a_training_that_ends_before_a_step_saves_no_other_weights(
-    launcher, tmp_path, commits, ending
+    launcher, tmp_path, commits, ending, num_ranks
 ):
-    """Each of the 43 steps has the gradient 1."""
+    """Each of the 43 steps has the gradient 1. The script leaves its loop before an update, after
+    an update or after the batches. Two ranks use FSDP2."""
     directory, script = tmp_path / "checkpoints", launcher.script(WITHIN_A_STEP)
     options = (
+        f"--nproc-per-node={num_ranks}",
         f"--checkpoint-dir={directory}",
+        f"--checkpoint-every={1000 if ending.startswith(('returns', 'raises')) else 43}",
         f"--commits={commits}",
         "--memory-checkpoint-every=10",
     )
     run = launcher("--standalone", *options, script, *ending.split())
-    assert run.wait() == (74 if ending == "raises writes" else 0), run.stderr
+    assert run.wait() == (74 if ending.endswith("writes") else 0), run.stderr
     if run.status:
         assert not list(directory.glob("step-*43")), run.stderr
     else:
-        assert checkpoint_reader.load(directory, 43).snapshot().parameters["model.weight"] == -43
+        for shard in range(num_ranks):
+            assert checkpoint_reader.load(directory, 43, shard).tensors["model.weight"] == -43
 
 
 RATE_OF_STEP = """
