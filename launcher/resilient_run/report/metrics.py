@@ -16,9 +16,11 @@ from resilient_run.core.journal.lines import (
     GrowingFile,
     lines_of,
 )
+from resilient_run.report.history import History
 from resilient_run.report.journal import UNREADABLE, find_journal
 
 MAX_POINTS = 1000
+_GENERATIONS_PER_START = 1 << 32  # each start counts its generations from 0
 
 
 class Curve:
@@ -71,16 +73,23 @@ class LoggedValues:
 
 
 def curve_of(logdir: str, name: str) -> Curve:
-    """Return the curve of a job. It has no points if the value was not logged.
+    """Return the curve of all starts of a training. It has no points if the value was not logged.
 
     For a job on several nodes, only the values in this log directory are read.
     """
+    history = History(journal := find_journal(logdir))
+    history.read()
+    starts = {
+        directory: number
+        for number, path in enumerate(history.paths or [journal])
+        for directory in _directories_of(path)
+    }
     curve = Curve(name)
-    for directory in _directories_of(find_journal(logdir)):
+    for directory, number in starts.items():
         for file_name in _listed(os.path.join(directory, METRICS_FOLDER)):
             with open(os.path.join(directory, METRICS_FOLDER, file_name), "rb") as file:
-                for logged in filter(None, map(parse_logged, lines_of(file))):
-                    curve.add(*logged)
+                for step, generation, values in filter(None, map(parse_logged, lines_of(file))):
+                    curve.add(step, number * _GENERATIONS_PER_START + generation, values)
     return curve
 
 
@@ -99,18 +108,18 @@ def parse_logged(line: bytes) -> tuple[int, int, dict[str, float]] | None:
 def _directories_of(journal: str) -> list[str]:
     """Return the run directories of all agents of the same job in this log directory.
 
-    They have the same job id, and were written to after this job began.
+    They have the same job id, and were in use at the same time as that of this journal.
     """
     own = os.path.dirname(os.path.abspath(journal))
     parent, name = os.path.split(own)
     job_id = _job_of(name)
     if not job_id:
         return [own]
-    began_s = _began_s(journal)
-    found = []
+    began_s, ended_s = _began_s(own), _touched_s(own)
+    found = [own]
     for other in sorted(_listed(parent)):
         path = os.path.join(parent, other)
-        if _job_of(other) == job_id and _touched_s(path) >= began_s:
+        if _job_of(other) == job_id and _touched_s(path) >= began_s and _began_s(path) <= ended_s:
             found.append(path)
     return found
 
@@ -131,9 +140,9 @@ def _touched_s(directory: str) -> float:
     return max((os.stat(path).st_mtime for path in paths if os.path.isfile(path)), default=0.0)
 
 
-def _began_s(journal: str) -> float:
+def _began_s(directory: str) -> float:
     try:
-        with open(journal, "rb") as file:
+        with open(os.path.join(directory, FILE_NAME), "rb") as file:
             return float(json.loads(file.readline(MAX_LINE_BYTES))["start_unix_s"])
     except (OSError, *UNREADABLE):
         return 0.0

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from resilient.core.loop.metrics import MetricsLog
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.messages import extras
 from resilient.core.protocol.model import Config, ErrorInfo, Outcome, Status, WorkerReport
@@ -21,6 +22,7 @@ from resilient_run.ext.storage.last_write import LastWrite
 from resilient_run.report import history
 from resilient_run.report.history import History
 from resilient_run.report.incidents import incidents_of
+from resilient_run.report.metrics import curve_of
 from resilient_run.report.text.whole import summary_text
 from tests.support.incidents import incident_rows
 from tests.unit.report.journals import HEADER, Job, line
@@ -111,6 +113,17 @@ def test_a_start_from_step_0_is_a_new_training(tmp_path: Path) -> None:
     reader = History(str(start(tmp_path, "last", 1200.0, step=20).path))
     assert [incident.step for incident in incidents_of(reader.read())] == [20]
     assert [Path(path).parent.name for path in reader.paths] == ["new", "last"]
+
+
+def test_the_curve_covers_all_starts_and_a_repeated_step_counts_once(tmp_path: Path) -> None:
+    starts = [("old", 0, 0, [0, 1, 30]), ("new", 0, 3, [0, 20]), ("last", 20, 0, [20, 21])]
+    for number, (run, step, generation, logged) in enumerate(starts):
+        job = start(tmp_path, run, 1000.0 + 100 * number, step)
+        stop(job, 10.0, step=step + 20)
+        metrics = MetricsLog(str(tmp_path / run / "metrics"), print)
+        for step in logged:
+            metrics.log(step, generation, 0, {"loss": number})
+    assert curve_of(str(job.path), "loss").points() == [(0, 1), (20, 2), (21, 2)]
 
 
 def test_the_time_after_a_finished_start_is_not_lost(tmp_path: Path) -> None:
