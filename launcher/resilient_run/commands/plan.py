@@ -217,6 +217,11 @@ def _of_journal(summary: Summary, preset_mttf: _Value) -> dict[str, _Value]:
         "gpus_per_node": _Value(math.ceil(largest.world_size / largest.num_nodes), "journal"),
         "step": _Value(step_s, "journal"),
     }
+    if summary.state_bytes:
+        values["state"] = _Value(summary.state_bytes, "journal")
+    if chosen := summary.sparse_commits:  # a journal has these costs only as reasons for this mode
+        values["overhead"] = _Value(chosen.commit_s / (chosen.step_s + chosen.commit_s), "journal")
+        values["copy"] = _Value(max(0.0, chosen.copy_s - chosen.commit_s), "journal")
     # A recovery ends with its first step, which is not lost.
     totals_s = (recovery.total_s for recovery in summary.recoveries)
     lost_s = [total_s - step_s for total_s in totals_s if total_s is not None]

@@ -93,6 +93,7 @@ class Summarizer:
         self.health: dict[str, None] = {}  # in order, each once
         self.warnings: dict[str, str] = {}  # by kind
         self.sparse_commits: CopyInterval | None = None
+        self.state_bytes = 0
         self.services: dict[str, dict[str, features.services.ServiceUse]] = {}  # by name and source
         self.skips: list[features.nan.SkipSteps] = []
         self.updates: dict[int, features.updates.Update] = {}  # by token
@@ -478,6 +479,7 @@ class Summarizer:
         if isinstance(event, ev.WorkerStepped) and event.generation == self.generation:
             self.first_step = self.first_step or (now_s, event.step)
             self.pace.reach(now_s, event.step)
+            self.state_bytes = event.state_bytes
         if isinstance(event, ev.WorkerExited) and not self.managed:
             first_step = self.attempt.first_step if self.attempt and self.is_stepping else 0
             self._reach(first_step + (event.optimizer_steps or 0))
@@ -792,6 +794,7 @@ class Summarizer:
             health=tuple(reader.health),
             warnings=dict(reader.warnings),
             sparse_commits=reader.sparse_commits,
+            state_bytes=reader.state_bytes,
             services={
                 name: features.services.ServiceUse.of_all(uses.values())
                 for name, uses in sorted(self.services.items())

@@ -189,6 +189,16 @@ def test_a_journal_gives_the_times_and_with_enough_faults_the_rate(plan, tmp_pat
     assert measured == pytest.approx(expected | {"node_mttf": 100.2, "setbacks": 0})
 
 
+def test_a_journal_gives_the_size_of_the_state_and_the_costs_of_sparse_commits(plan, tmp_path):
+    job = Job(tmp_path / "journal.jsonl")
+    job.start()
+    job.feed(2.0, ev.PaceMeasured(2.0))
+    job.feed(3.0, ev.WorkerStepped(job.worker(0), 0, 2, state_bytes=8116))
+    job.feed(4.0, ev.CommitsChosen(job.worker(0), 0, 90, 0.75, 2.0, 1e4, 0.5, is_sparse=True))
+    inputs = plan(str(job.path))["inputs"]
+    assert [inputs[name]["value"] for name in ("state", "overhead", "copy")] == [8116, 0.2, 0.25]
+
+
 def test_with_few_faults_the_rate_is_that_of_the_preset(plan, tmp_path):
     inputs = plan(f"{journal_with(2, tmp_path)} --nodes 16 --preset llama3")["inputs"]
     assert inputs["nodes"] == {"value": 16, "origin": "option"}
