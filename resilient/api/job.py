@@ -509,9 +509,9 @@ class Job:
     def log(self, **values: Any) -> None:
         """Record numbers for the step in progress, such as `loss=0.7`.
 
-        `resilient report --html` draws them. They are written to the log directory of the job. If
-        several ranks log the same name, the plot shows the mean. In a step, the call does not wait
-        for a tensor on a GPU.
+        They are written to the log directory of the job. `resilient report --html` draws `loss`, or
+        the value that `--metric` names. If several ranks log the same name, the plot shows the
+        mean. In a step, the call does not wait for a tensor on a GPU.
 
         Raises:
             ConfigError: a value is not a number.

@@ -129,7 +129,7 @@ def _interval_text(plan: Plan, interval: CopyInterval | None) -> str:
         return ""
     point = plan.resume_point
     setbacks = point.faults if interval.is_sparse else point.setbacks
-    origin = f"from a published rate and {counted(len(setbacks.steps), 'recent setback')}"
+    origin = f"from a published rate and {counted(len(setbacks.steps), 'recent case')}"
     copy, step, between = map(short_time, (interval.copy_s, interval.step_s, interval.between_s))
     return (
         f"a memory checkpoint every {interval.num_steps} steps: it costs {copy}, a step takes "

@@ -85,7 +85,7 @@ def test_the_job_tells_its_interval_and_the_reasons() -> None:
     nodes["a"] = replace(nodes["a"], interval=CopyInterval(20, 0.05, 2.5, 28440))
     assert job_copies(PLAN, nodes).interval == (
         "a memory checkpoint every 20 steps: it costs 0.05s, a step takes 2.5s, and a fault is "
-        "expected to need it every 7.9h (from a published rate and 0 recent setbacks)"
+        "expected to need it every 7.9h (from a published rate and 0 recent cases)"
     )
 
 
