@@ -75,7 +75,8 @@ class Worker:
     def told(self) -> str:
         """Describe the last messages and the errors of the worker, for the output of a failure."""
         said = [type(message).__name__ for _, message in self.messages[-8:]]
-        errors = [m.error.text for _, m in self.messages if isinstance(m, ev.WorkerFailed)]
+        failures = [m.error for _, m in self.messages if isinstance(m, ev.WorkerFailed)]
+        errors = [error.text or repr(error) for error in failures]  # a finding has no traceback
         return "\n".join(
             [f"pid {self.pid} rank {self.rank} status {self.status} said {said}", *errors]
         )
