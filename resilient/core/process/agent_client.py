@@ -20,6 +20,7 @@ import queue
 import select
 import signal
 import socket
+import sys
 import threading
 import time
 from collections import deque
@@ -30,6 +31,7 @@ from types import FrameType
 from typing import Any
 
 from resilient.core.devices import nccl
+from resilient.core.patches import around, patch
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import startup, wire
 from resilient.core.protocol.messages import Notice
@@ -283,6 +285,8 @@ class AgentClient:
         if threading.current_thread() is not threading.main_thread():
             return
         signal.signal(_INTERRUPT_SIGNAL, self._on_interrupt)
+        if not self._takes_interrupts:
+            patch(sys, "unraisablehook", around(_show_unless_interrupted))
         self._takes_interrupts = True
         # A spare has not run the train function, which may install the handlers for these signals.
         for signum in (signal.SIGUSR1, signal.SIGUSR2):
@@ -570,3 +574,9 @@ class AgentClient:
 
 # The zygote imports this module, so no new worker spends time on it in a recovery.
 wire.prepare_decoding()
+
+
+def _show_unless_interrupted(show: Callable[[Any], None], unraisable: Any) -> None:
+    """Hide an interrupt that has hit a finalizer. Python ignores it there, and it comes again."""
+    if not isinstance(unraisable.exc_value, Interrupted):
+        show(unraisable)

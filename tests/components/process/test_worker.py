@@ -319,6 +319,19 @@ def test_a_fault_after_the_loop_repeats_the_last_step(
         finish(agent, 1, ranks, tmp_path, unbroken)
 
 
+def test_an_abort_in_a_finalizer_ends_the_section_silently(
+    tmp_path: Path, warm: WarmServer
+) -> None:
+    with Agent(tmp_path, warm) as agent:
+        (rank,) = agent.launch(TOY, OUT=str(tmp_path), TOY="finalizer")
+        agent.start(0, [rank])
+        agent.wait(lambda: lines(tmp_path, "waits"), "the finalizer")
+        agent.abort(0)
+        assert isinstance(answers(agent, 0, [rank])[0], ev.WorkerInterrupted)
+        printed = rank.log.read_text()
+        assert "Interrupted" not in printed and "the toy's own" in printed, printed
+
+
 @pytest.mark.slow
 def test_a_finished_rank_is_entered_again(tmp_path: Path, warm: WarmServer) -> None:
     with Agent(tmp_path, warm) as agent:

@@ -9,6 +9,7 @@ import hashlib
 import os
 import signal
 import sys
+import weakref
 from pathlib import Path
 
 import torch
@@ -127,6 +128,16 @@ def train_epochs(
             if "evaluate" in TOY and job.step % 4 == 3:
                 with job.section("evaluate"):
                     dist.all_reduce(torch.ones(1))
+            if "finalizer" in TOY:
+                with job.section("evaluate"):
+                    weakref.finalize(set(), wait_for_interrupt)
+                    weakref.finalize(set(), int, "the toy's own")
+                    wait_for_interrupt()
+
+
+def wait_for_interrupt() -> None:
+    tell("waits", "now")
+    wait_at_most(60, lambda: False)
 
 
 def train(job: resilient.Job, model: nn.Module, optimizer: torch.optim.Optimizer, batch) -> None:
