@@ -17,24 +17,31 @@ import psutil
 
 from resilient_run.core.zygote import store_process
 from tests.support.clock import SAMPLE_S
-from tests.support.waiting import WAIT_S, wait_at_most, wait_until
+from tests.support.waiting import wait_at_most, wait_until
 from tests.support.warm import WarmServer
 
 
-def wait_steps_to_the_end(
-    has_ended: Callable[[], bool], out: Path, seen: Callable[[], object], warm: WarmServer
+def wait_while_written(
+    has_ended: Callable[[], bool],
+    folders: list[Path],
+    seen: Callable[[], object],
+    warm: WarmServer,
 ) -> None:
-    """Wait for the end of a job that writes to files in the directory `out` in each step.
-
-    The limit applies to each step, so that it does not depend on the length of the job.
-    """
+    """Wait for the end of a job, as long as the files in these folders keep changing their size."""
 
     def num_bytes() -> int:
-        return sum(path.stat().st_size for path in out.iterdir() if path.is_file())
+        total = 0
+        for path in (path for folder in folders for path in folder.iterdir()):
+            with suppress(FileNotFoundError):
+                total += path.stat().st_size if path.is_file() else 0
+        return total
+
+    def goes_on() -> bool:
+        return has_ended() or num_bytes() != before
 
     while not wait_at_most(SAMPLE_S, has_ended, warm):
         before = num_bytes()
-        wait_until(lambda: has_ended() or num_bytes() > before, "a step", seen, wakes=warm)  # noqa: B023
+        wait_until(goes_on, "the run goes on or ends", seen, wakes=warm)
 
 
 def descendants_of(pid: int) -> dict[int, str]:
@@ -159,14 +166,17 @@ class Run:
     def signal(self, signum: int) -> None:
         os.kill(self.pid, signum)
 
-    def wait(self, out: Path | None = None, timeout_s: float = WAIT_S) -> int:
+    def wait(self, out: Path | None = None, timeout_s: float = 0) -> int:
         """Wait for the end, and return the exit code or the negative signal number.
 
-        For `out`, see `wait_steps_to_the_end`.
+        Without `timeout_s`, the limit begins again whenever the run prints something or writes to a
+        file in `out`, so that it does not depend on the number of steps, recoveries and starts.
         """
-        if out is not None:
-            wait_steps_to_the_end(self._ended, out, self._seen, self.warm)
-        wait_until(self._ended, "the run ends", self._seen, timeout_s, self.warm)
+        if timeout_s:
+            wait_until(self._ended, "the run ends", self._seen, timeout_s, self.warm)
+        else:
+            folders = [self.directory] if out is None else [self.directory, out]
+            wait_while_written(self._ended, folders, self._seen, self.warm)
         assert self.status is not None
         return self.status
 

@@ -20,7 +20,7 @@ from resilient.core.protocol.model import Copies, Plan
 from resilient.core.protocol.ranks import from_spans, iterate
 from resilient.core.protocol.resume_point import copies_of
 from resilient_run.core.journal import flat_json
-from tests.jobs.launcher.harness import Launcher, event_of, wait_steps_to_the_end
+from tests.jobs.launcher.harness import Launcher, event_of, wait_while_written
 from tests.jobs.launcher.harness import Run as Agent
 from tests.support.waiting import wait_until
 
@@ -153,7 +153,7 @@ class Launch:
         )
 
     def wait_steps_to_the_end(self) -> Run:
-        wait_steps_to_the_end(self.ended, self.out, self.output, self.process.warm)
+        wait_while_written(self.ended, [self.out], self.output, self.process.warm)
         return self.wait()
 
     def signal(self, signum: int) -> None:

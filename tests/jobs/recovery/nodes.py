@@ -20,7 +20,7 @@ from tests.jobs.launcher.harness import (
     Run,
     descendants_of,
     is_alive,
-    wait_steps_to_the_end,
+    wait_while_written,
 )
 from tests.jobs.recovery import harness
 from tests.support.clock import SAMPLE_S
@@ -212,7 +212,7 @@ class Nodes:
         (self.out / "hurry").touch()
         if self._gate is not None:
             self._gate.open()
-        wait_steps_to_the_end(self.ended, self.out, self.seen, self.agents[0].warm)
+        wait_while_written(self.ended, [self.out], self.seen, self.agents[0].warm)
         wait_until(lambda: not self._running(), "the job ends", self.seen)
         codes = [self._status(agent) for agent in self.agents]
         return [code for code in codes if code is not None]

@@ -491,8 +491,6 @@ def test_where_a_job_hangs(launch: Launcher, last: int, cause: str) -> None:
     launch.script(HANGS.replace("LAST", str(last)))
     options = ("--hang-timeout", 1, "--first-step-timeout", 3)
     run = launch("--nproc-per-node", 3, *options, "script.py")
-    # The last attempt has new processes, whose fork servers import torch again.
-    wait_until(lambda: "hung twice" in run.stderr, "two attempts", lambda: run.stderr)
     assert run.wait() == 1
     assert f": {cause}\n" in re.sub(r"for \d+ s", "for N s", run.stderr), run.stderr
 

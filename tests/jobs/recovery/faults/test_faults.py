@@ -19,7 +19,7 @@ from tests.jobs.launcher.harness import (
     children_of,
     descendants_of,
     store_processes,
-    wait_steps_to_the_end,
+    wait_while_written,
 )
 from tests.jobs.recovery.harness import (
     GATE,
@@ -149,8 +149,8 @@ def test_a_slow_rank_is_named_and_gets_a_new_process(launch, unbroken):
     delays = [f"--inject=slow:rank=2,generation=0,step={5 * n},seconds=0.04" for n in range(1, 30)]
     job = launch("--slow-ranks=replace", *delays, arguments=("--steps", "0"), num_ranks=3)
     job.wait_until(job.out.exists, "the start")
-    wait_steps_to_the_end(
-        lambda: job.ended() or " is slow: " in job.output(), job.out, job.output, job.process.warm
+    wait_while_written(
+        lambda: job.ended() or " is slow: " in job.output(), [job.out], job.output, job.process.warm
     )
     job.wait_until(lambda: len(list(job.out.glob("samples-*"))) >= 4, "the new process")
     (job.out / "hurry").touch()

@@ -116,8 +116,6 @@ def test_each_job_of_a_program_has_its_own_checkpoints_and_is_trained_once(launc
     (launcher.base / LINK).unlink()
     assert first.wait() == 75 and first.stdout.count("merged") == 1, first.stderr
     second = start(launcher, "--checkpoint-dir=state", "2", "6", "1 7")
-    for num_jobs in (1, 2):  # each job imports torch anew
-        second.wait_line("merged", num_jobs)
     assert second.wait() == 7 and second.stdout.count("merged") == 2, second.stderr
     steps = {line.split(" of the")[0] for line in second.stdout.splitlines() if line[:2] == "0:"}
     assert steps <= {"0: step 3 of 6", "0: step 4 of 6", "0: step 5 of 6", "0: step 0 of 1"}
