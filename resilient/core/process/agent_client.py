@@ -120,7 +120,7 @@ class AgentClient:
         self.has_agent, self.pauses_after_commit = True, False
         self.is_interruptible = self.ends_at_abort = False
         self.is_connecting = False
-        self._takes_interrupts = self._has_fork_hooks = False
+        self._takes_interrupts = self._has_interrupted = self._has_fork_hooks = False
         self._aborted = -1  # the newest generation that the agent has aborted
         self._abort_seen = threading.Event()
         self._at_abort: Callable[[], None] | None = None
@@ -285,8 +285,6 @@ class AgentClient:
         if threading.current_thread() is not threading.main_thread():
             return
         signal.signal(_INTERRUPT_SIGNAL, self._on_interrupt)
-        if not self._takes_interrupts:
-            patch(sys, "unraisablehook", around(_show_unless_interrupted))
         self._takes_interrupts = True
         # A spare has not run the train function, which may install the handlers for these signals.
         for signum in (signal.SIGUSR1, signal.SIGUSR2):
@@ -397,6 +395,9 @@ class AgentClient:
     def _on_interrupt(self, signum: int, frame: FrameType | None) -> None:
         """Raise Interrupted in the code of the script, if the generation was aborted."""
         if self.is_interruptible and self._aborting:
+            if not self._has_interrupted:
+                self._has_interrupted = True
+                patch(sys, "unraisablehook", around(_show_unless_interrupted))
             raise Interrupted(f"generation {self._inside} has ended")
 
     def restore_signals(self) -> None:
