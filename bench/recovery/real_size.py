@@ -48,7 +48,7 @@ from bench.harness import (
     scratch,
 )
 
-KINDS = {"ddp": "DDP", "fsdp": "FSDP2", "trainer": "Trainer"}
+KINDS = {"ddp": "DDP", "fsdp": "FSDP2", "trainer": "Trainer", "adapt": "Trainer, --adapt"}
 POINTS = ("entered", "built", "protected", "first batch", "forward", "backward", "commit")
 NUM_HEALTHY_STEPS, NUM_LATER_STEPS = 5, 3
 STEPS_PER_KILL = NUM_LATER_STEPS + 1
@@ -205,7 +205,8 @@ def measure(launcher: str, kind: str, layers: int, ranks: int, args: argparse.Na
         out, gpus = directory / "out", directory / "gpus"
         gpus.mkdir()
         command = [*command_of(launcher), f"--nproc-per-node={ranks}", f"--log-dir={out / 'logs'}"]
-        script = [str(TRANSFORMER), f"--kind={kind}", f"--out={out}"]
+        path = TRANSFORMER.with_stem("unconverted") if kind == "adapt" else TRANSFORMER
+        script = [str(path), f"--kind={kind}", f"--out={out}"]
         script += [f"--layers={layers}", f"--pretrained={args.pretrained}"]
         script += [f"--steps={args.kill_step + args.kills * STEPS_PER_KILL - 1}"]
         script += [f"--tokens={args.tokens}", "--kills", *map(str, args.moments)]
@@ -214,7 +215,7 @@ def measure(launcher: str, kind: str, layers: int, ranks: int, args: argparse.Na
             command += [f"--max-restarts={args.kills}", *script, "--plain"]
             more |= FRESH_STORE
         else:
-            command += [*args.options, *script]
+            command += [*args.options, *["--adapt"] * (kind == "adapt"), *script]
         samples: list[Sample] = []
         stop = threading.Event()
         threading.Thread(target=watch_memory, args=(samples, stop), daemon=True).start()
@@ -261,7 +262,7 @@ def main() -> None:
     parser = parser_for(__doc__)
     add = parser.add_argument
     kinds = list(KINDS) if importlib.util.find_spec("transformers") else ["ddp", "fsdp"]
-    add("--kinds", nargs="+", choices=KINDS, default=kinds, help="trainer needs transformers")
+    add("--kinds", nargs="+", choices=KINDS, default=kinds, help="the last two need transformers")
     add("--layers", nargs="+", type=int, default=[12], help="default: 12, for 124M parameters")
     add("--ranks", nargs="+", type=int, default=[2], help="default: 2")
     add("--kill-step", type=int, default=21, help="of the first kill; default: 21")

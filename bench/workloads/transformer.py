@@ -31,12 +31,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, StackDataset
 
 import resilient
-from bench.harness import Event
+from bench.harness import Event, logged_events
 from bench.workloads.transformer_model import Transformer
 from resilient.core.devices.heap import keep_freed_memory
 
 parser = argparse.ArgumentParser()
-parser.add_argument("--kind", choices=("ddp", "fsdp", "trainer"), required=True)
+parser.add_argument("--kind", choices=("ddp", "fsdp", "trainer", "adapt"), required=True)
 parser.add_argument("--plain", action="store_true", help="the script for torchrun")
 parser.add_argument("--out", type=Path, required=True, help="a directory for this run")
 parser.add_argument("--layers", type=int, required=True)
@@ -46,7 +46,8 @@ parser.add_argument("--steps", type=int, help="by default, a file end-N ends the
 parser.add_argument("--tokens", type=int, default=8, help="in a step of one rank")
 parser.add_argument("--wait", type=float, default=0, help="seconds in each step, as for a GPU")
 args = parser.parse_args()
-if args.kind == "trainer":
+HAS_TRAINER = args.kind in ("trainer", "adapt")
+if HAS_TRAINER:
     from transformers import GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
 WIDTH, NUM_TOKENS = 768, 8
@@ -83,10 +84,8 @@ class Kills:
         num_done = len(list(args.out.glob("killed-*")))
         last, moment = [0, *args.kills, -1][num_done:][:2]
         self.last_step, self.step, self._share = int(last), int(moment), moment % 1
-        self.began_s = 0.0
 
     def begin_step(self, step: int, save: Callable[[], None] = lambda: None) -> None:
-        step_s, self.began_s = time.monotonic() - self.began_s, time.monotonic()
         log("batch", step)
         if step != self.step:
             return
@@ -94,6 +93,10 @@ class Kills:
             save()
             dist.barrier()  # the checkpoint is complete
         if dist.get_rank() == dist.get_world_size() - 1:
+            # A clock in a variable would be unprotected state, and each recovery would be verified.
+            own = [its for its in logged_events(args.out) if its.pid == os.getpid()]
+            *_, before, last, _ = (its.time_s for its in own if its.point == "batch")
+            step_s = last - before
             log("armed", step)
             threading.Timer(self._share * step_s, self._kill).start()
 
@@ -217,8 +220,6 @@ def run_trainer(job=None) -> None:
             log("protected")
 
         def on_step_begin(self, options, state, control, **_) -> None:
-            if state.global_step == kills.step and args.plain:
-                kills.began_s += time.monotonic() - self.ended_s  # the checkpoint does not count
             kills.begin_step(state.global_step)
 
         def on_pre_optimizer_step(self, options, state, control, **_) -> None:
@@ -226,7 +227,6 @@ def run_trainer(job=None) -> None:
 
         def on_step_end(self, options, state, control, **_) -> None:
             log("stepped", state.global_step - 1)
-            self.ended_s = time.monotonic()
             control.should_save = args.plain and state.global_step == kills.step
 
     model = GPT2LMHeadModel.from_pretrained(args.pretrained, n_layer=args.layers)
@@ -243,8 +243,10 @@ def run_trainer(job=None) -> None:
 if args.plain:
     if not torch.cuda.is_available():
         keep_freed_memory()  # as resilient-run does
-    (run_trainer if args.kind == "trainer" else run_plain)()
-    if args.kind != "trainer":
+    (run_trainer if HAS_TRAINER else run_plain)()
+    if not HAS_TRAINER:
         dist.destroy_process_group()  # after DDP is gone, which can hang if it outlives its group
+elif args.kind == "adapt":
+    run_trainer()
 else:
-    resilient.train(run_trainer if args.kind == "trainer" else run_managed)()
+    resilient.train(run_trainer if HAS_TRAINER else run_managed)()
