@@ -7,6 +7,9 @@ killed worker, which is a large part of a recovery. With pages of 2 MiB, a fork 
 end 3 to 6 ms. If a worker writes to such a page, the kernel still copies only 4 KiB. (Measured on a
 virtual machine with two cores and Linux 6.18.)
 
+The move copies the pages that this process has shared with its parent, and that memory can never be
+given back. So it counts as memory that the node takes before the training has shown what it needs.
+
 An older kernel, or one without huge pages, refuses the request. Then nothing changes.
 """
 
@@ -14,12 +17,17 @@ from __future__ import annotations
 
 import ctypes
 
+from resilient.core.host_memory import private_bytes, total_and_free_bytes
+from resilient.core.protocol.node_memory.budget import SHARE_AT_START
+
 _MADV_COLLAPSE = 25  # Linux 6.1
 _HUGE_BYTES = 2 << 20
 
 
 def collapse_heap() -> None:
-    """Move the heap to huge pages."""
+    """Move the heap to huge pages, unless the training may need the memory for this."""
+    if private_bytes() > SHARE_AT_START * total_and_free_bytes()[0]:
+        return
     madvise = ctypes.CDLL(None).madvise
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
     with open("/proc/self/maps") as file:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -75,6 +77,28 @@ def test_the_memory_limit_is_respected(limit, launcher, tmp_path, num_copies):
     assert [(its.step, its.problem) for its in scan(directory)] == [(9, ""), (8, "")]
     assert run.stderr.count(f"{STATE_MIB} MiB of state pass through") == 1, run.stderr
     assert checkpoint_reader.load(directory, 9).tensors["model.frozen"].all()
+
+
+FORKED_SCRIPT = """
+import os, sys, psutil
+from pathlib import Path
+from resilient_run.core.zygote.hugepages import collapse_heap
+
+shared = [bytearray(1000) for _ in range(100_000)]
+if not os.fork():
+    Path(sys.argv[1]).write_text("0")
+    collapse_heap()
+    print(psutil.Process().memory_full_info().uss >> 20)
+    sys.stdout.flush()
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_under_a_tight_limit_the_zygote_still_shares_the_heap_of_the_agent(limit):
+    limit.write_text(str(1 << 30))
+    command = [sys.executable, "-c", FORKED_SCRIPT, limit.with_name("cgroup.procs")]
+    assert int(subprocess.check_output(command)) < 20, "MiB of its own, out of 100"
 
 
 GROWING_SCRIPT = """
