@@ -149,6 +149,7 @@ class MemoryKeeper:
         """Free the checkpoints of a complete training. The rest of the script may need room."""
         self.shared.end_transfers()
         in_thread(self.shared.free_except, ())
+        in_thread(LooseImages(self.shared).free_records)
 
     def close(self) -> None:
         """Stop reporting and receiving. The writer process may still read the memory."""

@@ -21,9 +21,10 @@ left over if the limit is 1.05 times the peak."""
 GROWTH, SHARE_FOR_KERNEL = 0.1, 0.02
 """The margin that stays free: a part of the training's peak, and a part of the limit."""
 
-NUM_NEW_TURNS = 4
+NUM_NEW_TURNS, NUM_DISK_TURNS = 4, 2
 """The number of newest turns whose records stay, even if the node has no checkpoint of them. Their
-checkpoint may still be in progress, lie on another node, or be on its way to the disk."""
+checkpoint may still be in progress, lie on another node, or be on its way to the disk. Only the
+last reason is left if the node has no memory for checkpoints, because no node then makes any."""
 
 Turn = tuple[int, int]
 """See `StateCopy.turn`."""
@@ -119,9 +120,12 @@ def admits(num_bytes: int, wishes: Wishes, taken: Mapping[int, int], room: Room)
     return _promised_bytes(wishes, taken, room) + num_bytes <= room.safe_bytes
 
 
-def retain_records(of_records: Collection[Turn], of_checkpoints: Collection[Turn]) -> set[Turn]:
+def retain_records(
+    of_records: Collection[Turn], of_checkpoints: Collection[Turn], wishes: Wishes, room: Room
+) -> set[Turn]:
     """Return the turns whose records stay. A checkpoint always keeps the records of its ranks."""
-    newest = sorted(set(of_records))[-NUM_NEW_TURNS:]
+    is_refused = room.has_trained and Use.OWN in wishes.keys() - retain(wishes, room)
+    newest = sorted(set(of_records))[-(NUM_DISK_TURNS if is_refused else NUM_NEW_TURNS) :]
     return {turn for turn in of_records if turn in newest or turn in of_checkpoints}
 
 

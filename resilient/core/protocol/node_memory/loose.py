@@ -18,12 +18,12 @@ import fcntl
 import os
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from resilient.core.protocol.model import StateCopy
-from resilient.core.protocol.node_memory.budget import retain_records
+from resilient.core.protocol.node_memory.budget import Turn, retain_records
 from resilient.core.protocol.node_memory.files import FLOCK
 from resilient.core.protocol.node_memory.images import (
     LARGE_SLOTS,
@@ -70,7 +70,13 @@ class LooseImages:
             memory.write_bytes(claim.slot, 0, memoryview(record))
             image = Image(time.monotonic_ns(), label, len(record), claim.slot, ImageKind.RECORD)
             memory.publish(image._replace(rank=rank, local_rank=local_rank, crc=zlib.crc32(record)))
-        self._free_old_records()
+        records, of_checkpoints = self.records(), {image.turn for image in memory.checkpoints()}
+        turns = [image.turn for image in records]
+        self._free(records, retain_records(turns, of_checkpoints, *memory.ledger.read()))
+
+    def free_records(self) -> None:
+        """Free all records, because the training is complete."""
+        self._free(self.records(), ())
 
     def records(self) -> list[Image]:
         """Return the entries of the records, beginning with the newest turn."""
@@ -93,10 +99,9 @@ class LooseImages:
         )
         return [record for record in found if record is not None]
 
-    def _free_old_records(self) -> None:
-        memory, records, seen = self._memory, self.records(), set()
-        of_checkpoints = {image.turn for image in memory.checkpoints()}
-        turns = retain_records([image.turn for image in records], of_checkpoints)
+    def _free(self, records: list[Image], turns: Collection[Turn]) -> None:
+        """Free the records, except for the newest one of each rank in these turns."""
+        memory, seen = self._memory, set()
         for image in records:
             key = image.turn, image.rank, image.local_rank
             if (image.turn not in turns or key in seen) and (claim := self._claim(image.slot)):

@@ -79,6 +79,8 @@ def test_a_checkpoint_keeps_the_records_of_its_ranks_and_the_other_ones_go(memor
     assert store.records_of(2, 1) == [b"2 of 5"]
     assert {its.step for its in store.records()} == {2, *range(40 - NUM_NEW_TURNS, 40)}
     assert max(memory.ledger.held()) <= RECORD_SLOTS[3 * (NUM_NEW_TURNS + 1)], "slots are reused"
+    store.free_records()
+    assert not store.records() and not memory.ledger.held()
 
 
 def test_the_newest_record_of_a_step_comes_first_and_replaces_that_of_its_turn(memory):
