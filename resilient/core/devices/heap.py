@@ -75,12 +75,12 @@ def has_room(further_bytes: int | None) -> bool:
 
 
 def return_freed_memory() -> None:
-    """Give the kept memory to the kernel, because the training in this process is over.
+    """Give the freed memory to the kernel, because the training in this process is over.
 
     The end of Python needs some: it writes to the pages that a worker shares with the zygote.
     """
-    if _own_malloc.cache_info().currsize and (libc := _own_malloc()) is not None:
-        libc.malloc_trim(0)
+    with suppress(OSError, AttributeError):  # there is no glibc
+        ctypes.CDLL("libc.so.6").malloc_trim(0)
 
 
 @functools.cache

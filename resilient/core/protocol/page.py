@@ -40,6 +40,7 @@ import struct
 import time
 import zlib
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -312,6 +313,15 @@ class Page:
         self.words[_SEQUENCE] += 1
         self._write(area := self.next_area(step), self.words[_SEQUENCE], step, data, device_bytes)
         return area
+
+    def free_records(self) -> None:
+        """Forget all records, and give their memory to the kernel."""
+        for record in _STARTS:
+            self.words[record] = 0
+        for area in self._areas.values():
+            with suppress(OSError):  # a sandbox may lack this call
+                area.madvise(mmap.MADV_REMOVE)
+        self._areas.clear()
 
     def next_area(self, step: int) -> int:
         """Return the area that `keep` would overwrite."""

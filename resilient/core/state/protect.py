@@ -327,6 +327,7 @@ class Protected:
     def free(self) -> None:
         """Let go of all copies when the job has finished. The script may need their memory."""
         self.sources.give_up()
+        self.rank_state.free()
         if self.context.memory_checkpoints is not None:
             self.context.memory_checkpoints.unmap()
             self.context.memory_checkpoints.memory.close_when_unused()

@@ -18,7 +18,7 @@ from resilient.core.state.extension import StateExtension, StoredCheckpoints, ob
 from resilient.core.state.manifest import Placement
 from resilient.core.state.parts import Part
 from resilient.core.state.protect import Protected
-from resilient.core.state.small_state.record import record_of
+from resilient.core.state.small_state.record import outline_of
 from resilient.errors import CheckpointError, CheckpointMissing
 from resilient.ext.storage import checkpoint_reader, checkpoint_retention, checkpoint_writer
 from resilient.ext.storage.checkpoint_catalog import checkpoints_in, is_superseded, steps_in
@@ -97,7 +97,7 @@ class DiskSaver(StateExtension):
     def _write_records(self, step: int, records: Mapping[int, bytes]) -> bool:
         """Write the records of a step, and return False if the storage has failed."""
         for num_sections, data in records.items():
-            rank = record_of(data).rank  # this process may have got another one since
+            rank = outline_of(data).rank  # this process may have got another one since
             try:
                 checkpoint_writer.write_record(self.directory, step, rank, data, num_sections)
             except OSError as error:
@@ -241,7 +241,7 @@ class DiskSaver(StateExtension):
         for label in sorted(order.copies, key=lambda label: -label.shard):
             part = self._sources.open(label)
             placement, record = part.manifest.placement, part.metadata.record
-            rank, num_sections = record_of(record).rank, record_of(record).num_sections
+            rank, num_sections = outline_of(record).rank, outline_of(record).num_sections
             checkpoint_writer.write_record(request.directory, step, rank, record, num_sections)
             of_shard = request._replace(
                 world_size=placement.world_size,

@@ -16,7 +16,7 @@ from resilient.core.protocol import wire
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import ErrorInfo, ResumeKind
 from resilient.core.protocol.page import Page
-from resilient.core.state.small_state.record import by_sections, record_of
+from resilient.core.state.small_state.record import by_sections, outline_of
 from resilient.core.transient_errors import transient_cause_of
 from resilient.errors import CheckpointCorrupt, CheckpointError
 from resilient.ext.storage import checkpoint_writer, starts
@@ -139,7 +139,7 @@ class StorageWorker(WorkerExtension):
         """
         by_rank: dict[int, list[bytes]] = {}
         for record in records:
-            by_rank.setdefault(record_of(record).rank, []).append(record)
+            by_rank.setdefault(outline_of(record).rank, []).append(record)
         with suppress(OSError):  # the write of the checkpoint fails, too, and says so
             for rank, of_rank in by_rank.items():
                 for num_sections, record in by_sections(of_rank).items():

@@ -5,11 +5,13 @@ from __future__ import annotations
 import argparse
 import enum
 import logging
+import os
 import queue
 import random
 import select
 import socket
 import threading
+import tracemalloc
 from collections import Counter, defaultdict, deque, namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
@@ -25,7 +27,7 @@ from torch import nn
 import resilient
 from resilient.core.checks import suspicions
 from resilient.core.protocol.model import LostRecords, ResumeKind, ResumePoint
-from resilient.core.protocol.page import AREA_BYTES, Page
+from resilient.core.protocol.page import AREA_BYTES, HEADER_BYTES, Page
 from resilient.core.protocol.peer_page import RecordSender
 from resilient.core.state.manifest import Metadata
 from resilient.core.state.objects.attributes import Attributes
@@ -33,7 +35,13 @@ from resilient.core.state.objects.values import _KIND, Converter
 from resilient.core.state.protect import Protected
 from resilient.core.state.small_state import comparison
 from resilient.core.state.small_state.rank_state import RankState, RecordsLost
-from resilient.core.state.small_state.record import record_of
+from resilient.core.state.small_state.record import (
+    Outline,
+    RankRecord,
+    by_sections,
+    outline_of,
+    record_of,
+)
 from resilient.core.state.snapshot import StateSnapshot
 from resilient.errors import ConfigError
 from resilient.ext.script_checks.state import resize_warning
@@ -560,6 +568,45 @@ def test_a_record_that_is_too_large_for_the_page_is_not_lost_silently(has_derive
     with nullcontext() if has_derived_random else pytest.raises(RecordsLost):
         new.settle(None)
     assert list(suspicions.found) == ["stats"] * has_derived_random
+
+
+def count_copies(num_bytes: int) -> tuple[int, int]:
+    """Return how many blocks of this size Python has now, and at most since the last call."""
+    now, peak = tracemalloc.get_traced_memory()
+    tracemalloc.reset_peak()
+    return round(now / num_bytes), round(peak / num_bytes)
+
+
+@pytest.mark.parametrize(("changes", "num_kept"), [(True, 3), (False, 1)])
+def test_the_process_has_few_copies_of_the_values_and_none_at_its_end(request, changes, num_kept):
+    """Those that change are needed as they were at first, and after the last two steps."""
+    values = {f"value_{index}": torch.zeros(250_000) for index in range(12)}
+    num_bytes, page = 12_000_000, Page.create()
+    request.addfinalizer(page.close)
+    request.addfinalizer(tracemalloc.stop)
+    tracemalloc.start()
+    state = RankState(page, print)
+    state.attach({"stats": resilient.State(**values)}, (), 0, (1,))
+    state.begin()
+    for step in range(1, 11):
+        torch._foreach_add_(list(values.values()), int(changes))
+        state.commit(step)
+    assert count_copies(num_bytes)[0] == num_kept
+    data = page.kept(10)
+    count_copies(num_bytes)
+    assert outline_of(data).layout == (1,) and by_sections([data])[0] is data
+    assert count_copies(num_bytes) == (num_kept + 1, num_kept + 1), "a look has copied the values"
+    del data
+    state.fields.detach(resets=False)
+    state.free()
+    assert count_copies(num_bytes)[0] == 0 and page.kept(10) is None
+    assert os.fstat(page.fd).st_blocks * 512 <= HEADER_BYTES
+
+
+def test_an_outline_has_the_first_fields_of_a_record():
+    names = Outline.__struct_fields__
+    assert RankRecord.__struct_fields__[: len(names)] == names
+    assert names[:2] == ("generators", "values"), "`with_values_of` takes these by their places"
 
 
 @pytest.mark.parametrize("world_size", [1, 3])

@@ -20,10 +20,12 @@ from resilient.core.state.committed import CommittedState
 from resilient.core.state.committed_step.context import RankContext
 from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.committed_step.replay import Replay
+from resilient.core.state.encoding import encode
 from resilient.core.state.fingerprint import checksums_of
+from resilient.core.state.manifest import Metadata
 from resilient.core.state.objects.protectable import Replicated
 from resilient.core.state.parts import as_part
-from resilient.core.state.small_state.record import with_values_of
+from resilient.core.state.small_state.record import RankRecord, num_sections_in, with_values_of
 from resilient.core.state.snapshot import StateSnapshot, Tensors
 
 
@@ -99,6 +101,8 @@ class KeptResult:
 
     def _copy_parameters(self, snapshot: StateSnapshot) -> Tensors:
         part = as_part(snapshot).select(snapshot.parameters.__contains__)
+        record = RankRecord(num_sections=num_sections_in(part.metadata))  # only for the label
+        part = part._replace(metadata=Metadata(record=encode(record)))
         fd, image = self._context.holder.write(ImageKind.RESULT, [part], self._context.progress)
         try:
             return image.open(fd)[0].tensors

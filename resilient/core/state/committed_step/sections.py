@@ -16,7 +16,7 @@ from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.committed_step.memory import MemorySaver
 from resilient.core.state.committed_step.replay import Replay
 from resilient.core.state.committed_step.result import KeptResult
-from resilient.core.state.small_state.record import record_of
+from resilient.core.state.small_state.record import outline_of, record_of
 from resilient.core.state.watch import WriteWatch
 from resilient.errors import ConfigError
 
@@ -127,7 +127,7 @@ class SectionCommit:
         section = self._section
         return (
             section is not None
-            and (section.step, record_of(section.record).num_sections) == version
+            and (section.step, outline_of(section.record).num_sections) == version
         )
 
     def include(self, version: Version) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 import torch
 from torch import Tensor
 
-from resilient.core.state.copies.part_files import read_image
+from resilient.core.state.copies.part_files import read_tensors
 from resilient.core.state.extension import CopyCheck, objection_of
 from resilient.core.state.parts import Part
 from resilient.core.state.snapshot import Tensors, ToHost
@@ -97,11 +97,11 @@ class ReadBack:
         """
         if self._views:
             return self._views
-        part, _ = read_image(memoryview(self._data)[: self._num_bytes])
-        sharded = (entry for entry in part.manifest.entries.values() if entry.axes)
+        manifest, tensors = read_tensors(memoryview(self._data)[: self._num_bytes])
+        sharded = (entry for entry in manifest.entries.values() if entry.axes)
         if all(len(spans) <= 1 for entry in sharded for spans in entry.spans):  # one box each
-            self._views = part.tensors
-        return part.tensors
+            self._views = tensors
+        return tensors
 
     def torn(self, copies: Tensors, *, of_cpu: bool) -> set[str]:
         """Return the names of the wrong copies, of the tensors on the CPU or of the other ones."""

@@ -150,7 +150,7 @@ def _encode_header(header: Mapping[str, Any]) -> bytes:
     return len(text).to_bytes(LENGTH_BYTES, "little") + text
 
 
-def header_bytes(beginning: bytes) -> int:
+def header_bytes(beginning: bytes | memoryview) -> int:
     """Return the size of the header, given at least the first 8 bytes of a safetensors file."""
     return LENGTH_BYTES + int.from_bytes(beginning[:LENGTH_BYTES], "little")
 
@@ -161,7 +161,7 @@ def wrap(data: bytes) -> list[Piece]:
     return [_encode_header({"msgpack": tensor}), data]
 
 
-def unwrap(file: bytes) -> bytes:
+def unwrap[Data: (bytes, memoryview)](file: Data) -> Data:
     """Return the bytes that were passed to `wrap`."""
     return file[header_bytes(file) :]
 
@@ -310,14 +310,21 @@ def estimate_bytes(snapshot: StateSnapshot) -> int:
 
 def read_image(data: memoryview) -> tuple[Part, bytes]:
     """Return the part in an image, and its attachment. A tensor with one box is not copied."""
+    table, (manifest, tensors) = _table_in(data), read_tensors(data)
+    metadata = decode(unwrap(data[slice(*table.files[metadata_name(table.shard)])]), Metadata)
+    return Part(manifest, metadata, tensors, table.hashes), table.attachment
+
+
+def _table_in(data: memoryview) -> _ImageTable:
     length = int.from_bytes(data[-LENGTH_BYTES:], "little")
     table: _ImageTable = decode(data[-LENGTH_BYTES - length : -LENGTH_BYTES], _ImageTable)
+    return table
 
-    def read(name: str) -> bytes:
-        return bytes(data[slice(*table.files[name])])
 
-    manifest = decode_manifest(read(manifest_name(table.shard)))
-    metadata = decode(unwrap(read(metadata_name(table.shard))), Metadata)
+def read_tensors(data: memoryview) -> tuple[Manifest, Tensors]:
+    """Return the manifest and the tensors of `read_image`, without a copy of the other values."""
+    table = _table_in(data)
+    manifest = decode_manifest(bytes(data[slice(*table.files[manifest_name(table.shard)])]))
     views: dict[str, list[tuple[StoredBox, Tensor]]] = {name: [] for name in manifest.entries}
     for name, boxes in boxes_by_file(manifest).items():
         start = table.files[name][1] - sum(stored.num_bytes for stored in boxes)
@@ -325,8 +332,7 @@ def read_image(data: memoryview) -> tuple[Part, bytes]:
             view = view_of(data, start, dtype_of(tensor.entry.dtype), shape_of(tensor.box))
             views[tensor.name].append((tensor, view))
             start += tensor.num_bytes
-    tensors: Tensors = {name: _local(manifest.entries[name], view) for name, view in views.items()}
-    return Part(manifest, metadata, tensors, table.hashes), table.attachment
+    return manifest, {name: _local(manifest.entries[name], view) for name, view in views.items()}
 
 
 def _local(entry: Entry, views: Sequence[tuple[StoredBox, Tensor]]) -> Tensor:

@@ -51,7 +51,7 @@ from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.owners import Owners, heirs_of, object_of, only, without
 from resilient.core.state.parts import Hashes, Part, as_part
 from resilient.core.state.small_state.rank_state import RankState
-from resilient.core.state.small_state.record import num_sections_in, record_of, without_generators
+from resilient.core.state.small_state.record import num_sections_in, outline_of, without_generators
 from resilient.core.state.snapshot import StateSnapshot, on_device
 from resilient.core.state.tensor_memory import allocate, is_own_memory
 from resilient.errors import CheckpointMissing, ConfigError
@@ -112,7 +112,7 @@ class _Report(msgspec.Struct, frozen=True, array_like=True, gc=False):
         old: what the new placement takes from its parts. None: it has none, or they do not matter.
         mesh: the mesh for which its record was made. None: it has no record.
         is_same_rank: this record was made for the rank that the process has now.
-        version: the `RankRecord.version` of this record.
+        version: the `Outline.version` of this record.
     """
 
     options: RankOptions
@@ -336,7 +336,7 @@ class Restoration:
             )
         own = _Report(options, *optimizers, holdings.fits_orphans, old)
         if holdings.record:
-            record = record_of(holdings.record)
+            record = outline_of(holdings.record)
             own = msgspec.structs.replace(
                 own,
                 mesh=record.layout,
@@ -528,7 +528,7 @@ class Restoration:
         in_modules = {object_of(key) for key, entry in entries if entry.kind != "others"}
         names = registry.of_some - in_modules
         owned = (only(part, names) for part in parts.values())
-        large = {record_of(one.metadata.record).rank: one for one in owned if one.metadata.fields}
+        large = {outline_of(one.metadata.record).rank: one for one in owned if one.metadata.fields}
         for shard in parts:
             parts[shard] = without(parts[shard], names)
         if not registry.is_sharded:
@@ -699,7 +699,7 @@ class Restoration:
         """
         mesh, rank = self._place.mesh, self._rank
         num_sections = num_sections_in(snapshot.metadata)  # later sections have not ended
-        others = [data for data in others if record_of(data).num_sections <= num_sections]
+        others = [data for data in others if outline_of(data).num_sections <= num_sections]
         found = [*self._records, *([own] if own else []), *others]
         if self._has_peers:
             found += self._exchange_records(_newest_by_rank(found, mesh), self._inherited(found))
@@ -707,7 +707,7 @@ class Restoration:
         generators_of = None
         axes = own_axes or Axes.usual(mesh)
         has_groups = axes.first_of_group(self._size - 1) < self._size - 1
-        if has_groups and record_of(snapshot.metadata.record).layout != mesh:
+        if has_groups and outline_of(snapshot.metadata.record).layout != mesh:
             first = axes.first_of_group(rank)
             of_first = gather(data if data and rank == first else b"", self._group)[first]
             generators_of = first, of_first
@@ -719,7 +719,7 @@ class Restoration:
         """Return the newest record from another mesh for each old rank that has an heir."""
         wanted, mesh = set(self.heirs.values()), self._place.mesh
         found = sorted(
-            ((record_of(data), data) for data in records), key=lambda pair: pair[0].version
+            ((outline_of(data), data) for data in records), key=lambda pair: pair[0].version
         )
         return {
             record.rank: data
@@ -736,9 +736,9 @@ class Restoration:
         if data := inherited.get(old := heirs.get(self._rank, -1)):
             is_first = self._rank == min(rank for rank in heirs if heirs[rank] == old)
             return data if is_first else without_generators(data)
-        if not own or record_of(own).layout == self._place.mesh:
+        if not own or outline_of(own).layout == self._place.mesh:
             return None
-        return None if record_of(own).rank in inherited else own
+        return None if outline_of(own).rank in inherited else own
 
     def _exchange_records(
         self, by_rank: dict[int, bytes], inherited: dict[int, bytes]
@@ -750,7 +750,7 @@ class Restoration:
         """
         newer = list(inherited.values())
         for rank, data in sorted(by_rank.items()):
-            report, record = self._reports[rank], record_of(data)
+            report, record = self._reports[rank], outline_of(data)
             has_own = report.is_same_rank and report.mesh == record.layout
             if rank != self._rank and not (has_own and report.version >= record.version):
                 newer.append(data)
@@ -760,6 +760,6 @@ class Restoration:
 
 def _newest_by_rank(records: Iterable[bytes], mesh: Mesh) -> dict[int, bytes]:
     """Return the newest record for each rank of a mesh. Of equal versions, the first one counts."""
-    found = [(record_of(data), data) for data in records]
+    found = [(outline_of(data), data) for data in records]
     found.sort(key=lambda pair: pair[0].version, reverse=True)
     return {record.rank: data for record, data in reversed(found) if record.layout == mesh}

@@ -56,6 +56,7 @@ class ProtectedFields:
     def __init__(self, *, keeps_buffers: bool) -> None:
         self.first: Values = {}
         self.watchers: list[FieldWatcher] = []
+        self._last: Values = {}  # of `read_open`
         self._keeps_buffers = keeps_buffers
         self._objects: dict[str, Fields] = {}
         self._converter, self._aliases = Converter(), NO_ALIASES
@@ -190,7 +191,7 @@ class ProtectedFields:
             }
             with suppress(ConfigError):  # a value that cannot be kept has ended the function
                 self.write(self.first)
-        self._objects, self._converter = {}, Converter()
+        self._objects, self._converter, self._last = {}, Converter(), {}
         self._aliases, self._attributes, self._modules = NO_ALIASES, [], []
 
     def fates(self) -> Iterator[tuple[str, Ruling]]:
@@ -224,13 +225,16 @@ class ProtectedFields:
             for field, value in fields.read().items():
                 key = f"{name}.{field}" if field else name
                 plain = self._converter.to_plain(value, key)
-                values[key] = open_value_of(plain, key)
-                if not values[key]:
+                value = open_value_of(plain, key)
+                # Several records are kept, but a value that has not changed takes its memory once.
+                values[key] = old if (old := self._last.get(key)) == value else value
+                if not value:
                     large[key] = plain
             for watcher in _attributes_in(fields):
                 if watcher.unseen.suffices():
                     node, has_changed = watcher.unseen.read()
                     values[watcher.unseen_key] = OpenValue([node, []], (has_changed, b"\0"))
+        self._last = {key: value for key, value in values.items() if type(value) is bytes}
         return values, large
 
     def write(self, values: Values, snapshot: StateSnapshot | None = None) -> None:

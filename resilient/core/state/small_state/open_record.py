@@ -64,7 +64,7 @@ class OpenRecord:
         self.draft = draft if self.has_holes else Draft(record_from(draft))
         self.verdict = None if verdict is None or verdict.poll() else verdict
         self.delivery: TailDelivery | None = None
-        self._delivered = b""
+        self._delivered = self._data = b""
         self._lock = threading.Lock()
         self._filled = None if self.has_holes else self.draft
 
@@ -72,10 +72,13 @@ class OpenRecord:
     def needs_device(self) -> bool:
         return self.has_holes or self.verdict is not None
 
-    @cached_property
     def encoded(self) -> tuple[bytes, Tensor | None]:
-        """The head, and the tail on its device. This does not wait."""
-        return head_and_tail(self.draft) if self.has_holes else (encode(self.draft.record), None)
+        """Return the head, and the tail on its device. This does not wait."""
+        return self._head_and_tail if self.has_holes else (self.data(), None)
+
+    @cached_property
+    def _head_and_tail(self) -> tuple[bytes, Tensor]:
+        return head_and_tail(self.draft)
 
     def take_delivery(self) -> bytes:
         """Wait for the ticket and the tail, and return them. Their area is free afterwards."""
@@ -98,8 +101,7 @@ class OpenRecord:
     def filled(self) -> Draft:
         """Wait for the device, and return the draft with bytes in place of its holes."""
         if self._filled is None:
-            head, tail = self.encoded
-            assert tail is not None
+            head, tail = self._head_and_tail
             data = self.take_delivery()[TICKET_BYTES:] or tail.cpu().numpy().tobytes()
             draft = draft_in(head + data)
             self._filled = Draft(record_from(draft), numbers=draft.numbers)
@@ -110,8 +112,10 @@ class OpenRecord:
         return self.filled().record
 
     def data(self) -> bytes:
-        """Wait for the device, and return the encoded record."""
-        return encode(self.record()) if self.has_holes else self.encoded[0]
+        """Wait for the device, and return the encoded record. It is kept, because a checkpoint asks
+        several times. It is one more copy of all values, so a usual step encodes its own."""
+        self._data = self._data or encode(self.record())
+        return self._data
 
 
 class OpenSnapshot(StateSnapshot):
@@ -127,7 +131,8 @@ class OpenSnapshot(StateSnapshot):
     @property
     def metadata(self) -> Metadata:
         if (record := self.record) is not None:
-            self.metadata = _completed(self.known, record.filled())
+            known = with_numbers(self.known, record.filled().numbers)
+            self.metadata = replace(known, record=record.data())
         return self.known
 
     @metadata.setter
@@ -142,7 +147,7 @@ def without_waiting(snapshot: StateSnapshot) -> StateSnapshot:
     """
     if not isinstance(snapshot, OpenSnapshot) or snapshot.record is None:
         return snapshot
-    head, tail = snapshot.record.encoded
+    head, tail = snapshot.record.encoded()
     others = snapshot.others if tail is None else snapshot.others | {TAIL: tail}
     metadata = replace(snapshot.known, record=head)
     return dataclasses.replace(snapshot, metadata=metadata, others=others)
@@ -153,9 +158,6 @@ def closed_part(part: Part) -> Part:
     if TAIL not in part.tensors:
         return part
     draft = draft_in(part.metadata.record + part.tensors[TAIL].cpu().numpy().tobytes())
-    metadata = _completed(part.metadata, draft)
+    metadata = with_numbers(part.metadata, draft.numbers)
+    metadata = replace(metadata, record=encode(record_from(draft)))
     return part._replace(metadata=metadata).select(lambda name: name != TAIL)
-
-
-def _completed(metadata: Metadata, filled: Draft) -> Metadata:
-    return replace(with_numbers(metadata, filled.numbers), record=encode(record_from(filled)))

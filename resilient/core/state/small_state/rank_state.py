@@ -44,6 +44,7 @@ from resilient.core.state.small_state.record import (
     StateDigest,
     Values,
     draft_of,
+    outline_of,
     record_of,
 )
 from resilient.core.state.small_state.record_log import RecordLog
@@ -162,6 +163,12 @@ class RankState:
     def compare(self, group: Any) -> list[str]:
         """Find out which values differ between the ranks. Return the large ones. Collective."""
         return self._comparison.compare(group)
+
+    def free(self) -> None:
+        """Forget all values, because the job has finished."""
+        self.fields.first, self._new, self.of_loaders, self.epoch_start = {}, {}, {}, None
+        self._restored = _Restored(0, None, RankRecord())
+        self.records.free()
 
     # ------------------------------------------------------------ in each step
 
@@ -313,8 +320,8 @@ class RankState:
     def note_finished(self, records: Iterable[bytes]) -> None:
         """Note all records of the restored step that this rank has seen. Each of them shows that
         its rank has finished the step."""
-        layout = self._restored.reference.layout
-        self._finished = from_ranks({r.rank for r in map(record_of, records) if r.layout == layout})
+        layout, outlines = self._restored.reference.layout, map(outline_of, records)
+        self._finished = from_ranks({r.rank for r in outlines if r.layout == layout})
 
     def _lacking_in(self, values: Values) -> Values:
         """Return a mark for each field of the objects that only some ranks have, and of which these

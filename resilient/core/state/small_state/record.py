@@ -18,11 +18,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 import torch
+from msgspec import Raw
 from msgspec.structs import replace
 from torch import Tensor
 
 from resilient.core.protocol.page import AREA_BYTES
-from resilient.core.state.encoding import Node, encode, open_node_of
+from resilient.core.state.encoding import Node, decode, encode, open_node_of
 from resilient.core.state.fingerprint import digest_of
 from resilient.core.state.manifest import Metadata
 from resilient.core.state.objects.optimizers import DeviceNumbers
@@ -98,6 +99,26 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     early_hooks: tuple[str, ...] = ()
 
     @property
+    def value_bytes(self) -> int:
+        """The size of the values. The encoded record is a little larger."""
+        at_start = self.epoch_start.values if self.epoch_start else {}
+        return sum(map(len, (*self.values.values(), *at_start.values())))
+
+
+class Outline(msgspec.Struct, frozen=True, array_like=True):
+    """The first fields of a `RankRecord`, which say whose it is. The values may have many MiB, so
+    they are neither decoded nor copied."""
+
+    generators: Raw = Raw()
+    values: Raw = Raw()
+    layout: tuple[int, ...] = ()
+    differing: Raw = Raw()
+    num_sections: int = 0
+    epoch_start: Raw = Raw()
+    rank: int = 0
+    generation: int = -1
+
+    @property
     def version(self) -> tuple[int, int]:
         """A key that is larger for the newer one of two records of the same rank and step."""
         return self.num_sections, self.generation
@@ -160,7 +181,9 @@ def open_value_of(plain: Any, path: str) -> bytes | OpenValue:
     node = [packed[0], list(map(open_node_of, packed[1]))]
     if packed[1] and not all(tensor.is_cpu for tensor in packed[1]):
         return OpenValue(node)
-    return data if len(data := encode(node)) <= AREA_BYTES else b""
+    data = encode(node)
+    # The encoder leaves up to a third of its buffer unused, and the record keeps the result.
+    return bytes(memoryview(data)) if len(data) <= AREA_BYTES else b""
 
 
 def draft_of(record: RankRecord, values: Mapping[str, bytes | OpenValue]) -> Draft:
@@ -251,21 +274,33 @@ def record_of(data: bytes) -> RankRecord:
     return record_from(draft_in(data))
 
 
+def _closed(data: bytes) -> bytes:
+    """Return the bytes of a record in the form without a tail."""
+    return encode(record_of(data)) if data.startswith(_DRAFT) else data
+
+
+def outline_of(data: bytes) -> Outline:
+    """Return the outline of the record with these bytes. Raises the same as `draft_in`."""
+    outline: Outline = decode(_closed(data), Outline)
+    return outline
+
+
 def num_sections_in(metadata: Metadata) -> int:
     """Return the number of sections after the step that a state includes."""
-    return draft_in(metadata.record, needs_tail=False).record.num_sections
+    if metadata.record.startswith(_DRAFT):
+        return draft_in(metadata.record, needs_tail=False).record.num_sections
+    return outline_of(metadata.record).num_sections
 
 
 def by_sections(records: Iterable[bytes]) -> dict[int, bytes]:
     """Return the first of these records for each number of sections, without a tail."""
-    return {one.num_sections: encode(one) for one in map(record_of, reversed(list(records)))}
+    return {outline_of(data).num_sections: data for data in map(_closed, reversed(list(records)))}
 
 
 def with_values_of(record: bytes, earlier: bytes) -> bytes:
     """Return a record with the generators and the values of an earlier one."""
-    new, old = record_of(record), record_of(earlier)
-    new = replace(new, generators=old.generators, values=old.values)
-    return encode(new)
+    old, (_, _, *rest) = outline_of(earlier), decode(_closed(record), list[Raw])
+    return encode([old.generators, old.values, *rest])
 
 
 def without_generators(record: bytes) -> bytes:

@@ -20,6 +20,7 @@ from resilient.core.state.small_state.record import (
     RankRecord,
     StateDigest,
     by_sections,
+    outline_of,
     record_of,
 )
 from resilient.core.state.small_state.record_writer import RecordWriter
@@ -67,6 +68,12 @@ class RecordLog:
     def end_sending(self) -> None:
         self.writer.end_sending()
 
+    def free(self) -> None:
+        """Forget all records, because the job has finished."""
+        self.newest = self._previous = OpenRecord(Draft())
+        self._records, self.borrowed = {}, []
+        self.writer.free()
+
     def borrow(self, records: Iterable[tuple[int, bytes]]) -> None:
         """Add to the `borrowed` records."""
         self.borrowed.extend(records)
@@ -81,7 +88,7 @@ class RecordLog:
 
     def commit(self, step: int, record: OpenRecord, *, writes: bool) -> None:
         """Add the record of a new step, which `take_back` can undo."""
-        self._previous = self.newest
+        self._previous = record if record.verdict is None else self.newest
         self._accept(step, record, writes=writes)
 
     def amend(self, step: int, record: OpenRecord) -> None:
@@ -175,7 +182,7 @@ class RecordLog:
         if self._page is None or (sender := self.writer.sender) is None:
             return
         for num_sections, data in sorted(self._by_sections(step, predecessor).items())[-2:]:
-            if record_of(data).rank == self.rank:
+            if outline_of(data).rank == self.rank:
                 sender.send(-1 - num_sections, step, data)  # no area has this number
         if (store := self._node_store) is not None:
             images = store.records()[::-1]
@@ -203,8 +210,8 @@ class RecordLog:
         if stored:
             # If the ranks have new numbers, the predecessor had another local rank. Its record
             # then belongs to the process there, and two ranks must not continue with the same one.
-            rank = record_of(stored[0]).rank
-            inherited = [data for data in inherited if record_of(data).rank == rank]
+            rank = outline_of(stored[0]).rank
+            inherited = [data for data in inherited if outline_of(data).rank == rank]
         return by_sections([*self._of_this_process(step), *inherited, *stored])
 
     def _of_this_process(self, step: int) -> list[bytes]:

@@ -25,6 +25,7 @@ from torch import Tensor
 
 from resilient.core import on_demand
 from resilient.core.protocol.page import TICKET_BYTES, Page
+from resilient.core.state.encoding import encode
 from resilient.core.state.small_state.open_record import OpenRecord, TailDelivery
 from resilient.core.state.threads import beside_captures, start_thread
 from resilient.core.torch_private import waits
@@ -56,7 +57,7 @@ class RecordWriter:
 
     def write(self, step: int, record: OpenRecord) -> None:
         """Write and send a record."""
-        if (page := self._page) is None:
+        if (page := self._page) is None or record.draft.record.value_bytes > page.area_bytes:
             return
         if self._deliveries:
             self._clear(page.next_area(step))
@@ -65,7 +66,7 @@ class RecordWriter:
                 self._courier = self._courier or _Courier(self.sender)
                 self._courier.send(area, step, record)
         elif record.counts():
-            area = page.keep(step, data := record.data())
+            area = page.keep(step, data := encode(record.record()))
             if area is not None and self.sender is not None:
                 if self._courier is not None:
                     self._courier.wait_for(step)  # on the peer page, the last record counts
@@ -80,6 +81,12 @@ class RecordWriter:
             self.sender.close()
         self.sender = self._courier = None
 
+    def free(self) -> None:
+        """Give the memory of the page's records back, because nobody will read them."""
+        self._deliveries, self._areas = {}, None
+        if self._page is not None:
+            self._page.free_records()
+
     def _clear(self, area: int) -> None:
         """Prepare an area for a new record. This waits only if the host is several steps ahead."""
         if area in self._deliveries:
@@ -91,7 +98,7 @@ class RecordWriter:
 
     def _deliver(self, page: Page, step: int, record: OpenRecord) -> int | None:
         """Write the head, and leave the rest to the GPU. Return the area, if this is possible."""
-        head, tail = record.encoded
+        head, tail = record.encoded()
         verdict = None if record.verdict is None else record.verdict.on_device
         num_bytes = TICKET_BYTES + (0 if tail is None else tail.nbytes)
         device = next(tensor.device for tensor in (verdict, tail) if tensor is not None)
@@ -169,5 +176,5 @@ class _Courier:
     def _run(self) -> None:
         for area, step, record in iter(self._queue.get, None):
             if record.counts():
-                self._sender.send(area, step, record.data())
+                self._sender.send(area, step, encode(record.record()))
             self._queue.task_done()
