@@ -67,6 +67,8 @@ def main() -> None:
         with scratch() as directory:
             theirs, out = directory / "theirs", directory / "ours"
             command = [*command_of("torchrun"), *job, "--plain"]
+            # A cgroup pays for the files that it reads first, which would raise torchrun's peak.
+            run([*command, f"--out={directory / 'first'}"], directory / "first", timeout_s=900)
             # Without this variable, the script would take our settings of malloc.
             plain = run_in_cgroup(command, theirs, None, GLIBC_TUNABLES="")
             limit_bytes = int(args.factor * plain.peak_bytes)
