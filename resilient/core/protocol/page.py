@@ -316,12 +316,15 @@ class Page:
 
     def free_records(self) -> None:
         """Forget all records, and give their memory to the kernel."""
+        self._areas.clear()
         for record in _STARTS:
             self.words[record] = 0
-        for area in self._areas.values():
-            with suppress(OSError):  # a sandbox may lack this call
+            # A sandbox may lack this call, and `ulimit -f` may leave no room for areas.
+            with (
+                suppress(OSError, ValueError),
+                mmap.mmap(self.fd, self.area_bytes, offset=self._start_of(record)) as area,
+            ):
                 area.madvise(mmap.MADV_REMOVE)
-        self._areas.clear()
 
     def next_area(self, step: int) -> int:
         """Return the area that `keep` would overwrite."""

@@ -241,7 +241,8 @@ class DiskSaver(StateExtension):
         for label in sorted(order.copies, key=lambda label: -label.shard):
             part = self._sources.open(label)
             placement, record = part.manifest.placement, part.metadata.record
-            rank, num_sections = outline_of(record).rank, outline_of(record).num_sections
+            outline = outline_of(record)
+            rank, num_sections = outline.rank, outline.num_sections
             checkpoint_writer.write_record(request.directory, step, rank, record, num_sections)
             of_shard = request._replace(
                 world_size=placement.world_size,

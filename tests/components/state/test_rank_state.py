@@ -29,6 +29,7 @@ from resilient.core.checks import suspicions
 from resilient.core.protocol.model import LostRecords, ResumeKind, ResumePoint
 from resilient.core.protocol.page import AREA_BYTES, HEADER_BYTES, Page
 from resilient.core.protocol.peer_page import RecordSender
+from resilient.core.state.encoding import encode
 from resilient.core.state.manifest import Metadata
 from resilient.core.state.objects.attributes import Attributes
 from resilient.core.state.objects.values import _KIND, Converter
@@ -36,9 +37,12 @@ from resilient.core.state.protect import Protected
 from resilient.core.state.small_state import comparison
 from resilient.core.state.small_state.rank_state import RankState, RecordsLost
 from resilient.core.state.small_state.record import (
+    Draft,
+    OpenValue,
     Outline,
     RankRecord,
     by_sections,
+    head_and_tail,
     outline_of,
     record_of,
 )
@@ -603,9 +607,17 @@ def test_the_process_has_few_copies_of_the_values_and_none_at_its_end(request, c
     assert os.fstat(page.fd).st_blocks * 512 <= HEADER_BYTES
 
 
+def test_the_head_of_a_record_has_its_outline():
+    record = RankRecord(layout=(2, 3), num_sections=4, rank=5, generation=6)
+    head, _ = head_and_tail(Draft(record, {"x": OpenValue(torch.zeros(8, dtype=torch.uint8))}))
+    for outline in map(outline_of, (head, head + bytes(8), encode(record))):
+        assert (outline.layout, outline.rank, outline.version) == ((2, 3), 5, (4, 6))
+
+
 def test_an_outline_has_the_first_fields_of_a_record():
     names = Outline.__struct_fields__
     assert RankRecord.__struct_fields__[: len(names)] == names
+    assert Draft.__struct_fields__[0] == "record"
     assert names[:2] == ("generators", "values"), "`with_values_of` takes these by their places"
 
 

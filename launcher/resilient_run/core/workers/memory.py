@@ -148,8 +148,12 @@ class MemoryKeeper:
     def free(self) -> None:
         """Free the checkpoints of a complete training. The rest of the script may need room."""
         self.shared.end_transfers()
-        in_thread(self.shared.free_except, ())
-        in_thread(LooseImages(self.shared).free_records)
+        self.peer_pages.close()
+        in_thread(self._free_images)
+
+    def _free_images(self) -> None:
+        self.shared.free_except(())
+        LooseImages(self.shared).free_records()
 
     def close(self) -> None:
         """Stop reporting and receiving. The writer process may still read the memory."""

@@ -8,7 +8,8 @@ end 3 to 6 ms. If a worker writes to such a page, the kernel still copies only 4
 virtual machine with two cores and Linux 6.18.)
 
 The move copies the pages that this process has shared with its parent, and that memory can never be
-given back. So it counts as memory that the node takes before the training has shown what it needs.
+given back. The training has not shown yet what it needs, so the heap must be a small part of the
+memory limit.
 
 An older kernel, or one without huge pages, refuses the request. Then nothing changes.
 """
@@ -16,6 +17,7 @@ An older kernel, or one without huge pages, refuses the request. Then nothing ch
 from __future__ import annotations
 
 import ctypes
+from contextlib import suppress
 
 from resilient.core.host_memory import private_bytes, total_and_free_bytes
 from resilient.core.protocol.node_memory.budget import SHARE_AT_START
@@ -26,8 +28,9 @@ _HUGE_BYTES = 2 << 20
 
 def collapse_heap() -> None:
     """Move the heap to huge pages, unless the training may need the memory for this."""
-    if private_bytes() > SHARE_AT_START * total_and_free_bytes()[0]:
-        return
+    with suppress(OSError):  # a kernel without cgroups has no limit to respect
+        if private_bytes() > SHARE_AT_START * total_and_free_bytes()[0]:
+            return
     madvise = ctypes.CDLL(None).madvise
     madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
     with open("/proc/self/maps") as file:

@@ -23,8 +23,9 @@ GROWTH, SHARE_FOR_KERNEL = 0.1, 0.02
 
 NUM_NEW_TURNS, NUM_DISK_TURNS = 4, 2
 """The number of newest turns whose records stay, even if the node has no checkpoint of them. Their
-checkpoint may still be in progress, lie on another node, or be on its way to the disk. Only the
-last reason is left if the node has no memory for checkpoints, because no node then makes any."""
+checkpoint may still be in progress, lie on another node, or be on its way to the disk. If the
+node has no room for memory checkpoints, all nodes copy only the steps that go to the disk. These
+are written one at a time, and another node keeps the last two."""
 
 Turn = tuple[int, int]
 """See `StateCopy.turn`."""

@@ -74,7 +74,9 @@ class OpenRecord:
 
     def encoded(self) -> tuple[bytes, Tensor | None]:
         """Return the head, and the tail on its device. This does not wait."""
-        return self._head_and_tail if self.has_holes else (self.data(), None)
+        if self.has_holes:
+            return self._head_and_tail
+        return self._data or encode(self.draft.record), None
 
     @cached_property
     def _head_and_tail(self) -> tuple[bytes, Tensor]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import msgspec
 import torch
@@ -166,6 +166,12 @@ class Draft(msgspec.Struct, frozen=True, array_like=True):
         return {**self.record.values, **self.values}
 
 
+class _DraftOutline(msgspec.Struct, frozen=True, array_like=True):
+    """The first field of a `Draft`."""
+
+    record: Outline
+
+
 def open_value_of(plain: Any, path: str) -> bytes | OpenValue:
     """Return the same as `dump` for a field, but leave holes for its tensors on a device.
 
@@ -247,7 +253,7 @@ def head_and_tail(draft: Draft) -> tuple[bytes, Tensor]:
     return _HEAD.pack(_DRAFT, len(body)) + body, torch.cat(holes)
 
 
-def draft_in(data: bytes, *, needs_tail: bool = True) -> Draft:
+def draft_in(data: bytes) -> Draft:
     """Return the draft in the bytes of a record, with bytes in place of its holes.
 
     Raises:
@@ -256,7 +262,7 @@ def draft_in(data: bytes, *, needs_tail: bool = True) -> Draft:
 
     def fill(_: int, place: memoryview) -> bytes:
         start, end = _HOLE.unpack(place)
-        if needs_tail and tail + end > len(data):
+        if tail + end > len(data):
             raise msgspec.DecodeError("its tail is missing")
         return data[tail + start : tail + end]
 
@@ -280,15 +286,16 @@ def _closed(data: bytes) -> bytes:
 
 
 def outline_of(data: bytes) -> Outline:
-    """Return the outline of the record with these bytes. Raises the same as `draft_in`."""
-    outline: Outline = decode(_closed(data), Outline)
-    return outline
+    """Return the outline of the record with these bytes, or with this head. Raises the same as
+    `draft_in`."""
+    if not data.startswith(_DRAFT):
+        return cast(Outline, decode(data, Outline))
+    end = _HEAD.size + int.from_bytes(data[len(_DRAFT) : _HEAD.size], "little")
+    return cast(Outline, decode(memoryview(data)[_HEAD.size : end], _DraftOutline).record)
 
 
 def num_sections_in(metadata: Metadata) -> int:
     """Return the number of sections after the step that a state includes."""
-    if metadata.record.startswith(_DRAFT):
-        return draft_in(metadata.record, needs_tail=False).record.num_sections
     return outline_of(metadata.record).num_sections
 
 
@@ -299,8 +306,8 @@ def by_sections(records: Iterable[bytes]) -> dict[int, bytes]:
 
 def with_values_of(record: bytes, earlier: bytes) -> bytes:
     """Return a record with the generators and the values of an earlier one."""
-    old, (_, _, *rest) = outline_of(earlier), decode(_closed(record), list[Raw])
-    return encode([old.generators, old.values, *rest])
+    new, old = (decode(_closed(data), list[Raw]) for data in (record, earlier))
+    return encode(old[:2] + new[2:])
 
 
 def without_generators(record: bytes) -> bytes:
