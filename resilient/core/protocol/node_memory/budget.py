@@ -21,7 +21,7 @@ left over if the limit is 1.05 times the peak."""
 GROWTH, SHARE_FOR_KERNEL = 0.1, 0.02
 """The margin that stays free: a part of the training's peak, and a part of the limit."""
 
-NUM_NEW_TURNS, NUM_DISK_TURNS = 4, 2
+NUM_NEW_TURNS, NUM_TURNS_IF_FULL = 4, 2
 """The number of newest turns whose records stay, even if the node has no checkpoint of them. Their
 checkpoint may still be in progress, lie on another node, or be on its way to the disk. If the
 node has no room for memory checkpoints, all nodes copy only the steps that go to the disk. These
@@ -126,7 +126,7 @@ def retain_records(
 ) -> set[Turn]:
     """Return the turns whose records stay. A checkpoint always keeps the records of its ranks."""
     is_refused = room.has_trained and Use.OWN in wishes.keys() - retain(wishes, room)
-    newest = sorted(set(of_records))[-(NUM_DISK_TURNS if is_refused else NUM_NEW_TURNS) :]
+    newest = sorted(set(of_records))[-(NUM_TURNS_IF_FULL if is_refused else NUM_NEW_TURNS) :]
     return {turn for turn in of_records if turn in newest or turn in of_checkpoints}
 
 
