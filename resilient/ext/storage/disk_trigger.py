@@ -140,15 +140,15 @@ class DiskTrigger(DurableCopies):
     def _survey(self, step: int, *, is_due: bool, is_regular: bool) -> DiskSurvey:
         """Find out whether a checkpoint can begin. Collective."""
         survey = self._protected.extensions[DiskSaver].survey(step, lists=not is_due)
-        # The user cannot foresee a timed checkpoint, so it must not displace a step that is kept.
-        waits = is_regular and self._timer is not None
+        # The next checkpoint makes up for any other step, but not for one that is to be kept.
+        waits = self._options is not None and self._options.keeps(step)
         for _ in range(int(WRITE_TIMEOUT_S / _POLL_S) if waits else 0):
             if not survey.is_busy:
                 break
             self._protected.progress()
             time.sleep(_POLL_S)
             self._steps.check()
-            survey = self._protected.extensions[DiskSaver].survey(step, lists=False)
+            survey = self._protected.extensions[DiskSaver].survey(step, lists=not is_due)
         if is_regular and survey.is_busy and self._generation_context.rank == 0:
             warn(
                 "slow checkpoint",

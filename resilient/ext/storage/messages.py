@@ -71,6 +71,10 @@ class CheckpointOptions(msgspec.Struct, frozen=True):
         """Whether the job also writes checkpoints without a request of the agent."""
         return self.every > 0 or self.every_s != 0
 
+    def keeps(self, step: int) -> bool:
+        """Return whether this is a step of `--checkpoint-keep-every`."""
+        return bool(self.keep_every) and step % self.keep_every == 0
+
     def newest_regular(self, step: int) -> int:
         """Return the newest step up to this one that is written for its number, or 0."""
         every = self.every or self.keep_every

@@ -52,13 +52,13 @@ def test_the_steps_that_are_written(launch, tmp_path, options, arguments, num_ra
     assert "will save nothing" not in (run.out / "err.txt").read_text()
 
 
-@pytest.mark.slow
-def test_a_timed_checkpoint_displaces_no_step_that_is_kept(launch, unbroken, tmp_path):
-    """The writer is stopped with a timed checkpoint when the ranks come to step 15."""
+@pytest.mark.parametrize("every", ["1", slow("1ms")])
+def test_a_slow_write_displaces_no_step_that_is_kept(launch, unbroken, tmp_path, every):
+    """The writer is stopped with an earlier checkpoint when the ranks come to step 15."""
     directory = tmp_path / "checkpoints"
     options = (
         f"--checkpoint-dir={directory}",
-        "--checkpoint-every=1ms",
+        f"--checkpoint-every={every}",
         "--checkpoint-keep-every=15",
     )
     job = at_gate(launch, *options, num_ranks=2)
