@@ -106,6 +106,7 @@ def modules_of_a_rank() -> dict[str, Path]:
     }
     return found | {
         "zygote/bootstrap.py": ROOT / "launcher/resilient_run/core/zygote/bootstrap.py",
+        "restarts/unfinished.py": ROOT / "launcher/resilient_run/core/restarts/unfinished.py",
         "launch/by_value.py": ROOT / "launcher/resilient_run/commands/launch/by_value.py",
     }
 

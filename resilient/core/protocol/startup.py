@@ -19,6 +19,8 @@ from resilient.core.protocol.model import Config
 SETTINGS, HANDOVER = "RESILIENT_SETTINGS", "RESILIENT_HANDOVER"
 RESUMED_FROM = "RESILIENT_RESUMED_FROM"
 """The variable with the file that `--restart-args` has chosen, or "" if none has matched."""
+RESUME_PATTERN = "RESILIENT_RESUME_PATTERN"
+"""The variable with the pattern of `--restart-args`, until the script begins."""
 PID_MARK = "process-"
 """A process of a worker creates a file with this prefix and its pid in `Handover.directory`."""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import stat
 
 import pytest
 import torch
@@ -15,8 +16,18 @@ STATE = {"weight": torch.arange(40.0)}
 
 
 def written_at(path, time_s):
-    os.utime(path, (time_s, time_s))
+    for file in path, *path.rglob("*"):
+        os.utime(file, (time_s, time_s))
     return str(path)
+
+
+def saved(path, time_s, *names, is_marked=False):
+    path.mkdir()
+    for name in names:
+        torch.save(STATE, path / name)
+    if is_marked:
+        path.chmod(path.stat().st_mode | stat.S_ISVTX)
+    return written_at(path, time_s)
 
 
 @pytest.mark.parametrize(("save", "suffix"), [(torch.save, "pt"), (save_file, "safetensors")])
@@ -56,6 +67,44 @@ def test_a_directory_needs_the_file_of_each_rank(tmp_path):
     assert newest(f"{tmp_path}/*", world_size=3).path == str(old)
     (new / "rank-2.pt").touch()
     assert newest(f"{tmp_path}/*", world_size=3).path == str(old)
+
+
+def test_an_incomplete_directory_is_no_measure_for_the_next_one(tmp_path):
+    whole = saved(tmp_path / "step-10", 1, "weights.pt", "optimizer.pt")
+    halves = [saved(tmp_path / f"step-{step}", step, "weights.pt") for step in (30, 20)]
+    assert newest(f"{tmp_path}/*") == (whole, tuple(halves))
+
+
+def test_a_later_change_does_not_make_a_directory_the_newest(tmp_path):
+    *_, last = (saved(tmp_path / f"step-{step}", step, "a.pt", "b.pt") for step in (10, 20, 30))
+    (tmp_path / "step-10/scores.json").write_text("{}")
+    torch.save(STATE, tmp_path / "step-20/a.pt")
+    assert newest(f"{tmp_path}/*") == (last, ())
+
+
+def test_a_marked_directory_counts_only_if_an_earlier_one_shows_its_end(tmp_path):
+    new = saved(tmp_path / "step-2", 2, "part-1.pt", is_marked=True)
+    assert newest(f"{tmp_path}/*") == ("", (new,))
+    old = saved(tmp_path / "step-1", 1, "part-1.pt", "part-2.pt")
+    assert newest(f"{tmp_path}/*").path == old
+    torch.save(STATE, tmp_path / "step-2/part-2.pt")
+    assert newest(f"{tmp_path}/*").path == new
+    for name, before, now in ("log.json", "[1]", "[1, 2]"), ("random.bin", "1234", "5678"):
+        (tmp_path / "step-1" / name).write_text(before)
+        written_at(tmp_path / "step-1", 1)
+        for text, expected in (now[:-1], old), (now, new):
+            (tmp_path / "step-2" / name).write_text(text)
+            assert newest(f"{tmp_path}/*").path == expected
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is")
+def test_a_distributed_checkpoint_needs_its_metadata(tmp_path):
+    from torch.distributed.checkpoint import save
+
+    save(STATE, checkpoint_id=(path := tmp_path / "step-1"))
+    assert newest(f"{tmp_path}/*") == (str(path), ())
+    (path / ".metadata").unlink()
+    assert newest(f"{tmp_path}/*") == ("", (str(path),))
 
 
 def test_a_link_to_a_deleted_file_is_no_match(tmp_path):

@@ -9,16 +9,15 @@ itself, its cache of a network file system could let it resume from another step
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
 from collections.abc import Sequence
 
-import msgspec
-
-from resilient.core.protocol.startup import RESUMED_FROM
+from resilient.core.protocol.startup import RESUME_PATTERN, RESUMED_FROM
 from resilient.core.stderr import write
-from resilient_run.core.restarts import saved_files
+from resilient_run.core.restarts import saved_files, unfinished
 
 _NEWEST = re.compile(r"\{newest:([^{}]+)\}")
 _KEY = "resilient/restart-args"
@@ -46,12 +45,18 @@ def of_this_worker(words: Sequence[str]) -> list[str]:
     (pattern,) = patterns
     found = _choice_of_first_rank(pattern)
     os.environ[RESUMED_FROM] = found.path and os.path.abspath(found.path)
+    os.environ[RESUME_PATTERN] = pattern
     if found.path:
         return [_NEWEST.sub(lambda _: found.path, word) for word in words]
     if found.incomplete:  # a new training would overwrite the other results of this one
+        path = found.incomplete[0]
+        state, cure = "is incomplete", ""
+        if unfinished.is_marked(path):
+            state = "was still being written when the script died"
+            cure = f", or run `chmod -t {shlex.quote(path)}` if it is complete"
         raise SystemExit(
-            f"--restart-args: {found.incomplete[0]} is incomplete, and no older file matches "
-            f"{pattern}. Delete it to train from the beginning"
+            f"--restart-args: {path} {state}, and no older match of {pattern} is complete. "
+            f"Delete it to train from the beginning{cure}"
         )
     return []
 
@@ -66,9 +71,10 @@ def _choice_of_first_rank(pattern: str) -> saved_files.Newest:
     address = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     store = TCPStore(*address, timeout=default_pg_timeout)
     if os.environ["RANK"] != "0":
-        return msgspec.json.decode(store.get(_KEY), type=saved_files.Newest)
+        path, incomplete = json.loads(store.get(_KEY))
+        return saved_files.Newest(path, tuple(incomplete))
     found = saved_files.newest(pattern, int(os.environ["WORLD_SIZE"]))
-    store.set(_KEY, msgspec.json.encode(found).decode())
+    store.set(_KEY, json.dumps(found))  # unlike msgspec, it accepts a name that is not UTF-8
     store.get(_KEY)  # the key has arrived before the connection is closed
     if found.path:
         skipped = "".join(f"; {path} is incomplete" for path in found.incomplete)

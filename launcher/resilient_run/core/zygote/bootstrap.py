@@ -267,6 +267,10 @@ def _execute(launch: Launch, handover: startup.Handover) -> Exception | None:
         set_process_title(title_of_rank(int(rank)) if rank else f"spare: {' '.join(sys.argv)}")
         if runner := startup.read_settings().program_runner:
             importlib.import_module(runner).run(execute)
+        elif pattern := os.environ.pop(startup.RESUME_PATTERN, ""):
+            from resilient_run.core.restarts.unfinished import run_with_marks
+
+            run_with_marks(pattern, execute)
         else:
             execute()
     except (Exception, SystemExit) as error:
@@ -395,6 +399,8 @@ def strip_own_frames(error: BaseException) -> None:
     """
     frames = error.__traceback__
     own = {__file__, sources.__file__, runpy.__file__, "<frozen runpy>"}
+    if marks := sys.modules.get("resilient_run.core.restarts.unfinished"):
+        own.add(str(marks.__file__))
     while frames is not None and (
         frames.tb_frame.f_code.co_filename in own
         or sources.provider().is_own_file(frames.tb_frame.f_code.co_filename)

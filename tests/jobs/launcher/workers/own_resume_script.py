@@ -19,6 +19,7 @@ parser.add_argument("--resume")
 parser.add_argument("--file", default="step-{}.pt")
 parser.add_argument("--faults", nargs="*", default=[])
 parser.add_argument("--finds-file", action="store_true")
+parser.add_argument("--directories", action="store_true")
 args = parser.parse_args()
 faults = dict(enumerate(args.faults))
 fault = faults.get(int(os.environ["TORCHELASTIC_RESTART_COUNT"]))
@@ -32,9 +33,13 @@ first = 0
 if args.finds_file and Path(args.file).exists():
     args.resume = args.file
 if args.resume:
-    first, weights, moments = torch.load(args.resume)
-    model.load_state_dict(weights)
-    optimizer.load_state_dict(moments)
+    state = {}
+    for name in Path(args.resume).iterdir() if args.directories else [args.resume]:
+        with open(name, "rb") as file:
+            state |= torch.load(file)
+    first = state["step"]
+    model.load_state_dict(state["model"])
+    optimizer.load_state_dict(state.get("optimizer", optimizer.state_dict()))
 os.write(1, f"rank {rank} begins at {first}\n".encode())
 for step in range(first + 1, 21):
     optimizer.zero_grad()
@@ -42,10 +47,19 @@ for step in range(first + 1, 21):
     optimizer.step()
     if rank == 0 and step % 5 == 0:
         path = Path(args.file.format(step))
-        torch.save((step, model.state_dict(), optimizer.state_dict()), path)
-        if fault == f"cut:{step}":
-            os.truncate(path, path.stat().st_size // 2)
-            os.kill(os.getpid(), signal.SIGKILL)
+        state = {"step": step, "model": model.state_dict(), "optimizer": optimizer.state_dict()}
+        if args.directories:
+            path.mkdir(exist_ok=True)
+            for key, value in state.items():
+                if key == "optimizer" and fault == f"cut:{step}":
+                    os.kill(os.getpid(), signal.SIGKILL)
+                torch.save({key: value}, path / f"{key}.pt")
+        else:
+            with path.open("wb") as file:  # torch takes only names that are UTF-8
+                torch.save(state, file)
+            if fault == f"cut:{step}":
+                os.truncate(path, path.stat().st_size // 2)
+                os.kill(os.getpid(), signal.SIGKILL)
     if fault and step > 1 and fault.startswith(("stop", "work")):
         time.sleep(0.05)  # the agent must see some steps, to learn their time
     if rank == 1 and fault == f"outage:{step}":

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 import urllib.request
 from pathlib import Path
 
 import pytest
 
+from resilient_run.core.restarts.unfinished import is_marked
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summarizer import summarize
 from tests.components.rendezvous.etcd.etcd_server import free_port
@@ -61,6 +63,24 @@ def test_a_new_start_continues_unless_the_only_file_is_incomplete(launch: Launch
     assert beginnings(train(launch, *command, "cut:10", code=128 + 9)) == [5]
     run = train(launch, *command, code=1)
     assert "last.pt is incomplete" in run.stderr and beginnings(run) == []
+
+
+@pytest.mark.parametrize(("how", "code"), [((), 1), slow(("--start-method=spawn",), 126)])
+def test_no_restart_takes_the_directory_in_which_it_died(launch: Launcher, how, code) -> None:
+    command = *RESUME, *how, SCRIPT, "--directories", "--faults"
+    run = train(launch, *command, "cut:5", code=code)
+    assert "step-5.pt was still being written" in run.stderr and beginnings(run) == [0]
+    shutil.rmtree(launch.base / "step-5.pt")
+    run = train(launch, *command, "kill:7", "cut:10", "kill:12")
+    assert beginnings(run) == [0, 5, 5, 10]
+    assert not any(is_marked(str(path)) for path in launch.base.glob("*.pt"))
+    assert weights(run) == weights(train(launch, SCRIPT, "--file=unbroken"))
+
+
+@pytest.mark.slow
+def test_a_name_need_not_be_utf_8(launch: Launcher) -> None:
+    run = train(launch, *RESUME, SCRIPT, "--file=caf\udce9.pt", "--faults", "kill:7")
+    assert beginnings(run) == [0, 5]
 
 
 @pytest.mark.slow
