@@ -1,4 +1,4 @@
-"""Tells `resilient-run --notice` whether the cloud is about to take this machine away.
+"""Tells `resilient-run --notice` whether a preemption or maintenance is about to end this machine.
 
     resilient-run --notice "python examples/spot/notice.py aws" train.py
 
@@ -22,38 +22,53 @@ def read(url, headers, method="GET"):
         return response.read().decode()
 
 
+def seconds_until(date):
+    return parsedate_to_datetime(date).timestamp() - time.time()
+
+
 def aws(url):
-    """Read the instance action with a token of IMDSv2. It is missing until the notice comes."""
+    """Read the instance action and the scheduled events, with a token of IMDSv2."""
     token = read(f"{url}/latest/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
-    path = "latest/meta-data/spot/instance-action"
-    try:
-        action = json.loads(read(f"{url}/{path}", {"X-aws-ec2-metadata-token": token}))
-    except HTTPError as error:
-        if error.code == 404:
-            return None
-        raise
-    return datetime.fromisoformat(action["time"]).timestamp() - time.time()
+
+    def get(path):
+        try:
+            return json.loads(read(f"{url}/latest/{path}", {"X-aws-ec2-metadata-token": token}))
+        except HTTPError as error:
+            if error.code == 404:  # nothing is planned
+                return None
+            raise
+
+    if action := get("meta-data/spot/instance-action"):
+        return datetime.fromisoformat(action["time"]).timestamp() - time.time()
+    kinds = "instance-stop", "instance-retirement", "instance-reboot", "system-reboot"
+    events = get("meta-data/events/maintenance/scheduled") or []
+    ending = [event for event in events if event["State"] == "active" and event["Code"] in kinds]
+    return min((seconds_until(event["NotBefore"]) for event in ending), default=None)
 
 
 def gcp(url):
-    """Read the flag, which has no deadline. The shutdown takes up to 30 s, and begins at once
-    unless the machine has a preemption notice duration."""
-    flag = read(f"{url}/computeMetadata/v1/instance/preempted", {"Metadata-Flavor": "Google"})
-    return 30 if flag.strip() == "TRUE" else None
+    """Read two flags, which have no deadline. A preemption takes up to 30 s, and begins at once
+    unless the machine has a notice duration. Maintenance is announced at least 60 s ahead."""
+    instance, headers = f"{url}/computeMetadata/v1/instance", {"Metadata-Flavor": "Google"}
+    if read(f"{instance}/preempted", headers).strip() == "TRUE":
+        return 30
+    # A machine survives a live migration, but one with GPUs cannot migrate.
+    event = read(f"{instance}/maintenance-event", headers).strip()
+    return 60 if event == "TERMINATE_ON_HOST_MAINTENANCE" else None
 
 
 def azure(url):
     """Read the scheduled events. They include those of other machines in the same scale set."""
     headers = {"Metadata": "true"}
     found = json.loads(read(f"{url}/metadata/scheduledevents?api-version=2020-07-01", headers))
-    events = [event for event in found["Events"] if event["EventType"] in ("Preempt", "Terminate")]
+    kinds = "Preempt", "Terminate", "Reboot", "Redeploy"  # a machine survives a Freeze
+    events = [event for event in found["Events"] if event["EventType"] in kinds]
     if not events:
         return None
     name = read(f"{url}/metadata/instance/compute/name?api-version=2021-02-01&format=text", headers)
     times = [event["NotBefore"] for event in events if name in event["Resources"]]
     # An event that has begun has no time any more.
-    left = (parsedate_to_datetime(text).timestamp() - time.time() if text else 0 for text in times)
-    return min(left, default=None)
+    return min((seconds_until(text) if text else 0 for text in times), default=None)
 
 
 CLOUDS = {

@@ -5,7 +5,8 @@ resources:
   accelerators: A100:8
   use_spot: true
   job_recovery:
-    recover_on_exit_codes: [68, 74, 75]  # the node has left or was cut off, and the job can continue
+    # The node was cut off, is unfit or has left, and the job can continue.
+    recover_on_exit_codes: [68, 69, 74, 75]
 
 workdir: .
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 import threading
@@ -15,7 +16,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from resilient.core.protocol.model import Outcome
 from resilient_run.commands.launch import draining
+from resilient_run.core.exit_codes import EXIT_CODES
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "spot" / "notice.py"
 Pages = dict[str, tuple[str, str, str]]
@@ -44,7 +47,8 @@ def service() -> Iterator[tuple[str, Pages]]:
 def pages_of(cloud: str, deadline: datetime | None) -> Pages:
     if cloud == "gcp":
         flag = "Metadata-Flavor", "Google", "TRUE" if deadline else "FALSE"
-        return {"GET /computeMetadata/v1/instance/preempted": flag}
+        pages = {"GET /computeMetadata/v1/instance/preempted": flag}
+        return pages | maintenance_of(cloud, "NONE", datetime.now(UTC))
     if cloud == "aws":
         pages = {"PUT /latest/api/token": ("X-aws-ec2-metadata-token-ttl-seconds", "60", "abc")}
         if deadline:
@@ -52,10 +56,26 @@ def pages_of(cloud: str, deadline: datetime | None) -> Pages:
             path = "GET /latest/meta-data/spot/instance-action"
             pages[path] = "X-aws-ec2-metadata-token", "abc", action
         return pages
-    events = [{"EventType": "Preempt", "Resources": ["other"], "NotBefore": ""}]
+    return azure_pages("Preempt", deadline)
+
+
+def maintenance_of(cloud: str, kind: str, deadline: datetime) -> Pages:
+    if cloud == "gcp":
+        path = "GET /computeMetadata/v1/instance/maintenance-event"
+        return {path: ("Metadata-Flavor", "Google", kind)}
+    if cloud == "aws":
+        event = {"Code": kind, "State": "active", "NotBefore": f"{deadline:%d %b %Y %T} GMT"}
+        over = {"Code": "system-reboot", "State": "canceled", "NotBefore": "1 Jan 2020 0:00:00 GMT"}
+        path = "GET /latest/meta-data/events/maintenance/scheduled"
+        return {path: ("X-aws-ec2-metadata-token", "abc", json.dumps([over, event]))}
+    return azure_pages(kind, deadline)
+
+
+def azure_pages(kind: str, deadline: datetime | None) -> Pages:
+    events = [{"EventType": kind, "Resources": ["other"], "NotBefore": ""}]
     if deadline:
         when = format_datetime(deadline, usegmt=True)
-        events.append({"EventType": "Preempt", "Resources": ["own"], "NotBefore": when})
+        events.append({"EventType": kind, "Resources": ["own"], "NotBefore": when})
     texts = {
         "scheduledevents?api-version=2020-07-01": json.dumps({"Events": events}),
         "instance/compute/name?api-version=2021-02-01&format=text": "own",
@@ -63,8 +83,15 @@ def pages_of(cloud: str, deadline: datetime | None) -> Pages:
     return {f"GET /metadata/{path}": ("Metadata", "true", text) for path, text in texts.items()}
 
 
-@pytest.mark.parametrize("cloud", ["aws", "gcp", "azure"])
-def test_a_failure_no_notice_and_a_notice_differ(cloud: str, service: tuple[str, Pages]) -> None:
+@pytest.mark.parametrize(
+    ("cloud", "harmless", "ending"),
+    [
+        ("aws", "system-maintenance", ["instance-retirement", "system-reboot"]),
+        ("gcp", "MIGRATE_ON_HOST_MAINTENANCE", ["TERMINATE_ON_HOST_MAINTENANCE"]),
+        ("azure", "Freeze", ["Reboot", "Redeploy"]),
+    ],
+)
+def test_a_failure_no_notice_and_a_notice_differ(cloud, harmless, ending, service) -> None:
     url, pages = service
 
     def ask() -> tuple[int, str]:
@@ -72,12 +99,27 @@ def test_a_failure_no_notice_and_a_notice_differ(cloud: str, service: tuple[str,
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         return done.returncode, done.stdout
 
+    def assert_notice(text_of_gcp: str) -> None:
+        code, text = ask()
+        assert code == 0 and (text == text_of_gcp if cloud == "gcp" else 1800 < int(text) <= 3600)
+
     assert ask() == (2, "")
     pages |= pages_of(cloud, None)
     assert ask() == (1, "")
-    pages |= pages_of(cloud, datetime.now(UTC) + timedelta(hours=1))
-    code, text = ask()
-    assert code == 0 and (text == "30\n" if cloud == "gcp" else 1800 < int(text) <= 3600)
+    pages |= maintenance_of(cloud, harmless, deadline := datetime.now(UTC) + timedelta(hours=1))
+    assert ask() == (1, "")
+    for kind in ending:
+        pages |= maintenance_of(cloud, kind, deadline)
+        assert_notice("60\n")
+    pages |= maintenance_of(cloud, harmless, deadline) | pages_of(cloud, deadline)
+    assert_notice("30\n")
+
+
+def test_skypilot_starts_a_node_again_if_the_job_can_continue() -> None:
+    text = EXAMPLE.with_name("skypilot.yaml").read_text()
+    (codes,) = re.findall(r"recover_on_exit_codes: (\[.*\])", text)
+    outcomes = Outcome.NODE_LOST, Outcome.UNFIT, Outcome.NOT_SAVED, Outcome.DRAINED
+    assert json.loads(codes) == [EXIT_CODES[outcome] for outcome in outcomes]
 
 
 @pytest.mark.parametrize(
