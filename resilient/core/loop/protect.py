@@ -113,7 +113,14 @@ def _check_protectable(call: TrainCall, objects: Objects, has_unnamed: bool) -> 
             "the default process group has no backend for the CPU, which a recovery needs: "
             'call init_process_group("cpu:gloo,cuda:nccl")'
         )
+    # A training that has stored such a name must continue under it.
+    is_new = call.generation_context.resume_point.kind is ResumeKind.INITIAL
     for name, value in objects.items():
+        if "." in name and is_new:
+            raise ConfigError(
+                f"job.protect() cannot take the name {name!r}, because a dot separates an object "
+                f"from its parts: call it {name.replace('.', '_')!r}"
+            )
         if isinstance(value, DataLoader) and not hasattr(value, "state_dict"):
             raise ConfigError(
                 f"job.protect({name}=...) is a DataLoader: write {name} = job.loader({name}) "

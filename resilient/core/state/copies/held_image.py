@@ -13,7 +13,6 @@ import os
 import shutil
 import tempfile
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from typing import NamedTuple
 
 from resilient.core.host_memory import is_in_memory
@@ -83,16 +82,18 @@ class ImageHolder:
             return memfd_create("resilient-no-image"), HeldImage(0, [])
         images = [PartImage(part) for part in parts]
         num_bytes = sum(image.padded_bytes for image in images)
+        cause = "the host lacks memory"
         if (store := self._store) is not None:
-            with suppress(OSError):  # `ulimit -f` or the kernel may refuse what the budget allows
+            try:
                 if claim := store.reserve(num_bytes):
                     place = _write(claim.fd, claim.start, images, progress, is_memfd=True)
                     _publish(store, claim, kind, parts[-1])
                     return claim.fd, place
+            except OSError as error:  # `ulimit -f` or the kernel may refuse what the budget allows
+                cause = f"the memory of this node cannot be used ({error.strerror or error})"
         directory = self._directory_for(kind, num_bytes)
         if store is not None:
-            size = f"{num_bytes >> 20} MiB"
-            self._note(f"the host lacks memory, so {size} of state pass through {directory}")
+            self._note(f"{cause}, so {num_bytes >> 20} MiB of state pass through {directory}")
         with tempfile.TemporaryFile(dir=directory) as file:
             fd = os.dup(file.fileno())
         return fd, _write(fd, 0, images, progress)

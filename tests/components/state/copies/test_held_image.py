@@ -11,7 +11,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 import torch
@@ -219,6 +219,19 @@ def test_an_image_that_does_not_fit_goes_to_a_disk_and_not_to_tmpfs(memory, monk
     assert image.open(fd)[0].tensors["a"].unique().tolist() == [5.0]
     assert lines == ["the host lacks memory, so 3 MiB of state pass through /var/tmp"]
     os.close(fd)
+
+
+def test_another_error_is_not_called_a_lack_of_memory(memory):
+    slots = LooseImages(memory)
+    with ExitStack() as claims:
+        with suppress(OSError):
+            while claim := slots.reserve(1):
+                claims.callback(os.close, claim.fd)
+        lines: list[str] = []
+        holder = ImageHolder(memory, "", lines.append)
+        os.close(holder.write(ImageKind.CONTINUATION, [part_with(5, 3)], int)[0])
+    (line,) = lines
+    assert "all slots in the memory of this node are in use" in line and "lacks" not in line
 
 
 def test_without_a_disk_only_the_state_for_a_new_process_exceeds_the_budget(memory, monkeypatch):

@@ -188,6 +188,7 @@ MISTAKES = {
         WRAPPED, f"{WRAPPED}, process_group=torch.distributed.new_subgroups(1)[0]", 2,
         "must average over all 2 replicas: remove process_group=",
     ),
+    "dot": ("model=model", '**{"ema_0.99": model}', 2, "call it 'ema_0_99'"),
     "never called": ("\nmain()", "", 0, "main() is never called"),
 }  # fmt: skip
 
