@@ -151,8 +151,8 @@ class Loop(Protocol):
 
         Call this before the first use of a backend whose kernels wait for other ranks without NCCL.
         No abort ends these kernels, so the process could neither read its state nor go on. The job
-        continues from the copies that outlive a process, and blames no GPU. A process outlives a
-        planned pause and an error of its own; see `Adapter.needs_new_process`.
+        continues from the copies that outlive a process, and blames no GPU. After a planned pause
+        or an error of its own, the process hands its state over to a new one.
 
         Args:
             back_end: its name, for the warning.

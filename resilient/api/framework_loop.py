@@ -23,7 +23,6 @@ from resilient.core.protocol.model import ResumeKind
 from resilient.core.state.committed_step.settings import differences
 from resilient.core.stderr import say
 from resilient.errors import ConfigError
-from resilient.notices import warn
 
 if TYPE_CHECKING:
     from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
@@ -160,12 +159,7 @@ class FrameworkLoop:
         context.client.send(ev.SizeFixed(wire.SELF, generation, why * context.may_resize))
 
     def end_at_abort(self, back_end: str) -> None:
-        self._call.context.client.ends_at_abort = True
-        warn(
-            "kernels without abort",
-            f"no abort ends the kernels of {back_end}. So after a fault, all ranks get new "
-            "processes at once, and the job may return to its latest memory checkpoint",
-        )
+        nccl.aborts.end_process_instead(back_end)
 
     def changing_service(self, port: int) -> AbstractContextManager[None]:
         return services_of(self._call).orders.changing(port)

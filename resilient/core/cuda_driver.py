@@ -44,6 +44,15 @@ def call(name: str, *arguments: Any) -> None:
         raise OSError(f"{name} has failed with CUDA error {error}")
 
 
+def calls_that_wait_for(gpu: int) -> list[tuple[Any, int]]:
+    """Return the functions, with their arguments, with which a new thread waits for the work that
+    the default stream of a GPU has now."""
+    call("cuDeviceGet", byref(device := c_int()), gpu)
+    call("cuDevicePrimaryCtxRetain", byref(context := c_void_p()), device)
+    driver = _library()
+    return [(driver.cuCtxSetCurrent, context.value or 0), (driver.cuStreamSynchronize, 0)]
+
+
 def record_all_streams(event: int) -> None:
     """Let an event stand for the work that all streams of the current GPU have now. Torch lacks
     this, too. It needs a driver for CUDA 12.5, and no stream may be capturing a graph."""

@@ -41,6 +41,15 @@ def process_vm_readv(pid: int, ranges: Sequence[tuple[int, int, int]]) -> None:
         raise OSError(errno.EFAULT, os.strerror(errno.EFAULT))
 
 
+def sem_init(address: int) -> None:
+    """Create a semaphore with the value 0 in memory that several processes share."""
+    _checked(_libc.sem_init(ctypes.c_void_p(address), 1, 0))
+
+
+def sem_post(address: int) -> None:
+    _checked(_libc.sem_post(ctypes.c_void_p(address)))
+
+
 def _call(*numbers: int) -> int:
     return _checked(_libc.syscall(*map(ctypes.c_long, numbers)))
 

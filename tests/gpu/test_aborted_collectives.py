@@ -11,13 +11,13 @@ from pathlib import Path
 import pytest
 
 from tests.gpu import IS_EMULATED
-from tests.gpu.conftest import IS_NEW, needs_gpus
+from tests.gpu.conftest import IS_NEW
 from tests.jobs.recovery.faults.test_endurance import kill_at_random, wait_step
 from tests.jobs.recovery.harness import SCRIPT, Launch, Run
 from tests.support.forms import nightly
 from tests.support.seeds import SEED
 
-pytestmark = [pytest.mark.gpu, needs_gpus(3)]
+pytestmark = pytest.mark.gpu
 COUNTING = SCRIPT.parent / "faults" / "counting_script.py"
 EVERYWHERE = ("--collectives", "optimizer", "after-step", "subgroup", "message", "section", "task")
 
@@ -51,8 +51,8 @@ def killed_at_random(launch, num_ranks: int, num_kills: int, *arguments: str) ->
 @pytest.mark.parametrize("num_kills", [20, nightly(200)])
 @pytest.mark.parametrize(
     ("num_ranks", "arguments"),
-    [(3, ()), pytest.param(4, EVERYWHERE, marks=needs_gpus(4))],
-    ids=["three GPUs", "four GPUs, with collectives of the script"],
+    [(3, ()), (4, EVERYWHERE)],
+    ids=["three ranks", "four ranks, with collectives of the script"],
 )
 def test_ranks_die_at_random_moments(launch, num_ranks, arguments, num_kills):
     run = killed_at_random(launch, num_ranks, num_kills, *arguments)

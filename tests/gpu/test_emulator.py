@@ -158,21 +158,22 @@ def test_nvml_waits_while_memory_is_pinned(python, monkeypatch, tmp_path):
 
 
 def test_nvml_keeps_the_driver_open_until_its_last_shutdown(python):
-    """The zygote relies on this. Older drivers start no thread."""
+    """The zygote relies on this, and on a fork that can use the GPU in spite of NVML's thread."""
     python(
         """
         import ctypes, psutil
         from tests.gpu import IS_EMULATED
-        from tests.support.waiting import wait_until
         def is_open():
             links = [f"/proc/self/fd/{fd}" for fd in os.listdir("/proc/self/fd")]
             return any("/dev/nvidia" in os.readlink(its) for its in links if os.path.lexists(its))
         nvml, process = ctypes.CDLL("libnvidia-ml.so.1"), psutil.Process()
         assert not is_open() and torch.cuda.device_count() and not nvml.nvmlInit_v2()
         assert not nvml.nvmlShutdown() and is_open()
-        assert process.num_threads() == 2 or not IS_EMULATED
         assert not nvml.nvmlShutdown() and not is_open()
-        wait_until(lambda: process.num_threads() == 1, "the thread of NVML ends")
+        assert process.num_threads() == 2 or not IS_EMULATED
+        if not (pid := os.fork()):
+            os._exit(nvml.nvmlInit_v2() or int(torch.zeros(1, device="cuda").item()))
+        assert os.waitpid(pid, 0)[1] == 0
         """
     )
 

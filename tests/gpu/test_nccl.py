@@ -18,7 +18,7 @@ from resilient.core.protocol import wire
 from resilient.ext.storage.messages import Persisted
 from tests.components.harness import Agent
 from tests.gpu import IS_EMULATED, emulator
-from tests.gpu.conftest import IS_NEW, IS_PREVIEW, Figure, needs_gpus, only_emulated
+from tests.gpu.conftest import IS_NEW, IS_PREVIEW, Figure, only_emulated
 from tests.support.waiting import wait_until
 from tests.support.warm import WarmServer
 
@@ -95,7 +95,7 @@ while True:
 """
 
 
-@needs_gpus(2)
+@pytest.mark.gpu_core
 def test_abort_destroy_and_make_again(
     tmp_path: Path, warm: WarmServer, figure: Figure, emulated_gpus: str | None
 ) -> None:
@@ -248,6 +248,7 @@ def test_the_votes_notice_each_kind_of_operation(python: Any) -> None:
     )
 
 
+@pytest.mark.gpu_core
 @pytest.mark.parametrize("abort", ["nccl.aborts.begin()", "dist.group.WORLD.abort()"])
 def test_an_abort_spoils_a_vote_that_is_queued_behind_another_stream(python: Any, abort: str):
     python(
@@ -309,7 +310,6 @@ def test_a_script_can_abort_only_confirmed_operations_without_harm(python: Any) 
     )
 
 
-@needs_gpus(2)
 def test_the_ranks_pause_at_the_first_vote_before_which_all_have_heard(launch: Any, tmp_path: Path):
     """A host that has not heard may run on behind its gate, and write what it cannot take back."""
     script = Path(__file__).parents[1] / "jobs/recovery/stopping/stopping_script.py"
@@ -408,7 +408,6 @@ def test_a_message_that_nccl_refuses_holds_back_no_later_operation(python: Any) 
     )
 
 
-@needs_gpus(2)
 @pytest.mark.parametrize("failure", ["TIMEOUT", pytest.param("COMM_ERROR", marks=only_emulated)])
 def test_the_watchdog_of_torch_neither_aborts_nor_ends_the_process(
     python: Any, tmp_path: Path, failure: str

@@ -1,4 +1,4 @@
-"""What a single GPU can show. Two ranks share it, and use gloo because NCCL refuses this."""
+"""What a single GPU can show. Two ranks share it, and use gloo, as they do by default."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.support.forms import slow
 from tests.support.torchrun import torchrun
 
 pytestmark = pytest.mark.gpu
-ONE_GPU = {"CUDA_VISIBLE_DEVICES": "0"}
+ONE_GPU = {"CUDA_VISIBLE_DEVICES": "0", "NCCL_MULTI_RANK_GPU_ENABLE": "0"}
 KERNELS = Path(__file__).parent / "scripts" / "kernels_script.py"
 FAULTS = "--inject=kill:rank=1,step=5", "--inject=raise:rank=0,step=11"
 ON_HARDWARE = (
     *("attention", "attention inductor", "convolution inductor graphs"),
-    *("lstm sections", "lstm seeded-steps"),
+    "lstm sections seeded-steps",
 )
 
 
@@ -94,8 +94,8 @@ def test_fsdp_recovers(launch, unbroken):
     [slow("convolution scaler"), *(pytest.param(one, marks=only_hardware) for one in ON_HARDWARE)],
 )
 def test_the_kernels_of_libraries_give_the_bits_of_torchrun(launcher, tmp_path, habits):
-    """The emulator lacks cuDNN, flash attention and Inductor. The dropout of an LSTM has a
-    generator of its own, which a young job recreates by repeating all its steps."""
+    """The emulator lacks cuDNN, flash attention and Inductor. The LSTM follows the advice of
+    its refusal."""
     torchrun(KERNELS, "torchrun", tmp_path, habits, env=ONE_GPU)
     job = {"script": KERNELS, "arguments": ("ours", str(tmp_path), habits), "env": ONE_GPU}
     for faults in (), FAULTS:
@@ -107,3 +107,9 @@ def test_the_kernels_of_libraries_give_the_bits_of_torchrun(launcher, tmp_path, 
             )
             assert right and ours.keys() == right.keys()
             assert [name for name in right if not ours[name].equal(right[name])] == [], faults
+
+
+def test_the_dropout_of_an_lstm_is_refused_in_the_first_step(launch, tmp_path):
+    run = launch(script=KERNELS, arguments=("ours", str(tmp_path), "lstm"), num_ranks=2).wait()
+    assert run.code == 2 and run.generations == 1, run.text()
+    assert 'job.mark_handled("rnn_dropout")' in run.stderr, run.text()

@@ -30,21 +30,22 @@ def test_records(python, check):
     python(f"import {checks.__name__} as checks; checks.{check.__name__}()")
 
 
-def test_the_dropout_of_an_rnn_is_suspected_and_never_seeded_without_need(python):
+def test_the_dropout_of_an_rnn_is_refused_and_never_seeded_without_need(python):
     """The emulator has no cuDNN, so test_one_gpu.py compares the results."""
     python(
         """
         from unittest import mock
         from resilient.core.checks import suspicions
         from resilient.core.state.small_state.rng import RandomState
-        from resilient.ext.script_checks.script import suspect_rnn_dropout
+        from resilient.ext.script_checks.script import refusal_of_rnn_dropout
         with_dropout = torch.nn.Sequential(torch.nn.GRU(2, 2, 2, dropout=0.5).cuda())
         harmless = torch.nn.GRU(2, 2, 2).cuda(), torch.nn.LSTM(2, 2, 2, dropout=0.5), None
-        for has_cudnn, objects in (True, harmless), (False, [with_dropout]), (True, [with_dropout]):
-            assert not suspicions.found
-            torch.backends.cudnn.enabled = has_cudnn
-            suspect_rnn_dropout(objects)
-        assert list(suspicions.found) == ["rnn_dropout"]
+        torch.backends.cudnn.enabled = False
+        assert not refusal_of_rnn_dropout([with_dropout])
+        torch.backends.cudnn.enabled = True
+        assert refusal_of_rnn_dropout([with_dropout]) and not refusal_of_rnn_dropout(harmless)
+        suspicions.handled.add("rnn_dropout")
+        assert not refusal_of_rnn_dropout([with_dropout])
 
         saved = (state := RandomState()).read()
         with mock.patch("torch.cuda.set_rng_state", wraps=torch.cuda.set_rng_state) as setter:

@@ -16,7 +16,7 @@ from tests.jobs.recovery.harness import SCRIPT, Run, assert_same_state, entries_
 from tests.jobs.recovery.sharding.test_mesh import TOY
 from tests.support.forms import slow
 
-pytestmark = [pytest.mark.gpu, needs_gpus(2)]
+pytestmark = pytest.mark.gpu
 SABOTAGE = SCRIPT.parent / "faults" / "sabotage_script.py"
 KILL = "--inject=kill:rank=1,step=4"
 MIB = 1 << 20
@@ -70,7 +70,6 @@ def logged(run: Run) -> dict[tuple[int, int], dict]:
 # ---------------------------------------------------------------- the creation of communicators
 
 
-@needs_gpus(4)
 @pytest.mark.parametrize("how", ["kill", slow("raise"), slow("stop")])
 def test_a_fault_while_the_communicator_is_created_costs_no_survivor(launch, unbroken, how):
     arguments = (f"--creation=default_pg:{how}", str(SCRIPT))
@@ -84,7 +83,6 @@ def test_a_fault_while_the_communicator_is_created_costs_no_survivor(launch, unb
     assert_same_state(run, unbroken())
 
 
-@needs_gpus(4)
 @pytest.mark.parametrize(
     ("parallel", "axes"), [slow("tensor=(2,)", ("dp", "tp")), ("pipeline=(2,)", ("pp",))], ids=str
 )
@@ -183,7 +181,8 @@ OWN_GROUPS = """
 import os, signal, sys, torch, torch.distributed as dist
 if "late import" not in sys.argv:
     import resilient
-torch.cuda.set_device(device := torch.device("cuda", int(os.environ["LOCAL_RANK"])))
+index = int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count()
+torch.cuda.set_device(device := torch.device("cuda", index))
 dist.init_process_group("nccl", store=dist.HashStore(), rank=0, world_size=1, device_id=device)
 if "unmodified" in sys.argv:
     print("NVLS:", os.environ.get("NCCL_NVLS_ENABLE"))
@@ -260,6 +259,7 @@ def test_a_rank_leaves_its_broken_gpu_for_a_free_one(launch, unbroken):
     compare(run.out, unbroken_on_mesh(unbroken, parallel, 2).out, exactly=True, num_untold=1)
 
 
+@needs_gpus(2)
 @pytest.mark.slow
 def test_an_error_that_stays_with_a_gpu_is_not_blamed_on_the_script(launch):
     arguments = ("--set=PARALLEL=shard_data=True", "--bad-gpu=1", str(TOY))
@@ -321,6 +321,7 @@ def interruptions(count: int) -> list[str]:
     return [f"--inject=raise:rank=1,step={1 + step}" for step in range(count)]
 
 
+@needs_gpus(2)  # it measures the memory of a whole GPU
 @pytest.mark.parametrize(
     ("arguments", "count"), [((), 19), slow(("--graph",), 6), slow(("--compile",), 5)], ids=str
 )
@@ -396,6 +397,7 @@ main()
 """
 
 
+@needs_gpus(2)
 def test_a_thread_of_the_script_uses_the_default_group(launch, launcher, tmp_path):
     """The spare has looked for GPUs before it has got the only one that its rank may see."""
     options, arguments = ("--virtual-local-rank", KILL), (str(tmp_path / "saved"),)

@@ -71,6 +71,8 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.hypothesis_seed = str(SEED)
     if config.getoption("device", "cpu") == "cpu":  # multinode_tests has no such option
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    else:
+        _share_gpus_if_few()
     for name in [name for name in os.environ if name.startswith("SLURM_")]:
         del os.environ[name]  # the tests may run under srun, but their jobs are no steps of it
     os.environ.pop("RESILIENT_RDZV_SECRET", None)
@@ -87,6 +89,16 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="rt-")
         os.environ["HOME"] = str(_new_home(Path(os.environ["TMPDIR"], "home")))
         config.warm_server = start_server()  # type: ignore[attr-defined]
+
+
+def _share_gpus_if_few() -> None:
+    """Let the ranks use NCCL even if the machine has fewer GPUs than a usual test has ranks."""
+    import torch
+
+    if torch.cuda.device_count() < 4:
+        os.environ.update(
+            NCCL_MULTI_RANK_GPU_ENABLE="1", NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1"
+        )
 
 
 def _new_home(home: Path) -> Path:

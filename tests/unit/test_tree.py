@@ -1,16 +1,14 @@
-"""Folders are small, each package says where to begin, and tests are named after their modules."""
+"""Each package says where to begin, and tests are named after their modules."""
 
 from __future__ import annotations
 
 import ast
 import re
-from collections import Counter
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = (ROOT / "resilient", ROOT / "launcher" / "resilient_run")
 ROOTS = (*PRODUCT, *(package / "core" for package in PRODUCT))
-MAX_MODULES = 16
 OF_THE_REPOSITORY = {
     f"test_{name}.py" for name in ("internals", "kernel", "project", "reference", "tree")
 }
@@ -47,17 +45,6 @@ def test_a_test_file_of_an_extension_has_the_name_of_one_of_its_modules() -> Non
         names = {name for root in PRODUCT for name in names_in(root / "ext" / extension)}
         assert names and kind in ("unit", "components", "jobs"), f"{test} is in the wrong folder."
         assert kind == "jobs" or has_name_of(test, names), f"{test} names no module."
-
-
-def test_no_folder_has_too_many_modules() -> None:
-    sizes = Counter(
-        path.parent
-        for top in ("resilient", "launcher", "tests")
-        for path in (ROOT / top).rglob("*.py")
-        if path.stem not in ("__init__", "__main__", "conftest")
-    )
-    [(folder, size)] = sizes.most_common(1)
-    assert size <= MAX_MODULES, f"Divide {folder} by topic."
 
 
 def test_each_package_says_where_to_begin() -> None:

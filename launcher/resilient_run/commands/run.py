@@ -47,7 +47,7 @@ from resilient_run.core.network import nccl_files
 from resilient_run.core.network.nccl_variables import retry_s
 from resilient_run.core.network.ports import LOOPBACK
 from resilient_run.core.rendezvous.conf import SECRET_VARIABLE
-from resilient_run.core.visible_gpus import may_see_gpus
+from resilient_run.core.visible_gpus import check_cuda, may_see_gpus
 from resilient_run.core.waits import Reminder
 from resilient_run.core.zygote import scratch, sources, zygote
 from resilient_run.output.error_file import write_error_file
@@ -87,6 +87,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         reminder = Reminder(what, lambda line: write(f"resilient-run: {line}"))
         with contextlib.closing(reminder), zygote.without_threads():
             options = parse(arguments)
+        check_cuda(with_torch=_has_our_torch(options.launch.kind == "command"))
     except BaseException as error:
         gc.enable()
         if isinstance(error, ConfigError):
@@ -360,8 +361,11 @@ def _read_services_and_faults(args: argparse.Namespace) -> None:
 def _may_use_cuda(args: argparse.Namespace) -> bool:
     import torch
 
-    has_our_torch = not args.no_python and not os.environ.get("PYTHON_EXEC")
-    return may_see_gpus() and (torch.version.cuda is not None or not has_our_torch)
+    return may_see_gpus() and (torch.version.cuda is not None or not _has_our_torch(args.no_python))
+
+
+def _has_our_torch(no_python: bool) -> bool:
+    return not no_python and not os.environ.get("PYTHON_EXEC")
 
 
 def _count_gpus() -> int:

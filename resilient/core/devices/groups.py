@@ -12,6 +12,7 @@ connections.
 from __future__ import annotations
 
 import functools
+import inspect
 import os
 import select
 import socket
@@ -26,7 +27,7 @@ import torch
 import torch.distributed as dist
 
 from resilient.core.devices import nccl, timeouts
-from resilient.core.devices.mesh import invalidate_meshes, watch_meshes
+from resilient.core.devices.mesh import has_meshes, invalidate_meshes, watch_meshes
 from resilient.core.imports import with_group_functions
 from resilient.core.patches import around, patch
 from resilient.core.protocol.footprint import Footprint
@@ -38,8 +39,11 @@ from resilient.core.torch_private.process_groups import (
     backend_of,
     end_interrupted_batches,
     forget_process_groups,
+    num_collectives,
     process_groups,
+    replace_default_group,
     unconnected_backend,
+    with_timeout,
 )
 from resilient.errors import ConfigError, DeviceFault
 from resilient.notices import warn
@@ -59,11 +63,12 @@ def made_already() -> Iterator[None]:
     """Let a script call `init_process_group()` and `destroy_process_group()`, as with torchrun.
 
     The default group already exists when the train function begins, and ends with the generation.
-    So these calls change no group, in whichever module the script has imported the functions.
+    So these calls change no group, in whichever module the script has imported the functions. Only
+    `pg_options` needs a new default group.
     """
     with ExitStack() as call, nccl.connecting_as_before():
         for module in _known_importers("init_process_group"):
-            patch(module, "init_process_group", lambda _: note_timeout, until=call)
+            patch(module, "init_process_group", lambda _: _init_again, until=call)
         for module in _known_importers("destroy_process_group"):
             patch(module, "destroy_process_group", around(_destroy_if_not_default), until=call)
         yield
@@ -80,16 +85,36 @@ def importers(name: str) -> list[Any]:
 _FIRST_FORMS = {
     name: getattr(dist, name) for name in ("init_process_group", "destroy_process_group")
 }
+_PARAMETERS = tuple(inspect.signature(dist.init_process_group).parameters)
 _known_importers = functools.cache(importers)  # the search would slow down each recovery
 
 
-def note_timeout(
-    backend: Any = None, init_method: Any = None, timeout: Any = None, *args: Any, **kwargs: Any
-) -> None:
-    """Replaces `init_process_group`."""
-    if kwargs.get("device_id") is not None:
+def note_arguments(*args: Any, **kwargs: Any) -> Any:
+    """Note what a call of `init_process_group` asks for, and return its options for NCCL."""
+    asked = dict(zip(_PARAMETERS, args, strict=False)) | kwargs
+    if asked.get("device_id") is not None:
         nccl.connect_at_once()
-    timeouts.note(timeout)
+    timeouts.note(asked.get("timeout"))
+    return asked.get("pg_options")
+
+
+def _init_again(*args: Any, **kwargs: Any) -> None:
+    """Replaces `init_process_group`. A communicator gets its options only at its creation."""
+    options = _copy_of(note_arguments(*args, **kwargs))
+    old: Any = dist.group.WORLD
+    if options is None or (backend := backend_of(old, "cuda")) not in nccl.communicators():
+        return
+    timeout = timeouts.OF_THE_RUNTIME
+    new = dist.new_group(timeout=timeout, pg_options=options, group_desc=old.group_desc)
+    replace_default_group(new)
+    if not num_collectives(backend) and not has_meshes():  # otherwise the script may still use it
+        dist.destroy_process_group(old)
+
+
+def _copy_of(pg_options: Any) -> Any:
+    """Return options for a group of the runtime. Torch writes to them, and the script may pass its
+    own ones to further groups."""
+    return None if pg_options is None else with_timeout(pg_options, timeouts.OF_THE_RUNTIME)
 
 
 def _destroy_if_not_default(destroy: Any, group: Any = None) -> None:
@@ -115,7 +140,7 @@ def pick_device(local_rank: int) -> torch.device:
 
 
 def shares_device() -> bool:
-    """Return whether another rank of this node has the same device. NCCL does not support this."""
+    """Return whether another rank of this node has the same device."""
     if not torch.cuda.is_available() or os.environ.get(OWN_DEVICE_VARIABLE):
         return False
     return int(os.environ.get("LOCAL_WORLD_SIZE", "1")) > torch.cuda.device_count()
@@ -193,7 +218,9 @@ def _answers(host: str, port: int, check: Callable[[], None]) -> bool:
 
 
 @waits.reported
-def join(store: dist.Store, rank: int, world_size: int, device: torch.device) -> None:
+def join(
+    store: dist.Store, rank: int, world_size: int, device: torch.device, pg_options: Any = None
+) -> None:
     """Create the default process group of the generation, and wait until all ranks do so.
 
     Raises:
@@ -211,11 +238,16 @@ def join(store: dist.Store, rank: int, world_size: int, device: torch.device) ->
             )
         for text in nccl.unsafe_settings():
             warn(text.partition(",")[0], text)
-        shared = _agree_on_sharing(store, rank, shares_device())
+        shared = _agree_on_sharing(store, rank, shares_device() and not nccl.accepts_shared_gpu())
     _unstack_excepthook()
     backend = _backend(device, shared=shared)
     dist.init_process_group(
-        backend, store=store, rank=rank, world_size=world_size, timeout=timeouts.OF_THE_RUNTIME
+        backend,
+        store=store,
+        rank=rank,
+        world_size=world_size,
+        timeout=timeouts.OF_THE_RUNTIME,
+        pg_options=_copy_of(pg_options) if "nccl" in backend else None,
     )
     _hooks[1] = sys.excepthook
     if lazy_gloo.peers_of(dist.group.WORLD) is not None:  # else gloo has waited for all ranks
@@ -268,7 +300,7 @@ def _agree_on_sharing(store: dist.Store, rank: int, shared: bool) -> bool:
                 "shared device",
                 f"{os.environ['LOCAL_WORLD_SIZE']} ranks share "
                 f"{torch.cuda.device_count()} device(s) here: they exchange gradients through "
-                "gloo, because NCCL does not support two ranks on one device",
+                "gloo, because NCCL needs NCCL_MULTI_RANK_GPU_ENABLE=1 for two ranks on one device",
             )
         return shared
     agreed = store.get(_SHARED_KEY) == b"1"
@@ -302,9 +334,12 @@ def join_alone(device: torch.device) -> None:
     dist.init_process_group(_backend(device), store=dist.HashStore(), rank=0, world_size=1)
 
 
-def join_unconnected(init: Callable[..., None], rank: int, world_size: int) -> None:
+def join_unconnected(
+    init: Callable[..., None], rank: int, world_size: int, pg_options: Any = None
+) -> None:
     """Create a default group whose barriers return at once, and whose other collectives raise."""
-    init(unconnected_backend(), store=dist.HashStore(), rank=rank, world_size=world_size)
+    store, backend = dist.HashStore(), unconnected_backend()
+    init(backend, store=store, rank=rank, world_size=world_size, pg_options=pg_options)
 
 
 def join_from_environment(device: torch.device) -> None:

@@ -1,7 +1,7 @@
 """Aborts NCCL communicators, and sets the environment variables that an abort needs.
 
 If a rank dies, the NCCL kernels of the other ranks wait for it for ever. An abort of the
-communicator ends these kernels. There are three problems:
+communicator ends these kernels. There are four problems:
 
 * An aborted kernel ends without an error, but its results are wrong, also on other ranks. So
   results count only after a vote, see votes.py.
@@ -11,6 +11,7 @@ communicator ends these kernels. There are three problems:
 * The abort itself can hang, in the driver or because one communicator depends on another one. So
   each abort has its own thread, and `Aborts.wait` has a timeout. If an abort does not end in time,
   the process must be replaced.
+* The training thread may keep the GIL while it waits for these kernels, see native_aborts.py.
 
 Torch has an old back end for NCCL, and a new one, which is the default in torch 2.15, and the only
 one since torch 2.16. docs/internals/nccl.md lists what we assume of each.
@@ -39,11 +40,13 @@ from resilient.core.torch_private.process_groups import (
     num_collectives,
     process_groups,
 )
+from resilient.notices import warn
 
 if TYPE_CHECKING:
-    from resilient.core.devices import libnccl
+    from resilient.core.devices import libnccl, native_aborts
 else:
     libnccl = on_demand.module("resilient.core.devices.libnccl")
+    native_aborts = on_demand.module("resilient.core.devices.native_aborts")
 
 SETTINGS = {
     # Torch's watchdog must neither abort communicators nor end the process. The agent decides that.
@@ -87,7 +90,7 @@ _RISKS = {
     "NCCL_NVLS_ENABLE": "an abort can cause errors on other ranks that look like broken GPUs",
     "NCCL_RUNTIME_CONNECT": "a fault during a first collective can cost the ranks that wait in it",
     "NCCL_LOCAL_REGISTER": "an abort can wait for a frozen rank, and then costs its own rank",
-    # See proxy.cc in NCCL 2.30. This setting is on by default.
+    # See proxy.cc in NCCL 2.32. This setting is on by default.
     "NCCL_CUMEM_ENABLE": "an abort waits for the other ranks of the node, also for a frozen one",
 }
 """The risk of each unsafe setting. Those in `SETTINGS` are unsafe if on, and the other if off."""
@@ -161,6 +164,19 @@ def set_up(names: Iterable[str] = SETTINGS) -> None:
     for name in names:
         if name in FORCED or not (name in os.environ or name in _left_alone):
             os.environ[name] = SETTINGS[name]
+    allow_shared_gpu()
+
+
+def allow_shared_gpu() -> None:
+    """Follow `accepts_shared_gpu` before NCCL 2.30, too, which lacks its variable. NCCL compares
+    the GPUs only among the ranks of one host, so each process claims to be another one."""
+    if accepts_shared_gpu() and torch.cuda.nccl.version() < (2, 30):
+        os.environ["NCCL_HOSTID"] = f"{os.uname().nodename}-{os.getpid()}"
+
+
+def accepts_shared_gpu() -> bool:
+    """Return whether the user has asked NCCL to accept several ranks on one GPU."""
+    return bool(BACKENDS) and os.environ.get("NCCL_MULTI_RANK_GPU_ENABLE", "").strip() == "1"
 
 
 def undone_by() -> str:
@@ -315,18 +331,69 @@ class Aborts:
             until the first abort of a communicator that may have been used.
         has_graph: a CUDA graph may use NCCL. Nothing is revoked then, because NCCL would free what
             the graph still uses. An abort alone waits until the graph is gone.
+        ends_process: the device may wait for other ranks in a way that no abort ends. So an abort
+            ends this process, which the agent then counts as a victim.
     """
 
     def __init__(self) -> None:
         self.device: torch.device | None = None
         self.alive: Any = None
-        self.has_graph = False
+        self.has_graph = self.ends_process = False
+        self._semaphore = 0  # see `enter`
+        self._native: native_aborts.NativeAborts | None = None
         self._lock = threading.Lock()
         # id of a backend -> the backend and its thread. The reference keeps the id unique.
         self._threads: dict[int, tuple[Any, threading.Thread]] = {}
         self._spared: set[int] = set()
         self._others: dict[int, Any] = {}  # see `including`
         self._has_left = threading.Event()
+
+    def enter(self, semaphore: int) -> None:
+        """Until `leave`, let a post of the semaphore at this address abort without the GIL."""
+        self._semaphore = semaphore
+
+    def leave(self) -> None:
+        with self._lock:
+            self._semaphore, native, self._native = 0, self._native, None
+        if native is not None:
+            native.close()
+
+    def watch(self, backend: Any) -> None:
+        """Note that a back end may have got its communicator."""
+        with self._lock:
+            if not self._semaphore or id(backend) in self._threads:
+                return
+            if self._native is None:
+                self._native = native_aborts.NativeAborts(self._semaphore)
+                self._configure()
+            self._native.watch(backend)
+
+    def release(self, backend: Any) -> None:
+        """Note that the communicator of a back end is about to be freed."""
+        if (native := self._native) is not None:
+            native.release(backend)
+
+    def use_alive(self, alive: Any) -> None:
+        self.alive = alive
+        self._configure()
+
+    def note_graph(self, has_graph: bool) -> None:
+        self.has_graph = has_graph
+        self._configure()
+
+    def end_process_instead(self, back_end: str) -> None:
+        """Set `ends_process`, because the script uses the back end with this name."""
+        self.ends_process = True
+        self._configure()
+        warn(
+            "kernels without abort",
+            f"no abort ends the kernels of {back_end}. So after a fault, all ranks get new "
+            "processes at once, and the job may return to its latest memory checkpoint",
+        )
+
+    def _configure(self) -> None:
+        if (native := self._native) is not None:
+            native.configure(self.alive, may_revoke=not (self.has_graph or self.ends_process))
 
     def begin(self, *backends: Any, is_in_use: bool = False) -> None:
         """Begin to abort these communicators, or else all, unless they are being aborted already.
@@ -398,11 +465,10 @@ class Aborts:
         with suppress(RuntimeError), beside_captures():  # if the device is lost, the process ends
             if self.device is not None:
                 torch.cuda.set_device(self.device)
-            if (
-                isinstance(backend, NEW_BACKENDS)
-                and libnccl.can_revoke(backend)
-                and not self.has_graph
-            ):
+            may_revoke = isinstance(backend, NEW_BACKENDS) and libnccl.can_revoke(backend)
+            # Nothing that releases the GIL may come between this line and the call of NCCL.
+            self.release(backend)
+            if may_revoke and not self.has_graph:
                 libnccl.revoke(backend)
                 while backend.comm_ptr and not self._has_left.wait(_IN_USE_S):
                     # A kernel whose launch was blocked can start late, and then needs the abort.

@@ -12,13 +12,14 @@ import re
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.core import on_demand
+from resilient.core.devices import libnccl
 from resilient.core.devices.nccl import (
     BACKENDS,
     CHECK_EVERY_S,
@@ -29,6 +30,7 @@ from resilient.core.devices.nccl import (
     communicators,
     connects_at_once,
     coverage,
+    native_aborts,
     num_started,
     set_up,
     unconfirmed,
@@ -36,7 +38,7 @@ from resilient.core.devices.nccl import (
 from resilient.core.patches import patch
 from resilient.core.private_names import require
 from resilient.core.state.threads import start_thread
-from resilient.core.torch_private import waits
+from resilient.core.torch_private import symmetric_memory, waits
 from resilient.core.torch_private.names import NEEDED_BY_NCCL, NEEDED_BY_OLD_NCCL
 from resilient.core.torch_private.process_groups import (
     around_each_new_group,
@@ -45,11 +47,6 @@ from resilient.core.torch_private.process_groups import (
     num_collectives,
 )
 from resilient.errors import ConfigError, Interrupted
-
-if TYPE_CHECKING:
-    from resilient.core.devices import libnccl
-else:
-    libnccl = on_demand.module("resilient.core.devices.libnccl")
 
 _CONNECTED_AT_ONCE = re.compile("^default_pg$|(^|_)(pp|pipeline)(_|$)", re.IGNORECASE)
 """The descriptions of the groups that begin with single messages: the default one in a restore, and
@@ -90,7 +87,7 @@ def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> N
 
     require(NEEDED_BY_NCCL if BACKENDS else {})
     require(NEEDED_BY_OLD_NCCL if OLD_BACKENDS else {})
-    on_demand.load(libnccl)  # an abort needs it
+    on_demand.load(native_aborts)
     aborts.device = device
     for kind in BACKENDS:
         patch(kind, "eager_connect_single_device", in_thread)
@@ -101,7 +98,10 @@ def take_over_groups(device: torch.device, is_aborting: Callable[[], bool]) -> N
     for name in _IN_PLACE:
         patch(dist.ProcessGroup, name, _noting)
     patch(dist.ProcessGroup, "abort", _spoiling_votes)
+    patch(dist.ProcessGroup, "shutdown", _releasing)
+    patch(dist.ProcessGroup, "split_group", _watching_child)
     patch(dist.Work, "wait", _guarding_votes)
+    symmetric_memory.at_first_use(lambda: aborts.end_process_instead("symmetric memory"))
     _watch_captures()
 
 
@@ -120,6 +120,9 @@ def _guarding_votes(below: Callable[..., bool]) -> Callable[..., bool]:
             return below(work, *args, **kwargs)
         except dist.DistBackendError:
             coverage.note_failed_wait(verdict)
+            for backend in communicators():
+                if isinstance(backend, OLD_BACKENDS):  # nothing shows which of them was freed
+                    aborts.release(backend)
             raise
 
     waits.never_compile(guarded_wait, with_callees=True)
@@ -134,9 +137,29 @@ def _spoiling_votes(abort: Callable[[Any], None]) -> Callable[[Any], None]:
             aborts.has_graph or not coverage.confirms(group)  # nobody counts the replays of a graph
         ):
             coverage.spoil()
-        abort(group)
+        _releasing(abort)(group)
 
     return spoil_and_abort
+
+
+def _releasing(free: Callable[[Any], None]) -> Callable[[Any], None]:
+    def release_and_free(group: Any) -> None:
+        aborts.release(backend_of(group, "cuda"))
+        free(group)
+
+    return release_and_free
+
+
+def _watching_child(split: Callable[..., Any]) -> Callable[..., Any]:
+    """Torch creates the communicator of a split in C++, where the other hooks do not see it."""
+
+    def split_and_watch(*args: Any, **kwargs: Any) -> Any:
+        child = split(*args, **kwargs)
+        if child is not None and isinstance(backend := backend_of(child, "cuda"), BACKENDS):
+            aborts.watch(backend)
+        return child
+
+    return split_and_watch
 
 
 def _watch_captures() -> None:
@@ -145,12 +168,13 @@ def _watch_captures() -> None:
 
     def capture_begin(graph: Any, *args: Any, **kwargs: Any) -> None:
         nonlocal had_graph, counts
-        had_graph, counts, aborts.has_graph = aborts.has_graph, (num_started(), _num_noted), True
+        had_graph, counts = aborts.has_graph, (num_started(), _num_noted)
+        aborts.note_graph(True)
         begin(graph, *args, **kwargs)
 
     def capture_end(graph: Any) -> None:
         end(graph)
-        aborts.has_graph = had_graph or counts != (num_started(), _num_noted)
+        aborts.note_graph(had_graph or counts != (num_started(), _num_noted))
 
     begin = patch(torch.cuda.CUDAGraph, "capture_begin", lambda _: capture_begin)
     end = patch(torch.cuda.CUDAGraph, "capture_end", lambda _: capture_end)
@@ -235,6 +259,7 @@ class _FirstUse:
         # A barrier with `device_ids` may have connected the group.
         if not num_collectives(backend) and not self._has_any_rank_a_pair():
             backend.eager_connect_single_device(self._device)
+        aborts.watch(backend)
         self._is_over = True
 
     def _is_on_device(self, operation: Any) -> bool:
@@ -270,6 +295,7 @@ def _create(is_aborting: Callable[[], bool], backend: Any, call: Callable[[], No
                 if is_aborting() or is_abandoned.is_set():  # its abort may be in progress
                     raise Interrupted("the generation was aborted before a communicator existed")
                 call()
+                aborts.watch(backend)
         except BaseException as error:
             created.set_exception(_with_cause(error))
             return

@@ -51,7 +51,7 @@ class DeviceWords:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._alive = torch.ones((), dtype=torch.int64, device="cpu", pin_memory=True)
-        nccl.aborts.alive = self._alive.numpy()
+        nccl.aborts.use_alive(self._alive.numpy())
         if nccl.coverage.is_spoiled:
             nccl.aborts.spoil_votes()
         self._sent: tuple[Word, Tensor] | None = None  # with its sum, until a verdict includes it

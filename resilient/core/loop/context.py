@@ -47,7 +47,6 @@ class AgentConnection(Protocol):
     has_agent: bool
     pauses_after_commit: bool
     is_interruptible: bool
-    ends_at_abort: bool
 
     @property
     def has_handled_signal(self) -> bool: ...
@@ -68,7 +67,7 @@ class NoAgent:
     def __init__(self) -> None:
         self.page = Page.create("alone")
         self.has_handled_signal = False
-        self.has_stop_notice = self.is_interruptible = self.ends_at_abort = False
+        self.has_stop_notice = self.is_interruptible = False
         self.deferred_exit: SystemExit | None = None
         self.paused_generation = -1
         self.has_agent = self.is_unfit = self.has_time = self.pauses_after_commit = False

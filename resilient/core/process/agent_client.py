@@ -85,8 +85,6 @@ class AgentClient:
         is_interruptible: the training thread runs code of the script between two steps, such as an
             evaluation. This code may take long, and may never call a method that notices an abort.
             So an abort raises Interrupted at any place in this code.
-        ends_at_abort: the device may wait for other ranks in a way that no abort ends. So an abort
-            ends this process, which the agent then counts as a victim.
         is_connecting: the training thread is connecting to the store of the generation.
     """
 
@@ -118,7 +116,7 @@ class AgentClient:
         self._defers_exits = self._has_called_handler = False
         self.is_unfit, self.has_time, self.paused_generation = False, False, -1
         self.has_agent, self.pauses_after_commit = True, False
-        self.is_interruptible = self.ends_at_abort = False
+        self.is_interruptible = False
         self.is_connecting = False
         self._takes_interrupts = self._has_interrupted = self._has_fork_hooks = False
         self._aborted = -1  # the newest generation that the agent has aborted
@@ -230,6 +228,7 @@ class AgentClient:
             self._aborting = self._aborted >= generation
             self._num_rounds = 0
             self._may_make_groups = True
+        nccl.aborts.enter(self.page.new_abort_semaphore())
         self._abort_seen.clear()
 
     def is_aborted(self, generation: int) -> bool:
@@ -270,6 +269,7 @@ class AgentClient:
         with self._lock:
             self._inside = None
             self._aborting = False
+        nccl.aborts.leave()
 
     def release(self) -> None:
         """Close the connections that were shut down, because every rank has left the generation.
@@ -505,7 +505,7 @@ class AgentClient:
         with self._lock:
             is_inside = self._inside is not None and self._inside <= generation
             is_leaving = self._aborting or self.paused_generation == self._inside
-            if self.ends_at_abort and is_inside and not is_leaving:
+            if nccl.aborts.ends_process and is_inside and not is_leaving:
                 os._exit(DEVICE_LOST_EXIT_CODE)
 
     def _take_with_attachment(

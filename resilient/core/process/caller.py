@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from typing import Protocol
 
 from resilient.adapter import registry as adapters
+from resilient.core.devices import nccl
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import ProcessContext
 from resilient.core.process import exits, new_process
@@ -60,7 +61,7 @@ class Caller:
             self.initial_globals = InitialGlobals(*training.script)
         self.can_start_again = bool(process.client.handover.directory)
         self.has_entered = False
-        self._has_called = process.device is not None and adapters.need_new_process()
+        self._has_called = process.device is not None and _is_for_one_call()
         self._was_profiling = is_profiling()
 
     def call(self, call: TrainCall, extensions: Sequence[WorkerExtension]) -> None:
@@ -82,7 +83,7 @@ class Caller:
     def renew_if_needed(
         self, context: ProcessContext, start: wire.Start, predecessor: Page | None
     ) -> None:
-        is_spent = self._has_called and (self._calls_once or adapters.need_new_process())
+        is_spent = self._has_called and (self._calls_once or _is_for_one_call())
         extensions = context.extensions.all(WorkerExtension)
         answers = [extension.switch_to(start) for extension in extensions]
         is_unfit = is_spent or not all(answers)
@@ -132,6 +133,14 @@ class Caller:
                 "train function is called, or create it there"
             )
         return not path
+
+
+def _is_for_one_call() -> bool:
+    """Return whether a library keeps what belongs to the other ranks beyond a generation.
+
+    For example, torch keeps the workspaces of symmetric memory by the name of their group.
+    """
+    return nccl.aborts.ends_process or adapters.need_new_process()
 
 
 class FailedPreamble:

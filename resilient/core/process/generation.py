@@ -29,6 +29,7 @@ from resilient.core.process.extension import Failure, Origin, WorkerExtension
 from resilient.core.process.process import Process
 from resilient.core.process.rank_device import RankDevice
 from resilient.core.process.reports import Reporter, is_in_collective
+from resilient.core.process.script import preamble
 from resilient.core.process_title import set_process_title, title_of_rank
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
@@ -132,7 +133,7 @@ class RankGeneration:
         context.first_call.offer_seed(store)
         lazy_gloo.prepare(start.world_size)
         if init_process_group and not dist.is_initialized():
-            groups.join(store, start.rank, start.world_size, device)
+            groups.join(store, start.rank, start.world_size, device, preamble.pg_options)
             check()
         context.first_call.fetch_seed(store)
         for extension in self._extensions:

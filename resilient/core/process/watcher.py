@@ -9,6 +9,9 @@ second. The rank is still in the same wait in two cases:
 * It has not returned to the interpreter since the last look, and this one call is a wait. Either
   its place in torch shows this, or a collective is unfinished, or the GPU has work left.
 
+The watcher needs the GIL, which Inductor's launcher keeps while a launch blocks. So a native thread
+stands by. If the watcher has not run for long, this thread shows whether the GPU has work left.
+
 The watcher writes the result to the progress page. It reads the stack only if the page has shown no
 progress since the last look. This also happens in a healthy step that is longer than the interval.
 """
@@ -24,12 +27,12 @@ import traceback
 from concurrent import futures
 from contextlib import suppress
 from types import FrameType
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import torch
 from torch.utils.data import DataLoader
 
-from resilient.core import imports
+from resilient.core import imports, on_demand
 from resilient.core.data.processes import Loading
 from resilient.core.devices import timeouts
 from resilient.core.loop.votes import Votes
@@ -38,6 +41,13 @@ from resilient.core.protocol.page import Page
 from resilient.core.state.threads import beside_captures
 from resilient.core.torch_private import flight_recorder, waits
 from resilient.core.torch_private.names import FLIGHT_RECORDER
+
+if TYPE_CHECKING:
+    from resilient.core import cuda_driver
+    from resilient.core.devices import native_thread
+else:
+    cuda_driver = on_demand.module("resilient.core.cuda_driver")
+    native_thread = on_demand.module("resilient.core.devices.native_thread")
 
 LOOK_EVERY_S = 0.25
 ASK_AFTER_S = 20.0
@@ -78,6 +88,7 @@ class Watcher:
         self._waited_s = 0.0
         self._asked_at_s = 0.0  # the value of `_waited_s` at the last question
         self._answer: futures.Future[bool] | None = None
+        self._native_look: _NativeLook | None = None
         waits.count_in_this_thread()
         thread = threading.Thread(target=self._run, name="resilient-watcher", daemon=True)
         # The debuggers of PyCharm and VS Code stop all other threads at a breakpoint.
@@ -87,6 +98,8 @@ class Watcher:
     def enter(self, device: torch.device) -> None:
         """Note that a generation begins on this device."""
         self._device, self._entered_unix_ns = device, time.time_ns()
+        if device.type == "cuda" and torch.version.cuda and self._native_look is None:
+            self._native_look = _NativeLook(self._page, device)
 
     def _run(self) -> None:
         progress_ns, looked_s = 0, time.monotonic()
@@ -101,6 +114,10 @@ class Watcher:
                 passed_s = min(now_s - looked_s, QUANTUM_S)
                 self._page.show(self._look(now_s, passed_s))
             progress_ns, looked_s = reading.progress_ns, now_s
+            if self._native_look is not None:
+                self._native_look.postpone(now_s)
+        if self._native_look is not None:
+            self._native_look.close()
 
     def _look(self, now_s: float, passed_s: float) -> Sight:
         calls, place, depth = _stack_of(self._thread)
@@ -168,6 +185,30 @@ def _stack_of(thread: threading.Thread) -> tuple[list[tuple[str, str]], str, int
             place = f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{line})"
             depth = len(calls) - 1
     return calls, place, depth
+
+
+class _NativeLook:
+    """Marks the page while the GPU has work left, if the watcher has not run for long."""
+
+    def __init__(self, page: Page, device: torch.device) -> None:
+        memset, mark = native_thread.libc.memset, page.waits_with_gil_address
+        wait = cuda_driver.calls_that_wait_for(device.index)
+        self._calls: list[native_thread.Call] = [(memset, mark, 1, 1), *wait, (memset, mark, 0, 1)]
+        self._thread: native_thread.NativeThread | None = None
+        self._started_s = 0.0
+
+    def postpone(self, now_s: float) -> None:
+        """Note that the watcher has run. A new thread at each look would cost too much."""
+        if now_s - self._started_s > ASK_AFTER_S / 4:
+            self.close()
+            sleep = native_thread.libc.usleep, round(1.25e6 * ASK_AFTER_S)
+            self._thread = native_thread.NativeThread([sleep], self._calls)
+            self._started_s = now_s
+
+    def close(self) -> None:
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            thread.close()
 
 
 class _InterpreterProbe:

@@ -32,6 +32,7 @@ The records for the memory checkpoints must stay longer. They are in node_memory
 
 from __future__ import annotations
 
+import ctypes
 import math
 import mmap
 import os
@@ -45,7 +46,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from resilient.core.protocol.activity import Activity, Sight
-from resilient.core.system_calls import memfd_create
+from resilient.core.system_calls import memfd_create, sem_init, sem_post
 
 HEADER_BYTES = max(8192, mmap.ALLOCATIONGRANULARITY)
 AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory
@@ -61,6 +62,7 @@ _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _DURABLE_STEP,
 _SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(9, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
 _OPEN_STEP, _NUM_SHARDS, _NEEDED_BYTES, _IS_PROVISIONAL, _NUM_OWN_SHARDS, _SHARDS = range(19, 25)
+_WAITS_WITH_GIL, _ABORT_SEMAPHORE = 31, 32  # the semaphore takes four words
 
 MAX_OWN_SHARDS = 4
 """The most shards that one rank holds. Each of them belongs to another component of the state."""
@@ -201,6 +203,23 @@ class Page:
 
     def enter(self, generation: int) -> None:
         self.words[_GENERATION] = generation
+
+    def new_abort_semaphore(self) -> int:
+        """Forget each `post_abort` so far, and return the address of its semaphore."""
+        sem_init(address := self._address_of(_ABORT_SEMAPHORE))
+        return address
+
+    def post_abort(self) -> None:
+        """Tell the threads of the worker that need no GIL of an abort. The agent calls this."""
+        sem_post(self._address_of(_ABORT_SEMAPHORE))
+
+    @property
+    def waits_with_gil_address(self) -> int:
+        """The address of a word that is not 0 while the GIL is held, and the GPU has work left."""
+        return self._address_of(_WAITS_WITH_GIL)
+
+    def _address_of(self, word: int) -> int:
+        return ctypes.addressof(ctypes.c_int64.from_buffer(self._map, 8 * word))
 
     def act(self, activity: Activity) -> None:
         """Set the activity. This counts as progress."""
@@ -393,9 +412,13 @@ class Page:
         words = self.words
         if not words[_LOOKED_NS]:
             return Sight()
+        looked_s, waited_s = words[_LOOKED_NS] / 1e9, words[_WAITED_MS] / 1e3
+        if words[_WAITS_WITH_GIL]:  # the watcher has not run since this wait began
+            now_s = time.monotonic()
+            looked_s, waited_s = now_s, now_s - looked_s
         return Sight(
-            looked_s=words[_LOOKED_NS] / 1e9,
-            waited_s=words[_WAITED_MS] / 1e3,
+            looked_s=looked_s,
+            waited_s=waited_s,
             timeout_s=words[_TIMEOUT_MS] / 1e3,
             is_debugged=bool(words[_IS_DEBUGGED]),
             place=self.read_text(_PLACE_OFFSET),

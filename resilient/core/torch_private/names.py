@@ -102,10 +102,12 @@ NEEDED: Names = {
 
 NEEDED_BY_NCCL: Names = {
     "torch.distributed:ProcessGroupNCCL": "_get_sequence_number_for_group abort",
+    "torch._C._distributed_c10d:_SymmetricMemory": "empty_strided_p2p get_mempool_allocator "
+    "rendezvous",
 }
 """The names that only a build for GPUs has."""
 
-NEEDED_BY_OLD_NCCL: Names = {"torch.distributed:ProcessGroupNCCL": "_group_end"}
+NEEDED_BY_OLD_NCCL: Names = {"torch.distributed:ProcessGroupNCCL": "_comm_ptr _group_end"}
 """The names of the old back end of NCCL, which torch has only before 2.16."""
 
 NEEDED_BY_TORCHRUN: Names = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -120,6 +121,22 @@ def backend_of(group: Any, device_type: str) -> Any:
     return getattr(backend, "wrapped_pg", backend)  # TORCH_DISTRIBUTED_DEBUG=DETAIL wraps it
 
 
+def communicator_of(backend: Any) -> int:
+    """Return the address of the communicator that a back end of NCCL has on the current device.
+    0: it has none, or does not show it."""
+    with suppress(RuntimeError):  # it was aborted
+        if hasattr(type(backend), "comm_ptr"):
+            return int(backend.comm_ptr)
+        if hasattr(backend, "_comm_ptr"):
+            return int(backend._comm_ptr())
+    return 0
+
+
+def replace_default_group(group: Any) -> None:
+    """Let a group of all ranks take the place of the default group, which becomes a subgroup."""
+    distributed_c10d._update_default_pg(group)
+
+
 def timeout_of(group: Any) -> timedelta | None:
     """Return the longest timeout among the back ends of a group, or None if they show none."""
     options = (
@@ -128,6 +145,24 @@ def timeout_of(group: Any) -> timedelta | None:
     return max(
         (of_backend._timeout for of_backend in options if of_backend is not None), default=None
     )
+
+
+def with_timeout(pg_options: Any, timeout: timedelta) -> Any:
+    """Return a copy of the options of a back end. Torch warns if their timeout is another one."""
+    options = copy.copy(pg_options)
+    options._timeout = timeout
+    return options
+
+
+def watch_default_options(note: Callable[[Any], None], until: ExitStack) -> None:
+    """Pass the `pg_options` of each new default group to this function."""
+
+    def make_group(make: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("group_desc") == "default_pg":
+            note(kwargs.get("backend_options"))
+        return make(*args, **kwargs)
+
+    patch(distributed_c10d, "_new_process_group_helper", around(make_group), until=until)
 
 
 def num_collectives(group: Any) -> int:

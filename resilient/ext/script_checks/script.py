@@ -18,6 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.optim.swa_utils import AveragedModel
 
+from resilient.core.checks import suspicions
 from resilient.core.checks.suspicions import suspect
 from resilient.core.devices.generation import GenerationContext
 from resilient.core.loop.steps import Steps
@@ -44,26 +45,28 @@ _WITHOUT_STATE = ProcessGroup, nn.Module, type(None), int, float, str
 """The types of the arguments of a communication hook that a fault cannot reset."""
 
 
-def suspect_rnn_dropout(objects: Iterable[Any]) -> None:
-    """Suspect the dropout between the layers of an RNN on a GPU.
+def refusal_of_rnn_dropout(objects: Iterable[Any]) -> ConfigError | None:
+    """Refuse the dropout between the layers of an RNN on a GPU, unless the script has handled it.
 
     It draws from a generator of cuDNN, which torch does not save. Torch only seeds it from its own
     generator, at the first pass after that one was set.
     """
     parts = (part for value in objects if isinstance(value, nn.Module) for part in value.modules())
-    if torch.backends.cudnn.enabled and any(
+    is_exposed = torch.backends.cudnn.enabled and "rnn_dropout" not in suspicions.handled
+    if is_exposed and any(
         isinstance(part, nn.RNNBase)
         and part.dropout > 0
         and part.num_layers > 1
         and any(param.is_cuda for param in part.parameters())
         for part in parts
     ):
-        suspect(
-            "rnn_dropout",
-            "cuDNN draws the dropout of an RNN from a generator that torch does not save",
-            "Begin each step with torch.cuda.set_rng_state(torch.cuda.get_rng_state()), which "
-            "seeds it from torch's generator.",
+        return ConfigError(
+            "cuDNN draws the dropout of an RNN from a generator that torch does not save, so a "
+            "recovery would change its masks. Begin each step with "
+            "torch.cuda.set_rng_state(torch.cuda.get_rng_state()), which seeds it from torch's "
+            'generator, and call job.mark_handled("rnn_dropout")'
         )
+    return None
 
 
 class ScriptChecks:
@@ -113,7 +116,8 @@ class ScriptChecks:
         if not self._has_seen_hooks:
             self._has_seen_hooks = True
             self._suspect_hook_states()
-            suspect_rnn_dropout(self._objects.values())
+            if (refusal := refusal_of_rnn_dropout(self._objects.values())) is not None:
+                self._steps.leave_with(refusal)
         if self._steps.step == 2:
             self._check_read_ahead()
         if self._carried is not None:

@@ -241,7 +241,7 @@ ncclResult_t create(ncclComm_t* created, std::string id, int size, int rank, ncc
   std::string gpus = gather(comm, &gpu, 1);
   if (comm->must_stop()) return ncclInternalError;
   comm->parent = nullptr;
-  if (std::set(gpus.begin(), gpus.end()).size() < gpus.size())
+  if (std::set(gpus.begin(), gpus.end()).size() < gpus.size() && !setting("NCCL_MULTI_RANK_GPU_ENABLE", 0))
     return last_error_text = "Duplicate GPU detected", ncclInvalidUsage;
   // NCCL has a runtime of its own, so torch learns of a full memory only from this text.
   if (!reserve(comm->gpu, COMMUNICATOR_BYTES))

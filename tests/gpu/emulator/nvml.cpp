@@ -2,22 +2,18 @@
 // describes a full memory, and looks for a fabric.
 //
 // NVML counts the calls of nvmlInit. Until as many calls of nvmlShutdown, it keeps a file of the
-// driver open, and has a thread. A fork inherits the count and the file.
+// driver open. A fork inherits the count and the file. The first call also starts a thread, which
+// never ends, as with driver 580.
 #include <unistd.h>
 
-#include <future>
 #include <mutex>
+#include <utility>
 
 #include "emulator.h"
 using namespace emulator;
 
 namespace {
 constexpr int UNINITIALIZED = 1, NOT_SUPPORTED = 3, FABRIC_COMPLETED = 3;
-struct Session {
-  int fd = open_driver_file(), pid = getpid();
-  std::promise<void> end;
-  std::thread thread = start_thread([ended = end.get_future().share()] { ended.wait(); });
-};
 struct FabricInfo {
   unsigned version;
   char cluster[16];
@@ -28,13 +24,15 @@ struct FabricInfo {
 
 std::mutex mutex;
 std::atomic<int> num_users;
-Session* session;
+int driver_fd, pid_with_thread;
 }  // namespace
 
 extern "C" {
 int nvmlInit_v2() {
   std::lock_guard lock(mutex);
-  if (!num_users++) session = new Session;
+  if (num_users++) return 0;
+  driver_fd = open_driver_file();
+  if (std::exchange(pid_with_thread, getpid()) != getpid()) start_thread([] { while (pause()); }).detach();
   return 0;
 }
 int nvmlInit() { return nvmlInit_v2(); }
@@ -42,11 +40,7 @@ int nvmlInit() { return nvmlInit_v2(); }
 int nvmlShutdown() {
   std::lock_guard lock(mutex);
   if (!num_users || --num_users) return 0;
-  close(session->fd);
-  if (session->pid != getpid()) return 0;  // a fork does not have the thread
-  session->end.set_value();
-  session->thread.join();
-  return delete session, 0;
+  return close(driver_fd), 0;
 }
 int nvmlDeviceGetCount_v2(unsigned* count) {
   if (!num_users) return UNINITIALIZED;
@@ -56,7 +50,7 @@ int nvmlDeviceGetGpuFabricInfoV(void*, FabricInfo* info) {
   *info = {.version = info->version, .state = uint8_t(has_fabric() ? FABRIC_COMPLETED : 0)};
   return 0;
 }
-int nvmlDeviceGetHandleByPciBusId_v2(const char*, void** device) { return *device = &session, 0; }
+int nvmlDeviceGetHandleByPciBusId_v2(const char*, void** device) { return *device = &driver_fd, 0; }
 int nvmlDeviceGetComputeRunningProcesses(void*, unsigned* count, void*) { return *count = 0, 0; }
 int nvmlDeviceGetNvLinkRemoteDeviceType() { return NOT_SUPPORTED; }
 int nvmlDeviceGetNvLinkRemotePciInfo_v2() { return NOT_SUPPORTED; }

@@ -565,7 +565,7 @@ cudaError_t cudaGraphLaunch(cudaGraphExec_t executable, cudaStream_t stream) {
   NEEDS_CONTEXT;
   Untimed untimed;
   charge(stream, (cudaGraph_t)executable);
-  for (const Work& work : *(cudaGraph_t)executable) run(stream, work);
+  for (const Work& work : *(cudaGraph_t)executable) enqueue(stream, work);
   return cudaSuccess;
 }
 // A graph is never freed, and so neither are the objects that it owns.
@@ -583,6 +583,7 @@ cudaError_t cudaGraphExecDestroy(cudaGraphExec_t) { return cudaSuccess; }
 
 // ---------------------------------------------------------------- the driver
 
+static int primary_device;  // that of the newest call of cuDevicePrimaryCtxRetain
 int cuDevicePrimaryCtxGetState(int device, unsigned*, int* is_active) {
   return *is_active = usage && usage->has_context[visible_gpus.at(device)], 0;
 }
@@ -592,9 +593,13 @@ int cuCtxGetCurrent(void** context) {
 int cuInit(unsigned) { return status(); }
 int cuDeviceGet(int* device, int index) { return *device = index, 0; }
 int cuDevicePrimaryCtxRetain(void** context, int device) {
-  return *context = usage, cudaSetDevice(device);
+  return *context = usage, cudaSetDevice(primary_device = device);
 }
-int cuCtxSetCurrent(void*) { return 0; }
+int cuCtxSetCurrent(void* context) {
+  if (context == usage) current_device = primary_device;
+  return 0;
+}
+int cuStreamSynchronize(cudaStream_t stream) { return wait_for_stream(stream_of(stream)); }
 int cuThreadExchangeStreamCaptureMode(cudaStreamCaptureMode* mode) {
   return cudaThreadExchangeStreamCaptureMode(mode);
 }

@@ -339,6 +339,9 @@ class WorkerPool:
         self.heartbeats.stop()
         self._poll_after(SHORTEST_PAUSE_S)
         processes = [self.processes[worker] for worker in workers if worker in self.processes]
+        if self.plan is None or self.plan.generation <= generation:  # a post names no generation
+            for process in processes:
+                process.page.post_abort()
         stopped = probe.stopped_inside(generation, processes)
         if stopped is not None:
             self._see(stopped)

@@ -457,9 +457,9 @@ class _Zygote:
             sources.provider().watch(self.launch.module)
             forkable.close_nvml()
             for name in self.launch.preload:
-                forkable.reopen_nvml()
                 try:
-                    importlib.import_module(name)
+                    with forkable.open_nvml():
+                        importlib.import_module(name)
                 except Exception as error:
                     if not self.is_first:  # the file may have changed, and only saves time
                         continue
@@ -467,8 +467,6 @@ class _Zygote:
                     raise ConfigError(
                         f"--preload {name}: the module cannot be imported ({what})"
                     ) from None
-                finally:
-                    forkable.close_nvml()
                 if threads := forkable.thread_names():
                     raise ConfigError(
                         f"--preload {name}: the import starts threads "

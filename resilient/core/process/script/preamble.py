@@ -48,6 +48,9 @@ _variables_of_nccl: set[str] | None = None
 _OS_MODULES = ("os", "collections.abc", "_collections_abc")
 """Modules through which `os.environ.get` and `os.getenv` read a variable."""
 
+pg_options: Any = None
+"""What the preamble has passed to `init_process_group`. Each generation's default group gets it."""
+
 is_late = False
 """Whether this process has started after the first processes of its job."""
 
@@ -158,7 +161,8 @@ def check_nccl(variables: Collection[str]) -> None:
 
 
 def _watch_nccl() -> None:
-    """Set the variables of NCCL before its first group, unless the script is unmodified."""
+    """Set the variables of NCCL before its first group, unless the script is unmodified. Note
+    the options of the default group."""
 
     def create(init: Any, *args: Any, **kwargs: Any) -> None:
         global _variables_of_nccl
@@ -170,9 +174,18 @@ def _watch_nccl() -> None:
             _variables_of_nccl = set(os.environ)
         init(*args, **kwargs)
 
-    for name, kind in getattr(sys.modules.get("torch.distributed"), "__dict__", {}).items():
-        if name.startswith("ProcessGroupNCCL"):
-            patch(kind, "__init__", around(create), until=_preamble)
+    def note_options(options: Any) -> None:
+        global pg_options
+        pg_options = options
+
+    names = getattr(sys.modules.get("torch.distributed"), "__dict__", {})
+    kinds = [kind for name, kind in names.items() if name.startswith("ProcessGroupNCCL")]
+    for kind in kinds:
+        patch(kind, "__init__", around(create), until=_preamble)
+    if kinds:
+        from resilient.core.torch_private.process_groups import watch_default_options
+
+        watch_default_options(note_options, _preamble)
 
 
 def _note(key: str) -> None:
@@ -211,8 +224,9 @@ def _replace_init(needs_rank: Callable[[str], None]) -> None:
             return
         needs_rank("the script calls init_process_group")
         _note("RANK")
-        groups.note_timeout(*args, **kwargs)
-        groups.join_unconnected(init, int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
+        options = groups.note_arguments(*args, **kwargs)
+        rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        groups.join_unconnected(init, rank, world_size, options)
 
     for module in groups.importers("init_process_group"):
         patch(module, "init_process_group", around(join), until=_preamble)
