@@ -40,6 +40,7 @@ class AgentConnection(Protocol):
 
     page: Page
     has_stop_notice: bool
+    got_sigterm: bool
     deferred_exit: SystemExit | None
     paused_generation: int
     is_unfit: bool
@@ -66,8 +67,8 @@ class NoAgent:
 
     def __init__(self) -> None:
         self.page = Page.create("alone")
-        self.has_handled_signal = False
         self.has_stop_notice = self.is_interruptible = False
+        self.has_handled_signal = self.got_sigterm = False
         self.deferred_exit: SystemExit | None = None
         self.paused_generation = -1
         self.has_agent = self.is_unfit = self.has_time = self.pauses_after_commit = False

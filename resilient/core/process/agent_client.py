@@ -11,6 +11,10 @@ collective in which the training thread is blocked then raises an exception.
 The messages arrive in order. If an abort arrives before the training thread has entered the
 generation, `enter` finds it. An abort of a generation that the thread has already left has no
 effect.
+
+A worker does not act on SIGTERM by itself. A scheduler sends this signal to all processes to stop
+the job, but a tool such as earlyoom sends it to one process to end it. Only the agent can tell the
+two apart, so the worker reports the signal, and the agent stops the job or kills the worker.
 """
 
 from __future__ import annotations
@@ -65,7 +69,7 @@ _STOP_SIGNALS = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_i
 _PLANNED_SIGNALS = (*_STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
 """The signals with which a person or a scheduler announces the end of a job."""
 _AGENT_LOST_EXIT_CODE = 70
-_OWN_SIGNAL_S = 0.5  # a scheduler signals all processes of a node within this time
+OWN_SIGNAL_S = 0.5  # a scheduler signals all processes of a node within this time
 _RECEIVE_BYTES = 256 * 1024
 
 Order = wire.FromAgent
@@ -78,6 +82,7 @@ class AgentClient:
     Attributes:
         page: the progress page of the process.
         has_stop_notice: the node was asked to stop, and waits for the script.
+        got_sigterm: this process has got SIGTERM.
         deferred_exit: what a signal handler of the script has raised; see `defer_exits`.
         paused_generation: the newest generation for which `wire.Pause` has come, or -1.
         is_unfit, has_time: what this message has said.
@@ -111,7 +116,7 @@ class AgentClient:
         self._may_make_groups = False
         self._aborted_gloo = gloo.Aborted()
         self._notices: dict[type[Notice], Notice] = {}
-        self.has_stop_notice = False
+        self.has_stop_notice = self.got_sigterm = False
         self.deferred_exit: SystemExit | None = None
         self._defers_exits = self._has_called_handler = False
         self.is_unfit, self.has_time, self.paused_generation = False, False, -1
@@ -137,8 +142,7 @@ class AgentClient:
         return None if handover is None else cls(handover)
 
     def open(self) -> None:
-        """Start the control thread. From now on, SIGTERM and SIGINT ask the agent to drain the
-        job."""
+        """Start the control thread. From now on, the agent hears of SIGTERM and SIGINT."""
         self._is_open = True
         self._thread = threading.Thread(target=self._control, name="resilient-control", daemon=True)
         self._thread.start()
@@ -344,6 +348,12 @@ class AgentClient:
     def _call_handler(
         self, handler: Callable[..., object], signum: int, frame: FrameType | None
     ) -> None:
+        if signum == signal.SIGTERM and self._defers_exits and os.getpid() == self._pid:
+            _outlive_data_workers()
+            if not self.has_stop_notice:  # the handler would stop the job; see `_forward_signals`
+                self._report_signal(signum)
+                return
+            self._own_signals.add(signum)
         self._has_called_handler = True
         try:
             handler(signum, frame)
@@ -357,8 +367,9 @@ class AgentClient:
         """Let SIGTERM end a forked child, and keep the child's signals away from the agent.
 
         `multiprocessing` terminates its processes with SIGTERM. With the handler of the worker,
-        such a process would survive the signal, and would ask the agent to drain the job. The child
-        still ignores SIGINT, so that a data-loader worker keeps serving data during a drain.
+        such a process would survive the signal, and would report it in the name of the worker.
+        The child still ignores SIGINT, so that a data-loader worker keeps serving data during a
+        drain.
         """
         forking = threading.local()
 
@@ -386,11 +397,13 @@ class AgentClient:
                 signal.signal(signum, signal.SIG_DFL)
                 signal.raise_signal(signum)
             return
+        if signum == signal.SIGTERM:
+            _outlive_data_workers()
         wakeup_fd = signal.set_wakeup_fd(-1)
         if wakeup_fd != -1:
             signal.set_wakeup_fd(wakeup_fd, warn_on_full_buffer=False)
         if wakeup_fd != self._wake_write:  # the script, or asyncio, has replaced the descriptor
-            self._request_drain(signum)
+            self._report_signal(signum)
 
     def _on_interrupt(self, signum: int, frame: FrameType | None) -> None:
         """Raise Interrupted in the code of the script, if the generation was aborted."""
@@ -416,10 +429,19 @@ class AgentClient:
         if wakeup_fd not in (-1, self._wake_write):
             signal.set_wakeup_fd(wakeup_fd)
 
-    def _request_drain(self, signum: int) -> None:
-        """Ask the agent to drain the job."""
+    def _waits_for_agent(self, signum: int) -> bool:
+        """Return whether the script cannot react to this signal before the agent has decided."""
+        handler = signal.getsignal(signum)
+        is_ours = getattr(handler, "func", handler) in (self._on_signal, self._call_handler)
+        return signum == signal.SIGTERM and (is_ours or self._inside is None)
+
+    def _report_signal(self, signum: int) -> None:
+        """Tell the agent of SIGTERM or SIGINT. A script that has heard of it may return, which
+        would count as the end of the training unless the job stops."""
+        self.got_sigterm |= signum == signal.SIGTERM
         with suppress(OSError):
-            self.send(ev.DrainRequested(signum))
+            is_held = self._waits_for_agent(signum)
+            self.send(wire.GotSigterm() if is_held else ev.DrainRequested(signum))
 
     # ------------------------------------------------------------ the control thread
 
@@ -451,10 +473,11 @@ class AgentClient:
 
     def _on_wake(self) -> None:
         """Handle the numbers of signals that Python has written."""
-        for signum in os.read(self._wake_read, 64):
-            self._own_signals.add(signum)
-            if signum in self._old_handlers:
-                self._request_drain(signum)
+        for signum in filter(None, os.read(self._wake_read, 64)):
+            if not self._waits_for_agent(signum):
+                self._own_signals.add(signum)
+            if signum in self._old_handlers or self._waits_for_agent(signum):
+                self._report_signal(signum)
 
     def _receive(self) -> None:
         """Read one message of the agent, and carry it out or put it into the queue."""
@@ -488,7 +511,7 @@ class AgentClient:
         if isinstance(message, wire.StopNotice):
             self.has_stop_notice = True
             if callable(signal.getsignal(message.signum)):
-                self._forwards_s[message.signum] = time.monotonic() + _OWN_SIGNAL_S
+                self._forwards_s[message.signum] = time.monotonic() + OWN_SIGNAL_S
             return
         if isinstance(message, wire.FindCollective):
             # The flight recorder may block, and this thread must stay free for the abort.
@@ -575,6 +598,13 @@ class AgentClient:
 
 # The zygote imports this module, so no new worker spends time on it in a recovery.
 wire.prepare_decoding()
+
+
+def _outlive_data_workers() -> None:
+    """Remove torch's handler of SIGCHLD. SIGTERM to all processes ends the data workers, and the
+    handler would raise an error at any line, such as in the optimizer step or in the last write."""
+    if getattr(signal.getsignal(signal.SIGCHLD), "__module__", "").startswith("torch."):
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
 
 def _show_unless_interrupted(show: Callable[[Any], None], unraisable: Any) -> None:

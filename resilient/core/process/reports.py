@@ -7,23 +7,27 @@ all reports.
 from __future__ import annotations
 
 import dataclasses
+import sys
+import time
 from typing import NoReturn
 
 from msgspec.structs import replace
 
 from resilient.core.devices import nccl
-from resilient.core.devices.device import harm_of
+from resilient.core.devices.device import chain, harm_of
 from resilient.core.loop.batch_hooks import bad_batch_of
 from resilient.core.loop.between_steps.call_sites import site_of_error
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import ProcessContext
 from resilient.core.process import exits, failure
+from resilient.core.process.agent_client import OWN_SIGNAL_S
 from resilient.core.process.extension import Failure, Origin, WorkerExtension
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import BadBatch, ErrorInfo, Harm, RankFinding, StateCopy
 from resilient.core.state.small_state.rank_state import RecordsLost
+from resilient.errors import ConfigError
 
 
 class Reporter:
@@ -74,7 +78,7 @@ class Reporter:
             report = self._failed(
                 info, () if info.finding and info.finding.spoils_state else copies
             )
-        elif self._client.is_aborted(self._generation):
+        elif self._client.is_aborted(self._generation) or self._follows_from_sigterm(failed):
             report = ev.WorkerInterrupted(
                 wire.SELF, self._generation, context.step, copies, self._durable_step()
             )
@@ -92,6 +96,19 @@ class Reporter:
         self._client.send(replace(report, is_open=is_open))
         context.page.act(Activity.WAITING)
         return is_own
+
+    def _follows_from_sigterm(self, failed: Failure) -> bool:
+        """Return whether SIGTERM to all processes explains the error. The signal has ended the data
+        workers and all other children of the script, so their absence is no fault."""
+        client, loaders = self._client, sys.modules.get("resilient.core.torch_private.data_loader")
+        if loaders and any(isinstance(one, loaders.DataWorkerDied) for one in chain(failed.error)):
+            until_s = time.monotonic() + OWN_SIGNAL_S  # the data worker may have got it first
+            while not client.got_sigterm and time.monotonic() < until_s:
+                time.sleep(0.01)
+            return client.got_sigterm
+        # After a notice, the error may be one of the code with which the script reacts.
+        is_plain = failed.harm is Harm.NONE and not isinstance(failed.error, ConfigError)
+        return is_plain and client.got_sigterm and not client.has_stop_notice
 
     def _failed(self, info: ErrorInfo, copies: tuple[StateCopy, ...]) -> ev.WorkerFailed:
         step, durable = self._context.step, self._durable_step()

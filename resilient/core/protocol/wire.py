@@ -54,6 +54,10 @@ class HandlesStop(FromWorker, frozen=True):
     signums: tuple[int, ...]
 
 
+class GotSigterm(FromWorker, frozen=True):
+    """The process has got SIGTERM, and goes on until the agent stops the job or kills it."""
+
+
 class CollectiveFound(FromWorker, frozen=True):
     """The answer to `FindCollective`: a name such as "all_reduce", or "" if none is known."""
 

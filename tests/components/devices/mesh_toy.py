@@ -221,7 +221,7 @@ def fault(job: resilient.Job, where: str) -> None:
         if kind == "stop":
             os.kill(os.getpid(), signal.SIGSTOP)
         if kind == "drain":
-            os.kill(os.getpid(), signal.SIGTERM)
+            os.kill(os.getpid(), signal.SIGINT)
         if kind in ("drain", "await-drain"):
             wait_at_gate(lambda: must_leave(job))
             return

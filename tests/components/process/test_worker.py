@@ -352,15 +352,15 @@ def test_a_finished_rank_is_entered_again(tmp_path: Path, warm: WarmServer) -> N
         assert len({entry[0] for entry in lines(tmp_path, "entries")}) == 4
 
 
-def test_a_signal_asks_to_drain_even_inside_a_collective(tmp_path: Path, warm: WarmServer) -> None:
+def test_a_signal_is_reported_even_inside_a_collective(tmp_path: Path, warm: WarmServer) -> None:
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="stop-after-restore")
         agent.start(0, ranks)
         agent.wait_all(ev.WorkerRestored, 0, ranks)
-        for worker in (ranks[0], ranks[1]):
-            agent.kill(worker, signal.SIGTERM if worker is ranks[0] else signal.SIGINT)
-            agent.wait(lambda worker=worker: worker.of(ev.DrainRequested), "a request to drain")
-        assert ranks[0].of(ev.DrainRequested) == [ev.DrainRequested(signal.SIGTERM)]
+        agent.kill(ranks[0], signal.SIGTERM)
+        agent.kill(ranks[1], signal.SIGINT)
+        agent.wait(lambda: ranks[0].of(wire.GotSigterm) and ranks[1].of(ev.DrainRequested), "both")
+        assert not ranks[0].of(ev.DrainRequested)
         assert ranks[1].of(ev.DrainRequested) == [ev.DrainRequested(signal.SIGINT)]
         agent.abort(0, ranks[0], ranks[1], ranks[3])
         answers(agent, 0, [ranks[0], ranks[1], ranks[3]])

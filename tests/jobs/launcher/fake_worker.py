@@ -104,7 +104,7 @@ def run(start: wire.Start, fds: list[int]) -> None:
             stepped = True
 
 
-signal.signal(signal.SIGTERM, lambda signum, frame: tell(ev.DrainRequested(signum)))
+signal.signal(signal.SIGTERM, lambda signum, frame: tell(wire.GotSigterm()))
 show(up=os.getpid(), **ranks_at_start)
 tell(ev.WorkerReady(wire.SELF))
 while True:

@@ -997,6 +997,20 @@ def test_a_script_that_ignores_the_notice_is_stopped_after_half_of_the_grace_per
     assert outbox(agent) == [ev.DrainRequested(15, node="n0", spent_s=15.0)]
 
 
+@pytest.mark.parametrize("reaches_agent", [False, True])
+def test_sigterm_kills_a_worker_unless_it_reaches_the_agent_too(reaches_agent: bool) -> None:
+    agent = Agent()
+    agent.enter(plan(0, "n0", "n0"))
+    agent.store()
+    agent.now_s = 1.0
+    assert agent.tell(nm.WorkerSignalled(W1)) == [] and agent.wake_s == 3.0
+    agent.now_s = 2.9
+    agent.tell(nm.Signalled(15) if reaches_agent else nm.WorkerSignalled(W1))
+    assert (nm.EndSignalled(W1) in agent.at(3.0)) is not reaches_agent
+    assert (ev.DrainRequested(15, node="n0") in outbox(agent)) is reaches_agent
+    assert nm.EndSignalled(W1) not in agent.at(3.1)
+
+
 def test_a_second_signal_does_not_wait_for_the_script() -> None:
     agent = notified()
     agent.now_s = 101.0

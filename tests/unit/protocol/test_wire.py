@@ -86,6 +86,7 @@ FROM_WORKER: list[wire.Message] = [
     ev.DrainRequested(15),
     TrainingAsked(wire.SELF, 1, "why"),
     wire.HandlesStop((15, 2)),
+    wire.GotSigterm(),
     wire.Renew({"RANK": "1"}),
     wire.CollectiveFound("all_reduce"),
     wire.ConnectToNextNode(1),

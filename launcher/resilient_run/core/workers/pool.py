@@ -216,6 +216,7 @@ class WorkerPool:
             ev.GiveState: self._give_state,
             ev.KeepState: lambda order: self.processes.send(order.worker, order),
             nm.NotifyScript: self._notify,
+            nm.EndSignalled: self._end_signalled,
         }
 
     def start_worker(self, order: ev.StartWorker, plan: NodePlan | None) -> None:
@@ -232,6 +233,11 @@ class WorkerPool:
             at_once = replace(order, after_s=0.0)
             asyncio.get_running_loop().call_later(order.after_s, self._kill, at_once)
         elif not self.starter.cancel(order.worker):
+            self.processes.kill(order.worker)
+
+    def _end_signalled(self, order: nm.EndSignalled) -> None:
+        if (process := self.processes.get(order.worker)) is not None and not process.must_end:
+            process.is_terminated = True
             self.processes.kill(order.worker)
 
     def _give_state(self, order: ev.GiveState) -> None:
@@ -429,11 +435,12 @@ class WorkerPool:
             case ev.WorkerInterrupted() | ev.WorkerFailed() | ev.WorkerFinished():
                 self._on_left(process, message)
             # If all workers of an unmodified script are restarted, one of them may just have
-            # reached a train function. It then takes the SIGTERM of this agent for a request to
-            # stop the job.
+            # reached a train function. It then reports the signal of this agent.
             case ev.DrainRequested() if not process.must_end:
                 # A worker cannot force the end.
                 self._see(ev.DrainRequested(message.signum))
+            case wire.GotSigterm() if not process.must_end:
+                self._callbacks.feed(nm.WorkerSignalled(process.worker))
             case wire.HandlesStop():
                 self._callbacks.feed(nm.ScriptHandles(message.signums))
             case wire.TrainsOn() if message != self._trains_on:

@@ -57,6 +57,7 @@ class WorkerProcess:
         request: that with which its first process was forked.
         renewal: a new process continues as this worker when the present one has ended.
         must_end: the agent has begun to end the worker, so it gets no new process.
+        is_terminated: the agent has killed the worker on behalf of a SIGTERM.
         outlives_job: a service takes it over after the job, so the agent does not kill it.
         listener: takes its messages and its exit event, if the job is to hear nothing of it.
     """
@@ -75,6 +76,7 @@ class WorkerProcess:
     request: zg.Fork | None = None
     renewal: Renewal | None = None
     must_end: bool = False
+    is_terminated: bool = False
     outlives_job: bool = False
     listener: Callable[[object], None] | None = None
 

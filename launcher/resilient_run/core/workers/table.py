@@ -314,6 +314,8 @@ class ProcessTable(Mapping[Worker, WorkerProcess]):
             return
         del self._processes[worker]
         self._loop.remove_reader(process.socket)
+        if process.is_terminated and status == -signal.SIGKILL:
+            status = -signal.SIGTERM
         place = stacks.place_of_crash(process.logs.stacks) if status else ""
         notes = note, place and f"crashed at {place}", self._diagnose(process, status)
         event = exit_event(process, status, "\n".join(filter(None, notes)))

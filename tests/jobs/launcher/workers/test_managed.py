@@ -174,13 +174,6 @@ def test_asked_to_stop_drains(launch: Launcher) -> None:
     assert list(exited.values()).count(75) == 2
 
 
-def test_a_worker_that_was_sent_sigterm_asks_for_the_drain(launch: Launcher) -> None:
-    run = launch("--nproc-per-node", 2, FAKE)
-    pid = wait_started(run, 0, 2)[1]["pid"]
-    os.kill(pid, signal.SIGTERM)
-    assert run.wait() == 75, run.stderr
-
-
 REACHES_MAIN_TOO_LATE = """
 import os, signal, socket, time
 from resilient.core.protocol import events as ev

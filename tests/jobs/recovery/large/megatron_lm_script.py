@@ -24,7 +24,7 @@ from tests.support.step_gate import wait_for_step
 
 parser = argparse.ArgumentParser(allow_abbrev=False)
 parser.add_argument("--out", type=Path)
-parser.add_argument("--stop-after", type=int, help="rank 0 gets SIGTERM in this iteration")
+parser.add_argument("--stop-after", type=int, help="rank 0 gets SIGINT in this iteration")
 for fault in "die", "raise":
     parser.add_argument(f"--{fault}-in", nargs="*", default=[], help="such as save-3 or test-10")
 for flag in "plain", "no-copies", "copying-adam", "whole":
@@ -69,7 +69,7 @@ def train_step(*inputs, below=training.train_step, **options):
     result = below(*inputs, **options)
     probe.note(args.out, state.iteration, f"{of_microbatches} {before}")
     if state.iteration + 1 == args.stop_after and torch.distributed.get_rank() == 0:
-        os.kill(os.getpid(), signal.SIGTERM)
+        os.kill(os.getpid(), signal.SIGINT)
     return result
 
 

@@ -35,7 +35,7 @@ from tests.support.step_gate import wait_for_step
 
 parser = argparse.ArgumentParser(allow_abbrev=False)
 parser.add_argument("--out", type=Path)
-parser.add_argument("--stop-after", type=int, help="rank 0 gets SIGTERM after this step")
+parser.add_argument("--stop-after", type=int, help="rank 0 gets SIGINT after this step")
 parser.add_argument("--leaks", type=int, help="this rank never frees some memory of its first step")
 parser.add_argument("--stream", choices=["plain", "buffer"])
 for flag in (
@@ -123,7 +123,7 @@ def train_step(trainer, batches, below=Trainer.train_step) -> None:
     wait_for_step(args.out, step := trainer.engine.num_completed_steps)
     below(trainer, batches)
     if step == args.stop_after and torch.distributed.get_rank() == 0:
-        os.kill(os.getpid(), signal.SIGTERM)
+        os.kill(os.getpid(), signal.SIGINT)
     if args.leaks == torch.distributed.get_rank() and step == 0:
         num_bytes = torch.cuda.mem_get_info()[1] // 50
         vars(torch)["leaked"] = torch.empty(num_bytes, dtype=torch.uint8, device="cuda")

@@ -36,7 +36,7 @@ class Settings:
 
     Attributes:
         stop_at: the step after which the job stops.
-        stop_in_evaluation: the job gets SIGTERM in the code after the batches.
+        stop_in_evaluation: the job gets SIGINT in the code after the batches.
         kind, rate: the class of the optimizer, and its argument.
         new_rate: is set after the checkpoint is loaded.
         epoch_rate: each epoch begins with this rate, divided by its number.
@@ -151,7 +151,7 @@ def main(job: resilient.Job, bytes_before: int) -> None:
                     job.stop()
                 its.step()
         if settings.stop_in_evaluation:
-            os.kill(os.getpid(), signal.SIGTERM)
+            os.kill(os.getpid(), signal.SIGINT)
             wait_at_gate(lambda: must_leave(job))
             job._call.context.client.abort(job.generation)  # as if the time for the pause were over
             wait_at_gate(lambda: False)

@@ -1,7 +1,7 @@
 """A script that takes part in a stop, in the way that `--how` names.
 
 With `--gate`, the ranks wait in step 5 until the test has created the file `go`. Rank 0 writes the
-file `saved` when it reacts to the signal.
+file `saved` when it reacts to the signal. `--hold` is a gate before step 5 that an abort opens.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.utils.data import DataLoader
 
 import resilient
 from resilient.core.protocol import events as ev
@@ -23,12 +24,21 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--out", type=Path, required=True)
 parser.add_argument("--how", default="")
 parser.add_argument("--gate", action="store_true")
+parser.add_argument("--hold", action="store_true")
 ARGS = parser.parse_args()
 DATA = torch.randn(320, 8, generator=torch.Generator().manual_seed(0))
 
 
 @resilient.train
 def main(job: resilient.Job) -> None:
+    try:
+        train(job)
+    except Exception:
+        (ARGS.out / f"raised-{job.rank}").write_text(str(job.step))
+        raise
+
+
+def train(job: resilient.Job) -> None:
     signals: list[int] = []
     if ARGS.how.startswith("handles"):
         for signum in (signal.SIGTERM, signal.SIGUSR1):
@@ -40,12 +50,16 @@ def main(job: resilient.Job) -> None:
     model = DDP(torch.nn.Linear(8, 1).to(job.device))
     optimizer = torch.optim.AdamW(model.parameters())
     loader = job.loader(DATA, 8, shuffle=True)
+    if ARGS.how == "keeps its loader":
+        loader = job.loader(with_data_worker(), rebuild=False)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
     for _ in job.epochs(2):
         for x in loader:
             step = job.step
             hear_of_a_pause(job)
+            if ARGS.hold and step == 5 and job.generation == 0:
+                hold(job)
             if ARGS.how == "asks" and step == 6:
                 wait_at_gate(job.stop_requested)
             if ARGS.how == "asks" and job.stop_requested():
@@ -56,7 +70,7 @@ def main(job: resilient.Job) -> None:
             if ARGS.gate and step == 5:
                 (ARGS.out / f"waits-{job.rank}").touch()
                 wait_at_gate((ARGS.out / "go").exists)
-            if ARGS.how.startswith("exits in the handler") and step == 5:
+            if ARGS.how.startswith("exits in the handler") and ARGS.gate and step == 5:
                 wait_at_gate(lambda: signals)
             if ARGS.how == "stops" and step == 5 and job.rank == 1:
                 job.stop()
@@ -81,6 +95,17 @@ def main(job: resilient.Job) -> None:
             return job.stop()
     torch.save(model.state_dict(), ARGS.out / f"final-{job.rank}.pt")
     return None
+
+
+def with_data_worker() -> DataLoader:
+    return DataLoader(DATA, 8, num_workers=1, multiprocessing_context="fork")
+
+
+def hold(job: resilient.Job) -> None:
+    batches = iter(with_data_worker()) if ARGS.how == "has a plain loader" else ()
+    (ARGS.out / f"waits-{job.rank}").touch()
+    wait_at_gate(lambda: (ARGS.out / "go").exists() or must_leave(job))
+    list(batches)
 
 
 def hear_of_a_pause(job: resilient.Job) -> None:

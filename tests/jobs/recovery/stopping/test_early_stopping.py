@@ -60,14 +60,14 @@ def test_a_loop_that_has_ended_stays_ended(start, right, form, event):
 
 @pytest.mark.slow
 def test_a_signal_after_the_loop_does_not_open_it_again(start, right):
-    start("--event=SIGTERM", code=75)
+    start("--event=SIGINT", code=75)
     assert results_in(start().out) == right()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "code"),
-    [("stop and leave", 75), ("SIGTERM handler and leave", 75), ("SIGUSR1 handler and leave", 0)],
+    [("stop and leave", 75), ("SIGINT handler and leave", 75), ("SIGUSR1 handler and leave", 0)],
 )
 def test_a_loop_that_was_left_for_a_stop_continues(start, right, event, code):
     start(f"--event={event}", "--step=6", code=code)

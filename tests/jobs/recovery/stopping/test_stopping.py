@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from contextlib import suppress
 from pathlib import Path
@@ -79,6 +80,44 @@ def test_the_script_calls_exit_after_sigterm(start, unbroken, how, code):
     assert run.code == code, run.text()
     if "in the handler" in how:
         assert_continues(start, unbroken, 6)
+
+
+@pytest.mark.parametrize("how", ["", pytest.param("exits in the handler", marks=pytest.mark.slow)])
+def test_sigterm_to_one_process_is_its_death(start, unbroken, how):
+    """The spare gets it, and then a rank. The handler of the script would end the job with 9."""
+    job = at_gate(start(f"--how={how and how + ' with 9'}", "--hold"))
+    job.wait_until(lambda: len(job.process.events("WorkerReady")) == 3, "the spare is ready")
+    ranks = job.process.pids()
+    siblings = psutil.Process(ranks[0]).parent().children()
+    (spare,) = (one.pid for one in siblings if "spare" in " ".join(one.cmdline()))
+    for count, pid in enumerate((spare, ranks[1]), 1):
+        os.kill(pid, signal.SIGTERM)
+        job.wait_until(lambda: len(job.process.events("WorkerExited")) == count, "it has ended")  # noqa: B023
+    run = open_gate(job)
+    assert (run.code, run.generations) == (0, 2), run.text()
+    assert [event["status"] for event in run.events("WorkerExited")[:2]] == [-signal.SIGTERM] * 2
+    assert_same_state(run, unbroken(script=SCRIPT, num_ranks=2))
+
+
+@pytest.mark.parametrize(
+    "how", ["keeps its loader", pytest.param("has a plain loader", marks=pytest.mark.slow)]
+)
+def test_sigterm_to_all_processes_is_a_stop_without_an_error(start, how):
+    """The ranks miss their data workers before they hear of the stop."""
+    job = at_gate(start(f"--how={how}", "--hold"))
+    job.signal(signal.SIGSTOP)
+    signal_descendants(job, signal.SIGTERM)
+    job.signal(signal.SIGTERM)
+    (job.out / "go").touch()
+    job.wait_until(lambda: list(job.out.glob("raised-*")), "a rank has missed its data worker")
+    job.signal(signal.SIGCONT)
+    run = job.wait()
+    assert run.code == 75 and "Traceback" not in run.text(), run.text()
+    assert not [one for one in run.events("WorkerFailed") if not one["in_collective"]], run.text()
+    steps = [int(path.read_text()) for path in job.out.glob("raised-*")]
+    assert [path.name for path in job.out.parent.glob("checkpoints/step-*")] == [
+        f"step-{min(steps):08}"
+    ]
 
 
 @pytest.mark.slow

@@ -75,6 +75,7 @@ def step(state: NodeState, event: nm.NodeEvent, now_s: float) -> NodeDecision:
         node_lease.register_if_due,
         node_fence.fence_if_due,
         node_fence.kill_if_due,
+        node_stop.kill_signalled_if_due,
         node_stop.end_notice_if_due,
         node_stop.stop_if_asked,
         node_fence.give_up_if_due,
@@ -133,6 +134,7 @@ _HANDLERS: dict[type[Any], Handler] = {
     nm.PeersSilent: node_lease.on_peers_silent,
     nm.Restarting: node_reports.on_restarting,
     nm.Signalled: node_stop.on_signalled,
+    nm.WorkerSignalled: node_stop.on_worker_signalled,
     nm.Preempted: node_stop.on_preempted,
     nm.ScriptHandles: node_stop.on_script_handles,
     nm.Broke: node_stop.on_broke,
@@ -151,6 +153,7 @@ def _wake_s(state: NodeState, now_s: float) -> float | None:
     if state.waits_s is not None and state.config.give_up_s < math.inf:
         times.append(state.waits_s + state.config.give_up_s)
     times += [time for time in (state.outbox.gather_s, state.fence.kill_s) if time is not None]
+    times += state.stop.kills_s.values()
     if state.stop.asked is not None:
         times += node_stop.stop_times(state, state.stop.asked)
     if state.stop.notice is not None:

@@ -159,6 +159,12 @@ class Signalled(Struct, frozen=True):
     signum: int
 
 
+class WorkerSignalled(Struct, frozen=True):
+    """This worker has got SIGTERM."""
+
+    worker: Worker
+
+
 class Preempted(Struct, frozen=True):
     """The machine will be taken away after this time, and no signal has said so."""
 
@@ -201,6 +207,7 @@ NodeEvent = (
     | PeersSilent
     | Restarting
     | Signalled
+    | WorkerSignalled
     | Preempted
     | ScriptHandles
     | Broke
@@ -326,6 +333,12 @@ class NotifyScript(Struct, frozen=True):
     signum: int
 
 
+class EndSignalled(Struct, frozen=True):
+    """Kill this worker, and report that SIGTERM has ended it."""
+
+    worker: Worker
+
+
 class Say(Struct, frozen=True):
     """Print one line for the user."""
 
@@ -360,6 +373,7 @@ NodeEffect = (
     | CarryOut
     | LimitCheckpoints
     | NotifyScript
+    | EndSignalled
     | Say
     | End
     | PolicyEffect

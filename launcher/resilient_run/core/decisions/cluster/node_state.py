@@ -292,6 +292,7 @@ class NodeStop(Struct, frozen=True):
         is_held: the script does not know it either; see `events.SignalHeld`.
         signalled_s: when the agent got the last signal that counts.
         has_forwarded: the signal of the request was sent to the processes of an unmodified script.
+        kills_s: when each worker that has got SIGTERM is killed, unless the node is asked to stop.
     """
 
     asked: StopRequest | None = None
@@ -300,6 +301,7 @@ class NodeStop(Struct, frozen=True):
     is_held: bool = False
     signalled_s: float | None = None
     has_forwarded: bool = False
+    kills_s: Mapping[Worker, float] = {}
 
 
 class NodeState(Struct, frozen=True):

@@ -24,6 +24,8 @@ from resilient_run.core.decisions.cluster.rules import node_fence, node_rules
 
 SAME_SIGNAL_S = 0.5
 """A signal that arrives twice within this time counts once."""
+ALL_SIGNALLED_S = 2.0
+"""A scheduler that has sent SIGTERM to a worker reaches the agent within this time."""
 HOLD_SHARE = 1 / 6
 """The share of the grace period for which a node waits for a signal to the other nodes, before it
 leaves without telling its script."""
@@ -47,6 +49,24 @@ def on_signalled(state: NodeState, event: nm.Signalled, now_s: float) -> Result:
     return state, [limit, *effects], reason
 
 
+def on_worker_signalled(state: NodeState, event: nm.WorkerSignalled, now_s: float) -> Result:
+    """Wait whether the agent gets SIGTERM, too. Only then is the signal a request to stop."""
+    kills_s = {event.worker: now_s + ALL_SIGNALLED_S, **state.stop.kills_s}
+    return state.with_stop(kills_s=kills_s), [], ""
+
+
+def kill_signalled_if_due(state: NodeState, event: nm.NodeEvent, now_s: float) -> Result | None:
+    """End the workers that have got SIGTERM without their agent. The job recovers as after any
+    other death. A node that stops still needs their state."""
+    due = [worker for worker, at_s in state.stop.kills_s.items() if at_s <= now_s]
+    if not due:
+        return None
+    state = state.with_stop(kills_s={w: s for w, s in state.stop.kills_s.items() if w not in due})
+    if state.stop.asked is not None or state.stop.notice is not None:
+        return state, [], ""
+    return state, [nm.EndSignalled(worker) for worker in due], "SIGTERM has reached only a worker"
+
+
 def on_preempted(state: NodeState, event: nm.Preempted, now_s: float) -> Result:
     """Stop as after SIGTERM, within the time of the notice. The signal with which the machine then
     shuts down still counts as the first one."""
@@ -61,7 +81,8 @@ def on_preempted(state: NodeState, event: nm.Preempted, now_s: float) -> Result:
 
 
 def asked_by_worker(state: NodeState, seen: ev.DrainRequested, now_s: float) -> Result:
-    """Handle a signal that a worker has got, or `job.stop()`, which stops the whole job."""
+    """Handle a signal with which a worker asks for a stop, or `job.stop()`, which stops the whole
+    job."""
     asked = StopRequest(now_s, seen.signum, stop_reason(seen.signum))
     node = state.config.node if seen.signum else ""
     return _notify_script(state, asked) or (request_stop(state, asked, node), [], "")
