@@ -281,6 +281,14 @@ class Summarizer:
                 sites = self._sites_of([event.worker.node], *self.slowdowns[-1].sites)
                 self.slowdowns[-1] = replace(self.slowdowns[-1], sites=sites)
 
+    def _note_health(self, event: features.machines.HealthNoted) -> None:
+        slot = "" if event.slot is None else f", local rank {event.slot}"
+        found = event.text.removeprefix(f"{event.name}: ")
+        text = f"node {event.node}{slot} ({event.name}): {found}"
+        self.health.pop(f"no rank may run on {text}", None)  # it may be distrusted now
+        what = "warning for" if event.verdict == "warn" else "no rank may run on"
+        self.health[f"{what} {text}"] = None
+
     def _is_slow(self, now_s: float) -> bool:
         return bool(self.slowdowns) and self.slowdowns[-1].until_s >= now_s
 
@@ -358,14 +366,11 @@ class Summarizer:
             case features.machines.PaceChanged() if self.open is None and self.ended_s is None:
                 self._note_pace(event, record.now_s)
             case ev.DrainRequested():
-                self.drained_by = event.signum
+                self.drained_by = None if event.reason else event.signum
             case features.machines.WorkerSlow():
                 self.health[event.note] = None
             case features.machines.HealthNoted():
-                what = "warning for" if event.verdict == "warn" else "no rank may run on"
-                slot = "" if event.slot is None else f", local rank {event.slot}"
-                found = event.text.removeprefix(f"{event.name}: ")
-                self.health[f"{what} node {event.node}{slot} ({event.name}): {found}"] = None
+                self._note_health(event)
 
     def _note_inherited_skips(self, event: ev.WorkerRestored) -> None:
         steps = features.nan.InheritedSkips.of(event).inherited or ()

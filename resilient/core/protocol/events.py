@@ -399,6 +399,7 @@ class DrainRequested(Event, FromWorker, frozen=True):
             ends.
         spent_s: the part of the grace period that is over, for example because the script has had
             it to react to the signal. It is negative if a notice gives more time than this period.
+        reason: the cause in words, if the node only acts as after this signal.
     """
 
     signum: int
@@ -406,6 +407,7 @@ class DrainRequested(Event, FromWorker, frozen=True):
     node: str = ""
     spent_s: float = 0.0
     extras: installed.Extras = ()
+    reason: str = ""
 
 
 class SignalHeld(Event, frozen=True):

@@ -264,12 +264,13 @@ class HealthRestored(Event, frozen=True):
 
 
 class HealthNoted(Event, frozen=True):
-    """A health check has found something that people should know. It is only written to the
-    journal.
+    """A health check has found something that people should know.
 
     Attributes:
         name, verdict, text: of the check.
         slot: the local rank that the check is about; None if it is about the node.
+        compare_s: the check is about to exclude something, unless it fails on all other nodes
+            within this time. 0: the note is only for the journal.
     """
 
     node: str
@@ -277,6 +278,17 @@ class HealthNoted(Event, frozen=True):
     verdict: str
     text: str
     slot: int | None = None
+    compare_s: float = 0.0
+
+
+class DistrustCheck(Effect, frozen=True):
+    """Let a health check only warn until it passes again, because it fails on all nodes at once."""
+
+    name: str
+    nodes: tuple[str, ...]
+
+    def shares(self) -> Iterable[tuple[str, Effect]]:
+        return ((node, replace(self, nodes=(node,))) for node in self.nodes)
 
 
 class NodeTested(Event, frozen=True):

@@ -382,11 +382,13 @@ class Drain(Struct, frozen=True):
     Attributes:
         began_s: when the leader has got the request.
         by_s: the end of the grace period, when everything must have ended.
+        cause: see `DrainRequested.reason`.
     """
 
     signum: int
     began_s: float
     by_s: float
+    cause: str = ""
 
     @property
     def pause_by_s(self) -> float:
@@ -401,7 +403,7 @@ class Drain(Struct, frozen=True):
 
     @property
     def reason(self) -> str:
-        return stop_reason(self.signum)
+        return self.cause or stop_reason(self.signum)
 
 
 class Ending(Struct, frozen=True):

@@ -20,6 +20,7 @@ from resilient.core.protocol.messages import extras
 from resilient.core.protocol.model import Outcome, Slot
 from resilient.errors import ConfigError
 from resilient.ext.machines.messages import (
+    DistrustCheck,
     HealthCheckFailed,
     HealthRestored,
     JoinedMachine,
@@ -162,7 +163,11 @@ class MachineService(AgentService):
     # ------------------------------------------------------------ the node test
 
     def effects(self) -> Handlers:
-        return {RunNodeTest: self._test, SlownessReport: self._tell_slow}
+        return {
+            RunNodeTest: self._test,
+            SlownessReport: self._tell_slow,
+            DistrustCheck: lambda order: self.health.distrust(order.name),
+        }
 
     def _test(self, order: RunNodeTest) -> None:
         """Begin a node test. While the job trains, it leaves the GPUs to a long check."""

@@ -54,7 +54,8 @@ def _unfit(state: NodeState, event: Unfit, now_s: float) -> Result:
     """
     reason = f"this node should not train: {event.why}"
     if state.arrival.opened_s is not None:
-        asked = StopRequest(now_s, SIGTERM, reason, extras=(DrainEvidence(event.why),))
+        cause = f"a health check has failed on node {state.config.node}: {event.why}"
+        asked = StopRequest(now_s, SIGTERM, reason, extras=(DrainEvidence(event.why),), cause=cause)
         state, effects, _ = node_stop.leave(state, asked, at_once=False)
         return (
             state,

@@ -8,6 +8,7 @@ parts to the coordinator:
     inspection.py        orders node tests, with node_test.py
     slow_remedies.py     replaces a slow rank, and slow_links.py a node with a slow link
     standing.py          excludes nodes, and lets them return
+    check_comparison.py  finds the health checks that fail on all nodes
     machine_records.py   keeps what was found for later jobs
 """
 
@@ -47,7 +48,14 @@ from resilient_run.core.decisions.policy import (
     with_resume_point,
 )
 from resilient_run.core.decisions.state import JobState
-from resilient_run.ext.machines import blame, inspection, machine_records, standing, trials
+from resilient_run.ext.machines import (
+    blame,
+    check_comparison,
+    inspection,
+    machine_records,
+    standing,
+    trials,
+)
 from resilient_run.ext.machines.blame import RENEWED
 from resilient_run.ext.machines.inquiry import Forgiven, Inquiry, TestedNodes
 from resilient_run.ext.machines.messages import NodeEvidence, OpenTrials, Trial
@@ -130,7 +138,7 @@ class MachinesPolicy(Policy):
     events: ClassVar = {
         HealthCheckFailed: Handling(standing.note_unhealthy, set(Phase) - {Phase.CLOSED}),
         HealthRestored: Handling(standing.note_healthy),
-        HealthNoted: Handling(is_fact=True),
+        HealthNoted: Handling(check_comparison.note_result, is_fact=True),
         NodeTested: Handling(AtOnce(inspection.note_results), is_fact=True),
         WorkerSlow: Handling(slow_remedies.begin, (Phase.RUNNING,)),
         LinksDoubted: Handling(slow_links.begin, (Phase.RUNNING,)),

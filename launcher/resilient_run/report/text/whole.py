@@ -272,6 +272,8 @@ def _head(summary: Summary) -> str:
         state += f" ({signal_name(summary.drained_by)})"
         asked, _, rest = reason.partition("; ")
         reason = rest if asked == stop_reason(summary.drained_by) else reason
+    elif summary.drained_by is None and summary.outcome in (Outcome.DRAINED, Outcome.SIGNALLED):
+        state = "stopped"
     parts = []
     if summary.training_s is not None:
         steps = counted(summary.num_steps, "step" if summary.has_entered else "optimizer step")

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from resilient_run.commands.tools import main
+from resilient_run.ext.machines.health import machine_file
 from tests.jobs.launcher.harness import Launcher, is_alive
 from tests.jobs.recovery.cluster.test_replaced_nodes import SCRIPT, HeldNodes
 from tests.jobs.recovery.harness import EXACT, Run, assert_same_state
@@ -153,6 +154,36 @@ def test_a_standby_node_gets_the_state_that_only_excluded_slots_have(
     assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=2))
 
 
+def test_a_check_that_fails_on_all_nodes_blames_no_machine(launcher, probe, etcd, tmp_path):
+    """Afterwards it fails only on one node, which then leaves."""
+    other, machines = Probe(launcher, "probe_b"), tmp_path / "machines.txt"
+    options = "--spares=0", f"--machine-file={machines}", "--node-test-timeout=0"
+    job = Nodes(
+        launcher, etcd.endpoint, tmp_path / "out", max_nodes=2, num_slots=1, is_gated=True
+    )  # fmt: skip
+    agents = []
+    for name, its in (("a", probe), ("b", other)):
+        job.options, job.environment = (*options, *its.options), {"RESILIENT_MACHINE": name}
+        agents.append(job.start())
+    job.wait_steps(2)
+
+    def wait_rounds() -> None:
+        goals = {its: its.num_looks + 4 for its in (probe, other)}
+        wait_until(lambda: all(its.num_looks >= n for its, n in goals.items()), "rounds", job.seen)
+
+    probe.say(("exclude", None))
+    other.say(("exclude", None))
+    wait_rounds()
+    assert all("fails on all nodes at once" in agent.stderr for agent in agents), job.seen()
+    assert not any("leaves" in agent.stderr for agent in agents), job.seen()
+    assert machine_file.listed(str(machines)) == []
+    probe.say()
+    other.say()
+    wait_rounds()
+    other.say(("exclude", None))
+    wait_until(lambda: machine_file.listed(str(machines)) == ["b"], "it is listed", job.seen)
+
+
 STUBBORN = """
 import os, signal, time
 signal.signal(signal.SIGTERM, lambda *_: print("asked", flush=True))
@@ -176,6 +207,8 @@ def test_a_signal_to_a_node_that_leaves_forces_nothing(launcher, probe):
     (launcher.base / "go").touch()
     job.wait_line("ended well")
     job.wait()
+    assert "a health check has failed on node" in job.stderr, job.stderr
+    assert "as asked" not in job.stderr and "signal 15" not in job.stderr, job.stderr
 
 
 HANGS = """#!/bin/sh

@@ -272,7 +272,7 @@ class StopRequest(NamedTuple):
     Attributes:
         at_s: when the grace period has begun.
         spent_s: the part of it that was over when the leader was told; see `events.DrainRequested`.
-        extras: those of its `events.DrainRequested`.
+        extras, cause: the `extras` and the `reason` of its `events.DrainRequested`.
     """
 
     at_s: float
@@ -280,6 +280,7 @@ class StopRequest(NamedTuple):
     reason: str
     spent_s: float = 0.0
     extras: tuple[Extra[Any], ...] = ()
+    cause: str = ""
 
 
 class NodeStop(Struct, frozen=True):

@@ -61,7 +61,8 @@ def handle_requests(draft: DecisionDraft, events: Sequence[ev.DrainRequested]) -
     staying, signalled = draft.state.nodes.keys() - asked, set[str]()
     for event in events:
         state, node = draft.state, event.node
-        drain = Drain(event.signum, draft.now_s, draft.now_s + state.config.grace_s - event.spent_s)
+        by_s = draft.now_s + state.config.grace_s - event.spent_s
+        drain = Drain(event.signum, draft.now_s, by_s, event.reason)
         if state.records[node].commands:  # after a signal, the node cannot stay
             draft.mark([node], commands=())
         if node in state.nodes:
@@ -74,7 +75,7 @@ def handle_requests(draft: DecisionDraft, events: Sequence[ev.DrainRequested]) -
         elif _can_do_without(state, event, staying):
             asked.add(node)
             signalled.add(node)
-            draft.why(f"node {node} was asked to leave by signal {event.signum}")
+            draft.why(event.reason or f"node {node} was asked to leave by signal {event.signum}")
         elif _is_done_without(state, node, staying):
             asked.add(node)
             release(draft, [node])

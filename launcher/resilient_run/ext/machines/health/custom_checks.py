@@ -141,7 +141,7 @@ def _run(what: str, timeout_s: float, stopped: socket.socket | None = None) -> l
     lines = [line for line in out.splitlines() if line.strip()]
     reading = (lines[0] if lines else f"exit code {code}")[:MAX_TEXT]
     errors, last_resort = err.strip().splitlines(), [f"exit code {code}"]
-    hint = _why_not_run(what, code, err) if is_script(what) else ""
+    hint = _why_not_run(what, code, out, err) if is_script(what) else ""
     if hint is None:
         why = (lines[1:] or errors or last_resort)[-1][:MAX_TEXT] if code else ""
         return [Check(name, reading, _BY_CODE[code], why)]
@@ -149,14 +149,16 @@ def _run(what: str, timeout_s: float, stopped: socket.socket | None = None) -> l
     return [FailedRun(name, reading, HealthVerdict.UNKNOWN, why + hint)]
 
 
-def _why_not_run(path: str, code: int, err: str) -> str | None:
+def _why_not_run(path: str, code: int, out: str, err: str) -> str | None:
     """Return None if the exit code of a script is its verdict, or else what to add to its error.
 
-    An interpreter that cannot run a script exits with 1 or 2, like a check with a verdict.
+    An interpreter that cannot run a script exits with 1 or 2, like a check with a verdict. But
+    it writes only to the standard error, whereas a check prints its reading.
     """
     if code and err and _has_windows_line_endings(path):
         return " (the script has Windows line endings: save it with Unix line endings)"
-    if code in _BY_CODE and not (code and _OF_INTERPRETER.search(err)):
+    has_crashed = _OF_INTERPRETER.search(err) or (err.strip() and not out.strip())
+    if code in _BY_CODE and not (code in (1, 2) and has_crashed):
         return None
     return f" ({_HOW_TO_EXECUTE})" if code in _NOT_EXECUTED else ""
 

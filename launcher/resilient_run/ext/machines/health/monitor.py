@@ -3,7 +3,8 @@
 Before the start, a node with a problem waits until it is healthy again. If there is no other node,
 the job ends instead. While the job runs, the node is checked every few seconds. Findings go to the
 console and into the journal. If the node itself has a problem, its ranks leave the job after a
-step. If only a slot has a problem, it gets no rank until it is healthy again.
+step. If only a slot has a problem, it gets no rank until it is healthy again. In a job with
+several nodes, a check must not fail on all of them at once (check_comparison.py).
 
 A thread reads the values, and health/checks.py judges them. The training processes are
 not involved.
@@ -53,8 +54,11 @@ if TYPE_CHECKING:
     from resilient_run.options import Options
 
 _LOGGED = (HealthVerdict.WARN, HealthVerdict.EXCLUDE)
+_NOT_PASSED = (HealthVerdict.EXCLUDE, HealthVerdict.UNKNOWN)
 LINKS_EVERY_S = 2.0
 """The longest time between two readings of the links. A shorter interruption may be missed."""
+ROUND_S = 10.0
+"""The longest time that a round of checks usually takes."""
 LONG_EVERY = 180
 """The number of health intervals between two runs of the long checks. By default, this is half an
 hour."""
@@ -103,6 +107,7 @@ class Health:
         self._last_checks: dict[str, list[Check]] = {}  # the last checks of each reader
         self._noted: dict[tuple[str, int | None], HealthVerdict] = {}
         self._without_result: set[str] = set()  # the checks for which this was said
+        self._distrusted: set[str] = set()  # the checks that fail on all nodes
         self._has_begun = False
         self._held: list[HealthNoted] = []  # notes from before the start
         self._tasks: list[asyncio.Task[None]] = []
@@ -261,8 +266,12 @@ class Health:
 
     def take(self, checks: Sequence[Check]) -> None:
         """Handle the checks of one round."""
+        self._distrusted &= {c.name for c in checks if c.verdict in _NOT_PASSED}
+        checks = [self._weaken(check) for check in checks]
+        # A new failure does not count yet, so that each other node has a whole round to report it.
+        counted = [c if not self._awaits_others(c) else unread([c])[0] for c in checks]
         self._note(checks)
-        before, self._standings = self._standings, standings(self._standings, checks, NUM_BAD)
+        before, self._standings = self._standings, standings(self._standings, counted, NUM_BAD)
         for slot, now in self._standings.items():
             if now.is_out is before.get(slot, Standing()).is_out:
                 continue
@@ -274,6 +283,24 @@ class Health:
             else:
                 self._see(HealthRestored(Slot(self._node, slot)))
 
+    def distrust(self, name: str) -> None:
+        """Let a check exclude nothing until it has passed again."""
+        self._distrusted.add(name)
+        self._say(f"the health check {name} fails on all nodes at once, so no machine is blamed")
+
+    def _weaken(self, check: Check) -> Check:
+        is_ignored = check.name in self._distrusted and check.verdict is HealthVerdict.EXCLUDE
+        return replace(check, verdict=HealthVerdict.WARN) if is_ignored else check
+
+    def _awaits_others(self, check: Check) -> bool:
+        """Return whether this is the first bad reading of a check that may fail on all nodes. What
+        the driver says of a GPU is about this one alone, and so is a long check."""
+        is_new = self._noted.get((check.name, check.slot)) is not HealthVerdict.EXCLUDE
+        if not (is_new and check.verdict is HealthVerdict.EXCLUDE and self._has_begun):
+            return False
+        is_local = check in self._last_checks.get("gpu", ()) or check in self._long_checks
+        return self._options.rendezvous.has_peers and not is_local
+
     def _note(self, checks: Sequence[Check]) -> None:
         """Report new findings, each of them once, to the user and to the journal."""
         for check in checks:
@@ -283,8 +310,14 @@ class Health:
             key = check.name, check.slot
             if check.verdict in _LOGGED and self._noted.get(key) is not check.verdict:
                 self._say(f"{check.verdict.value}: {text_of(check)}")
+                compare_s = NUM_BAD * (self._options.health_interval + ROUND_S)
                 note = HealthNoted(
-                    self._node, check.name, check.verdict.value, text_of(check), check.slot
+                    self._node,
+                    check.name,
+                    check.verdict.value,
+                    text_of(check),
+                    check.slot,
+                    compare_s if self._awaits_others(check) else 0.0,
                 )
                 if self._has_begun:
                     self._see(note)

@@ -103,6 +103,23 @@ def test_scripts(tmp_path: Path, code: int, verdict: str) -> None:
     assert check.reason.partition(" (")[0] == ("look at the fan" if code else "")
 
 
+@pytest.mark.parametrize(
+    ("text", "is_broken"),
+    [
+        (f"exec {sys.executable} moved.py", True),
+        ("set -u; echo $NO_SUCH_LIMIT", True),
+        (". ./no-such-settings", True),
+        (f"exec {sys.executable} -c \"raise ExceptionGroup('x', [ValueError()])\"", True),
+        ("exit 2", False),
+        ("echo 99 degrees; echo a warning of a tool >&2; exit 2", False),
+    ],
+)
+def test_an_error_of_the_interpreter_is_no_verdict(tmp_path, text: str, is_broken: bool) -> None:
+    (check,) = custom_checks.start(script(tmp_path, text + "\n")).result()
+    assert isinstance(check, custom_checks.FailedRun) is is_broken
+    assert check.verdict is (HealthVerdict.UNKNOWN if is_broken else HealthVerdict.EXCLUDE)
+
+
 def count_time_from(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the time of a check begin when it has written this file, however long its start takes."""
     wait_answer = guarded._wait_answer

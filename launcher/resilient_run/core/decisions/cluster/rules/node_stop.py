@@ -94,7 +94,9 @@ def request_stop(
     """Ask the leader to let this node go. With node="", the whole job stops. It also stops with
     the node that serves its rendezvous, because it could write no checkpoint later on."""
     node = "" if state.arrival.serves else node
-    request = ev.DrainRequested(asked.signum, at_once, node, asked.spent_s, asked.extras)
+    request = ev.DrainRequested(
+        asked.signum, at_once, node, asked.spent_s, asked.extras, asked.cause
+    )
     return node_rules.enqueue(
         state.with_stop(asked=state.stop.asked or asked, notice=None), request
     )
