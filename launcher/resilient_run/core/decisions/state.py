@@ -180,12 +180,14 @@ class Sizes(Struct, frozen=True, omit_defaults=True):
     Attributes:
         trained_ranks, trained_nodes: the size of the last generation that has made a step.
         min_ranks, max_nodes: the script has failed just beyond these limits.
+        errors: the symptoms that have come on the trained size, so no other size is to blame.
     """
 
     trained_ranks: int = 0
     trained_nodes: int = 0
     min_ranks: int = 0
     max_nodes: int = 0
+    errors: frozenset[Symptom] = frozenset()
 
     def limit(self, config: Config) -> Config:
         """Return the options with these limits. Dead ranks are replaced if the job needs them."""

@@ -3,7 +3,7 @@
 **A new size never costs the state.** If the script fails before its first step on another number of
 ranks than it has last trained on, the size may be to blame. So the job does not end. It avoids this
 size and all that lie beyond it, and waits for nodes if it must. A failure that has another cause
-comes again on the old size, and then ends the job.
+comes again on the old size, and then ends the job. So does one that has begun on the old size.
 
 On fewer ranks, each one needs more memory, and Linux answers a lack of host memory with SIGKILL. So
 such kills count as a failure of the size, too, once they would cost a slot or end the job.
@@ -29,6 +29,12 @@ def avoid_failed_size(before: JobState, verdict: FaultVerdict) -> FaultVerdict:
     state, plan, cause = verdict.state, verdict.state.plan, verdict.state.root_cause
     assert plan is not None
     sizes = state.sizes
+    if plan.world_size == sizes.trained_ranks and plan.num_nodes == sizes.trained_nodes:
+        recent = (key for key in sizes.errors if key[0] >= state.committed_step - 1)
+        sizes = replace(sizes, errors=state.errors_seen.union(recent))
+        return verdict._replace(state=replace(state, sizes=sizes))
+    if verdict.repeated is not None and verdict.repeated.symptom in sizes.errors:
+        return verdict
     if cause is None or state.generation.stepped or state.keeps_size or state.is_provisional:
         return verdict
     if plan.world_size < sizes.trained_ranks and _lacks_host_memory(before, verdict):
