@@ -505,7 +505,8 @@ TABLE = {
     Option("--rendezvous-timeout TIME", JOB, "How long to wait for replacements before continuing "
            "on fewer ranks, if that is allowed.", default=60, read=positive_time_s),
     Option("--outage-timeout TIME", JOB, "How long to retry after errors of storage, a connection "
-           "or a service before ending with exit code 74.", default=900, read=positive_time_s),
+           "or a service before ending with exit code 74. A job that has never made a step retries "
+           "for at most a minute.", default=900, read=positive_time_s),
     Option("--node-test-timeout TIME", JOB, "The time for all rounds of a node test, which "
            "finds a node with a bad link or device. With 0, nodes are not tested.", default=180,
            read=time_s),

@@ -70,10 +70,11 @@ def nodes_to_blame(attempt: RecoveryFaults) -> set[str]:
     """Return the nodes on which the root cause of an attempt has begun.
 
     The first rank that reports a failed collective, a wait or a wrong number need not be to blame.
-    A fault of all nodes says nothing about one of them. The result is then empty.
+    A fault of all nodes says nothing about one of them, and neither does an outage. The result is
+    then empty.
     """
     cause, plan = attempt.cause or root_cause(attempt.faults), attempt.plan
-    if cause is None or plan is None:
+    if cause is None or plan is None or cause.is_transient:
         return set()
     if plan.num_nodes == 1:
         return set(plan.nodes)

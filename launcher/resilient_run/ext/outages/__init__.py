@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from resilient_run.options import Options
     from resilient_run.output.narrator import Narrator
 
-REQUIRES = ("machines",)
+REQUIRES = ("machines", "trainings")
 
 
 def create_policy(config: Config) -> Policy:

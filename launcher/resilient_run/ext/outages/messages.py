@@ -21,6 +21,7 @@ class Outage(Struct, frozen=True):
         scouts: the workers that show whether a new process gets through the preamble.
         has_tried_processes: ranks have got new processes, or cannot get any. An exchange resets it.
         renew_s, move_s: the values of `waited_s` from which these trials may be repeated.
+        hides_disk: it has hit the look at the disk, which may have the steps of an earlier start.
     """
 
     text: str
@@ -33,6 +34,7 @@ class Outage(Struct, frozen=True):
     has_tried_processes: bool = False
     renew_s: float = 0.0
     move_s: float = 0.0
+    hides_disk: bool = False
 
 
 class OutageState(DurablePart, frozen=True):

@@ -4,7 +4,7 @@ An *attempt* fails if an error of an outage (`ErrorInfo.is_transient`) ends a ge
 in its preamble, or the look at the disk. **Such an attempt uses up time, and nothing else.** It is
 no repeated error, no death of a slot, no fault of a node, and no generation without progress. The
 outage is over when the job passes its step. The job ends if it has stood still for
-`Config.outage_timeout_s` before that.
+`Config.outage_timeout_s` before that, or much earlier if it has never made a step.
 
 Each plan carries the time that is used up. So a new leader only repeats the back-offs since the
 last plan. origin.py finds out whether an old process or one machine only looks like an outage.
@@ -39,10 +39,13 @@ from resilient_run.ext.outages.back_offs import (
     MAX_BACK_OFF_S,
     back_off_after,
     in_words,
+    timeout_s,
 )
 from resilient_run.ext.outages.messages import Outage, OutageState
 from resilient_run.ext.outages.origin import SCOUTED
 
+NUM_TRIAL_ATTEMPTS = 7
+"""The number of failed attempts after which the trials of origin.py have replaced a node."""
 _STARTING_WORKERS = (
     WaitKind.WORKERS,
     WaitKind.RETURNED,
@@ -113,19 +116,22 @@ def _note_provisional(draft: DecisionDraft) -> None:
         draft.update(OutageState, outage=Outage(in_words(cause.error), state.committed_step))
 
 
-def note_failed_node(draft: DecisionDraft, node: str, text: str) -> None:
+def note_failed_node(
+    draft: DecisionDraft, node: str, text: str, *, hides_disk: bool = False
+) -> None:
     """Begin a back-off, because this node could not do its part for the next plan."""
-    _count_failure(draft, text)
+    _count_failure(draft, text, hides_disk=hides_disk)
     if not _is_time_over(draft.state) and origin.after_node(draft, node):
         draft.update(BackOff, back_off_s=FIRST_BACK_OFF_S)
 
 
-def _count_failure(draft: DecisionDraft, text: str) -> None:
+def _count_failure(draft: DecisionDraft, text: str, *, hides_disk: bool = False) -> None:
     state = draft.state
     last = with_time(state, draft.now_s) or Outage(text, state.committed_step)
     step = max(last.step, state.committed_step)
     outage = replace(last, text=text, step=step, num_failures=last.num_failures + 1)
-    left_s = max(state.config.outage_timeout_s - outage.waited_s, FIRST_BACK_OFF_S)
+    outage = replace(outage, hides_disk=hides_disk or last.hides_disk)
+    left_s = max(limit_s(state, outage) - outage.waited_s, FIRST_BACK_OFF_S)
     back_off_s = back_off_after(outage.num_failures, min(left_s, MAX_BACK_OFF_S))
     draft.update(OutageState, outage=outage)
     draft.update(BackOff, failed_s=draft.now_s, back_off_s=back_off_s)
@@ -150,9 +156,19 @@ def with_time(state: JobState, now_s: float) -> Outage | None:
     return replace(outage, waited_s=outage.waited_s + now_s - since_s)
 
 
+def limit_s(state: JobState, outage: Outage) -> float:
+    """Return for how long the job waits for the end of this outage."""
+    return timeout_s(state.config, has_trained=outage.step > 0 or outage.hides_disk)
+
+
 def _is_time_over(state: JobState) -> bool:
     outage = state[OutageState].outage
-    return outage is not None and outage.waited_s >= state.config.outage_timeout_s
+    if outage is None or outage.waited_s < limit_s(state, outage):
+        return False
+    # Even if each attempt has a long setup, the job finds out whether other nodes would work.
+    is_local = state.plan is not None and 0 < len(outage.nodes) < state.plan.num_nodes
+    has_trials = is_local and outage.num_failures < NUM_TRIAL_ATTEMPTS
+    return outage.waited_s >= state.config.outage_timeout_s or not has_trials
 
 
 def before_attempt(state: JobState, now_s: float) -> Wait | Act | None:
@@ -165,6 +181,8 @@ def before_attempt(state: JobState, now_s: float) -> Wait | Act | None:
             f"an outage has lasted for {outage.waited_s:.0f} s, in which {outage.num_failures} "
             f"attempts have failed ({outage.text})"
         )
+        if outage.waited_s < state.config.outage_timeout_s:
+            reason += ". The job has made no step yet, so check the names of its hosts and paths"
         # The outage may hit the last write, too, so the job gives it much time.
         give_up = partial(end, outcome=Outcome.OUTAGE, reason=reason, has_time=True)
         return Act(give_up, asks_again=False)
@@ -262,7 +280,7 @@ class OutagesPolicy(Policy):
         return verdict
 
     def retry_later(self, draft: DecisionDraft, node: str, problem: str) -> bool:
-        note_failed_node(draft, node, problem)
+        note_failed_node(draft, node, problem, hides_disk=True)
         return True
 
     def delay_attempt(self, state: JobState, now_s: float) -> Wait | Act | None:

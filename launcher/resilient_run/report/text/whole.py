@@ -185,7 +185,8 @@ def _failure_lines(summary: Summary, with_traceback: bool) -> list[str]:
     ):
         remedy = "start the job on enough nodes, without those that it has excluded"
     if summary.outcome is Outcome.OUTAGE:
-        remedy = f"{_AFTER_OUTAGE}. With a longer --outage-timeout, it waits longer"
+        longer = ". With a longer --outage-timeout, it waits longer" if summary.num_steps else ""
+        remedy = _AFTER_OUTAGE + longer
     return [*lines, f"  what to do: {remedy}{_next_start(summary)}"]
 
 
