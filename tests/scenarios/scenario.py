@@ -552,6 +552,7 @@ def _exited(line: Line, state: JobState) -> ev.Event:
         error=error,
         in_section="section" in line.words,
         in_abort="abort" in line.words,
+        with_zygote="zygote" in line.words,
         finished_step=steps[0] - ("section" in line.words) if "step" in line.options else None,
         optimizer_steps=line.number("ticks"),
         extras=extras(RehearsalExit(in_rehearsal="rehearsal" in line.words)),

@@ -281,6 +281,7 @@ class WorkerExited(Event, frozen=True):
         in_section: it was in a section.
         finished_step: see `WorkerInterrupted`. None: it is not known.
         in_abort: it has crashed, or has given its device up, while its generation was aborted.
+        with_zygote: the death of its zygote has ended it.
     """
 
     worker: Worker
@@ -296,6 +297,7 @@ class WorkerExited(Event, frozen=True):
     in_abort: bool = False
     finished_step: int | None = None
     extras: installed.Extras = ()
+    with_zygote: bool = False
 
 
 class CheckpointsInMemory(Event, frozen=True):

@@ -108,7 +108,7 @@ def test_a_difference_in_the_phase(journal: Path, capsys: pytest.CaptureFixture[
     out = capsys.readouterr().out.splitlines()
     assert out[:7] == [
         f"line {number}, at 3.000 s: WorkerExited(worker=a/2, status=-9, step=40, age_s=0.1, "
-        "in_section=False, in_abort=False)",
+        "in_section=False, in_abort=False, with_zygote=False)",
         "  then:  running",
         "    > nothing",
         "  today: stopping",

@@ -99,7 +99,13 @@ class Agent:
         )
         self._pool = pool = WorkerPool(options, host.zygote, logs, services, callbacks)
         self._zygote: ZygoteKeeper = ZygoteKeeper(
-            options, host.zygote, pool, say=say, fail=fail, give_up=self._give_up
+            options,
+            host.zygote,
+            pool,
+            say=say,
+            fail=fail,
+            give_up=self._give_up,
+            has_ended=lambda: pump.is_done,
         )
         self._network: JobNetwork = JobNetwork(options, pump, pool, services, say=say, fail=fail)
         self._leadership = LeaderTerms(

@@ -1,8 +1,9 @@
-"""Starts a zygote in place of a lost one, so that the node keeps its memory.
+"""Starts a zygote in place of a lost one, so that the node stays in the job with its memory.
 
 A new zygote imports torch from a storage that may have an outage. So the agent tries again after
 growing delays. All attempts share one socket, in which the requests wait. To the job, the workers
-of this node only start slowly, and no attempt counts as their death.
+of this node only start slowly, and no attempt counts as their death. The first zygote gets only one
+such attempt if it dies in its imports, because these may never work.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from resilient_run.core.agent_options import AgentOptions
 from resilient_run.core.waits import wait_until_stuck
 from resilient_run.core.workers.pool import WorkerPool
 from resilient_run.core.workers.process import ZygoteChannel
+from resilient_run.core.zygote.zygote import AlwaysKillGroup
 
 FIRST_DELAY_S, MAX_DELAY_S = 1.0, 30.0
 ZYGOTE = "the zygote (the process that workers are forked from)"
@@ -31,6 +33,7 @@ class ZygoteKeeper:
 
     Args:
         say, fail, give_up: see `AgentContext`.
+        has_ended: returns whether this node has ended.
     """
 
     def __init__(
@@ -42,10 +45,12 @@ class ZygoteKeeper:
         say: Callable[[str], None],
         fail: Callable[[Exception], None],
         give_up: Callable[[str], None],
+        has_ended: Callable[[], bool],
     ) -> None:
         self._options, self._zygote = options, zygote
         self._pool, self._processes = pool, pool.processes
         self._say, self._fail, self._give_up = say, fail, give_up
+        self._has_ended = has_ended
         self._by_s = 0.0  # when the agent stops trying to replace a lost zygote
         self._watch: asyncio.Task[None] | None = None
 
@@ -55,36 +60,40 @@ class ZygoteKeeper:
 
         async def watch() -> None:
             how = await wait_until_stuck(self._zygote.pid, self._options.config.start_s)
-            self.replace(f"{ZYGOTE} should import {modules}, but {how}")
+            self._processes.kill_without_zygote()
+            self._give_up(f"{ZYGOTE} should import {modules}, but {how}")
 
         task = self._watch = asyncio.create_task(watch())
         is_warm.add_done_callback(lambda _: task.cancel())
         return f"{ZYGOTE} to import {modules}"
 
-    def replace(self, reason: str = LOST_ZYGOTE) -> None:
+    def replace(self) -> None:
         """Replace the zygote, whose workers end with it. End this node if that is not possible."""
         self._processes.kill_without_zygote()
         if self._watch is not None:
             self._watch.cancel()
         if self._zygote.is_warm:
             self._by_s = time.monotonic() + self._options.config.outage_timeout_s
-        if not self._pool.managed:  # the script has no state here
-            self._give_up(reason)
+        if self._has_ended() and not self._pool.managed:  # else a checkpoint may need a writer
             return
         try:
             theirs = self._zygote.reopen()
         except OSError as error:
             self._fail(error)
             return
-        self._say(f"{reason}. A new one takes its place, and the node keeps its memory")
+        keeps = ", and the node keeps its memory" if self._pool.managed else ""
+        self._say(f"{LOST_ZYGOTE}. A new one takes its place{keeps}")
 
         async def start() -> None:
             how = await keep_starting(self._zygote, theirs, self._options, self._by_s)
             self._processes.kill_without_zygote()
-            self._give_up(f"{reason}, and --outage-timeout is over. The last new one {how}")
+            over = ", and --outage-timeout is over" if self._by_s else ""
+            self._give_up(f"{LOST_ZYGOTE}{over}. The last new one {how}")
 
         task = self._watch = asyncio.create_task(start())
         task.add_done_callback(lambda _: theirs.close())  # so the socket shows the next loss
+        if self._pool.managed:
+            self._zygote.send(AlwaysKillGroup())
         self._processes.expect_zygote().add_done_callback(lambda _: task.cancel())
 
 

@@ -213,11 +213,13 @@ class ProcessTable(Mapping[Worker, WorkerProcess]):
         self._unwatch_zygote()
 
     def expect_zygote(self) -> asyncio.Future[None]:
-        """Go on after `ZygoteChannel.reopen`, and return the new `is_warm`."""
+        """Go on after `ZygoteChannel.reopen`, and return `is_warm`."""
         self.has_zygote = True
-        self._zygote.send(zg.AlwaysKillGroup())
         self._note_dying(self._processes)
-        return self.watch_zygote()
+        if self.is_warm.done():  # otherwise the agent still waits for the first zygote
+            self.is_warm = self._loop.create_future()
+        self._loop.add_reader(self._zygote.socket, self._on_zygote)
+        return self.is_warm
 
     def _note_dying(self, workers: Iterable[Worker]) -> None:
         if not self._dying:
@@ -235,7 +237,7 @@ class ProcessTable(Mapping[Worker, WorkerProcess]):
         if len(ended) == len(self._dying) or time.monotonic() >= by_s:
             self._dying.difference_update(ended)
             for worker in sorted(ended, key=self._callbacks.has_rank):
-                self._on_exited(worker.number, -signal.SIGKILL, "")
+                self._on_exited(worker.number, -signal.SIGKILL, "", with_zygote=True)
         if self._dying:
             self._loop.call_later(DYING_POLL_S, self._report_dying, by_s)
 
@@ -302,7 +304,7 @@ class ProcessTable(Mapping[Worker, WorkerProcess]):
         self._loop.remove_reader(pidfd)
         self._expect_reply(worker)
 
-    def _on_exited(self, number: int, status: int, note: str) -> None:
+    def _on_exited(self, number: int, status: int, note: str, *, with_zygote: bool = False) -> None:
         worker = Worker(self._options.node, number)
         process = self._processes[worker]
         self._on_worker(process)  # first handle the messages that the worker sent before it ended
@@ -324,7 +326,7 @@ class ProcessTable(Mapping[Worker, WorkerProcess]):
         # worker has started may still need a moment to die.
         path = scratch.of_worker(self._options.launch.scratch, number)
         self._loop.call_later(SWEEP_DELAY_S, scratch.remove_of_worker, path)
-        self._callbacks.on_exit(process, replace(event, place=place))
+        self._callbacks.on_exit(process, replace(event, place=place, with_zygote=with_zygote))
         if self._all_gone is not None and not self._all_gone.done() and self._are_all_gone():
             self._all_gone.set_result(None)
 

@@ -259,7 +259,7 @@ def test_a_zygote_that_is_stopped(launch: Launcher) -> None:
         os.kill(children_of(run.pid)[0], signal.SIGSTOP)
     (launch.base / "go").touch()
     drained.signal(signal.SIGTERM)
-    assert plain.wait() == 70, plain.stderr
+    assert plain.wait() == 0, plain.stderr
     assert "the zygote" in plain.stderr
     assert drained.wait() == 75, drained.stderr
 

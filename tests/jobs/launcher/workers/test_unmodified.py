@@ -410,22 +410,56 @@ def test_nothing_is_left_of_a_worker_that_was_killed(launch: Launcher) -> None:
     wait_until(lambda: not launch.left(), "all gone", launch.left)
 
 
+KILLS_ITS_ZYGOTE = """
+import os, torch
+import kills
+optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+optimizer.step()
+kills.once("after a step", os.getppid())
+print("done", os.environ["TORCHELASTIC_RESTART_COUNT"])
+"""
+KILLS = """
+import os, signal
+def once(name, pid):
+    if not os.path.exists(name):
+        open(name, "w").close()
+        os.kill(pid, signal.SIGKILL)
+        signal.pause()
+once("in the imports", os.getpid())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("max_restarts", [0, 1])
+def test_the_zygote_dies_in_its_imports_and_after_a_step(launch: Launcher, max_restarts) -> None:
+    """The second death is one of the rank, too."""
+    launch.script(KILLS, "kills.py")
+    run = launch(
+        f"--max-restarts={max_restarts}", "--preload=kills", launch.script(KILLS_ITS_ZYGOTE)
+    )
+    assert run.wait() == (0 if max_restarts else 137), run.stderr
+    assert run.stdout == "done 1\n" * max_restarts
+    assert run.stderr.count("A new one takes its place") == 2, run.stderr
+
+
 @pytest.mark.parametrize("victim", ["agent", "zygote", "both"])
 def test_nothing_is_left_when_we_are_killed(launch: Launcher, victim: str) -> None:
     """All other processes are stopped, so none of them can notice the kill by itself."""
     launch.script(LEAVES_CHILDREN)
     run = launch("--nproc-per-node", 2, "script.py")
     run.wait_line("up", 2)
-    assert len(launch.left()) == 8
+    assert len(processes := launch.left()) == 8
     zygote = children_of(run.pid)[0]
     for pid in [*launch.left(), *[run.pid] * (victim == "both")]:
         os.kill(pid, signal.SIGSTOP)
         wait_until(lambda: is_stopped(pid), "the process is stopped")  # noqa: B023
     for pid in {"agent": [run.pid], "zygote": [zygote], "both": [zygote, run.pid]}[victim]:
         os.kill(pid, signal.SIGKILL)
-    assert run.wait() == (70 if victim == "zygote" else -9)
-    if victim == "zygote":
-        assert "zygote" in run.stderr
+    if victim == "zygote":  # the script has made no step, so it starts again
+        run.wait_line("up", 4)
+        assert not processes.keys() & launch.left().keys(), launch.left()
+        run.signal(signal.SIGKILL)
+    assert run.wait() == -9
     wait_until(lambda: not launch.left(), "all gone", launch.left)
     for path in Path(os.environ["TMPDIR"]).glob(f"resilient-{run.pid}-*"):
         scratch.remove(str(path))  # as the next job would

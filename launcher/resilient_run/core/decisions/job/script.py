@@ -39,19 +39,22 @@ def stop_script(draft: DecisionDraft, reason: str, signum: int = SIGTERM) -> Non
     draft.why(reason)
 
 
-def avoid_node(draft: DecisionDraft, node: str) -> None:
-    """Let a standby node take the place of one on which the script has failed before its training.
+def retry_start(draft: DecisionDraft, event: ev.WorkerExited) -> None:
+    """Give a script that has failed before its training a further attempt, if one may help.
 
-    A bad mount often ends a script before any rank has reached the train function. One fault is no
-    evidence, so the node only becomes a standby node. It is excluded if its workers keep dying.
+    The death of a zygote says nothing about the script. And a bad mount often ends a script before
+    any rank has reached the train function, so a standby node takes over. One fault is no evidence,
+    so the node only becomes a standby node. It is excluded if its workers keep dying.
     """
     state = draft.state
     assert state.plan is not None
     # A script without an optimizer may have done its work, which must not happen twice.
     is_early = draft.now_s - state.generation.began_s < state.config.start_s
     is_early = is_early and count(state.roster.alive) == state.plan.world_size - 1
-    if is_early and not state.avoided_nodes:
-        _avoid(draft, node)
+    if is_early and event.with_zygote and state.num_restarts < state.config.max_deaths_per_slot:
+        draft.set(num_free_restarts=state.num_free_restarts + 1)
+    elif is_early and not state.avoided_nodes:
+        _avoid(draft, event.worker.node)
 
 
 def _avoid(draft: DecisionDraft, node: str) -> None:

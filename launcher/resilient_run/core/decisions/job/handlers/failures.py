@@ -51,7 +51,7 @@ from resilient_run.core.decisions.job.orders import (
     staff,
     terminate_all,
 )
-from resilient_run.core.decisions.job.script import avoid_node, note_optimizer_steps, stop_script
+from resilient_run.core.decisions.job.script import note_optimizer_steps, retry_start, stop_script
 from resilient_run.core.decisions.policy import (
     AtOnce,
     policies,
@@ -304,7 +304,7 @@ def on_exited_forming(draft: DecisionDraft, event: ev.WorkerExited) -> None:
         rank = draft.state.recovery.faults[-1].rank
         stop_script(draft, f"rank {rank} {describe_status(event.status)}")
         if not event.optimizer_steps:
-            avoid_node(draft, event.worker.node)
+            retry_start(draft, event)
 
 
 @AtOnce
