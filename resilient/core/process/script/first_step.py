@@ -1,7 +1,7 @@
-"""Says at the first optimizer step of a process what its user may wrongly expect of the job.
+"""Checks at the first optimizer step of a process what its user may wrongly expect of the job.
 
-These lines also concern a script without a train function. They only follow from guesses, so they
-change nothing.
+The checks also concern a script without a train function. The job is refused if it lacks what a
+configuration of Accelerate asks for, because its result would differ from the intended one.
 """
 
 from __future__ import annotations
@@ -15,16 +15,32 @@ from contextlib import suppress
 from pathlib import Path
 
 from resilient.core.protocol import startup
+from resilient.errors import ConfigError
 from resilient.notices import warn
 
 _LAUNCHED_BY_ACCELERATE = "ACCELERATE_DYNAMO_USE_FULLGRAPH"
 """A variable that `accelerate launch` always sets, and that a trainer never sets."""
 _SETTING = re.compile(r"^\W*(distributed_type|mixed_precision)\W+(FSDP|DEEPSPEED|\w+16|fp8)", re.M)
+_WAIVERS = {
+    "distributed_type": ("ACCELERATE_USE_FSDP", "false"),
+    "mixed_precision": ("ACCELERATE_MIXED_PRECISION", "no"),
+}
+"""For each setting, the variable of Accelerate with which a user does without it on purpose."""
 _MAX_FILES, _MAX_CHARS = 100, 1 << 14
 
 
-def look() -> None:
-    """Say the lines, if this is rank 0."""
+def waived_settings() -> set[str]:
+    """Return the settings that the user does without. Call this before the script runs, because a
+    trainer may set the same variables."""
+    return {key for key, (name, value) in _WAIVERS.items() if os.environ.get(name) == value}
+
+
+def look(waived: set[str]) -> None:
+    """Say the lines, if this is rank 0.
+
+    Raises:
+        ConfigError: the job lacks the precision or the sharding of a configuration.
+    """
     if os.environ.get("RANK") != "0":
         return
     # The train function removes the handover.
@@ -47,25 +63,26 @@ def look() -> None:
     if (
         used := getattr(state, "_shared_state", None)
     ) and _LAUNCHED_BY_ACCELERATE not in os.environ:
-        _name_unread_settings(used)
+        _refuse_unread_settings(used, waived)
 
 
-def _name_unread_settings(used: dict[str, object]) -> None:
-    """Say so if a configuration of `accelerate launch` asks for something that the job lacks."""
+def _refuse_unread_settings(used: dict[str, object], waived: set[str]) -> None:
+    """Raise ConfigError if a configuration of `accelerate launch` asks for what the job lacks."""
     kind = getattr(used.get("distributed_type"), "value", "")
     lacks = {
         "distributed_type": kind not in ("FSDP", "DEEPSPEED"),
         "mixed_precision": kind != "DEEPSPEED" and used.get("_mixed_precision") == "no",
     }
     for path, text in _configurations():
-        if unread := [f"{key}: {value}" for key, value in _SETTING.findall(text) if lacks[key]]:
-            warn(
-                "unread configuration",
-                f"this job trains without `{'` and `'.join(unread)}` of {path}, because only "
-                "`accelerate launch` reads this file. To use it, run `resilient adapt -- "
-                f"accelerate launch --config_file {path} SCRIPT`",
+        asked = dict(_SETTING.findall(text))
+        if unread := [key for key in asked if lacks[key] and key not in waived]:
+            settings = " and ".join(f"`{key}: {asked[key]}`" for key in unread)
+            waivers = " ".join("=".join(_WAIVERS[key]) for key in unread)
+            raise ConfigError(
+                f"this job would train without {settings} of {path}, because only `accelerate "
+                f"launch` reads this file: run `resilient adapt -- accelerate launch --config_file "
+                f"{path} SCRIPT`, or set {waivers} if the file is not meant for this job"
             )
-            return
 
 
 def _configurations() -> Iterator[tuple[Path, str]]:

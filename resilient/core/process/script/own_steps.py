@@ -22,6 +22,8 @@ from resilient.core.process.script import first_step, preamble
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import startup, wire
 from resilient.core.protocol.page import Page
+from resilient.core.stderr import say
+from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
     from resilient.core.process.script.own_waits import OwnWaits
@@ -39,6 +41,7 @@ class OwnSteps:
         self._stepped: WeakValueDictionary[int, Any] = WeakValueDictionary()  # in this step
         self._waits: OwnWaits | None = None
         self._set_up = ExitStack()
+        self._waived: set[str] = set()
 
     def begin(self, handover: startup.Handover) -> None:
         """Begin to watch, before the script runs."""
@@ -47,6 +50,7 @@ class OwnSteps:
         from resilient.core.torch_private.step_hooks import call_after_steps
 
         self._handover, self._page, self._pid = handover, Page(handover.page_fd), os.getpid()
+        self._waived = first_step.waived_settings()
         call_after_steps(self._after_step)
         if os.environ.get("RANK") == "0" and os.environ.get("TORCHELASTIC_RESTART_COUNT") != "0":
             patch(torch, "load", around(self._load), until=self._set_up)
@@ -92,9 +96,18 @@ class OwnSteps:
         if not self._has_stepped:
             self._has_stepped = True
             self._set_up.close()
-            first_step.look()
+            self._check_first_step()
             if self._is_unmodified and os.getpid() == self._pid:
                 self._after_first_step(optimizer)
+
+    def _check_first_step(self) -> None:
+        try:
+            first_step.look(self._waived)
+        except ConfigError as error:
+            if not self._is_unmodified:
+                raise
+            say(str(error))  # no train function turns the error into a refusal
+            raise SystemExit(2) from None
 
     def _after_first_step(self, optimizer: Any) -> None:
         import torch.distributed as dist
