@@ -128,6 +128,7 @@ def private_attributes_of_torch() -> set[str]:
 UNCHECKED_NAMES = {
     "_current_frames",  # Python documents it
     "_StatefulMultiProcessingDataLoaderIter",  # it belongs to torchdata, which is optional
+    "_persistent",  # of torchmetrics. Without it, an export only counts as incomplete
     "_Function",  # a type variable of our own
     *("_scheduler", "_num_steps"),  # the attributes of our own `_Repeated`
     "_set_storage_data_ptr_access_error_msg",  # it improves a message in builds for GPUs

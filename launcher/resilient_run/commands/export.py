@@ -9,6 +9,7 @@ since different ones may have been mistaken for replicas.
 
 A model of a library can also become the directory that this library loads. The job has stored its
 keys and its configuration; see `Adapter.find_models`. So an export runs no code of the model.
+It fails if the file would lack a part of the state, unless the user accepts that.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ from resilient.ext.trainings.messages import place_of_training
 _SUFFIXES = (".safetensors", ".pt", ".pth")
 
 
-def export(checkpoint: str, out: str, name: str = "") -> str:
+def export(checkpoint: str, out: str, name: str = "", *, allow_incomplete: bool = False) -> str:
     """Write the state of a protected object to a `.safetensors` or `.pt` file. Any other path
     becomes the directory of a model.
 
@@ -78,12 +79,14 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
         checkpoint: the directory of one step, or a checkpoint directory, of which the newest step
             is used.
         name: the name of the object in `job.protect()`. "": the only module.
+        allow_incomplete: write the file even if it lacks a part of the state.
 
     Returns:
         A line that tells the user what was written.
 
     Raises:
-        ConfigError: an argument is wrong, the checkpoint is damaged, or the file cannot be written.
+        ConfigError: an argument is wrong, the checkpoint is damaged, or the file would be
+            incomplete or cannot be written.
     """
     if is_url(out):
         raise ConfigError(f"{out} must be a local file: upload it afterwards")
@@ -93,18 +96,22 @@ def export(checkpoint: str, out: str, name: str = "") -> str:
             check(path := folder.place)
         else:
             path = _newest_in(path)
+        saved = _Checkpoint(path)
         if Path(out).suffix not in _SUFFIXES:
-            return _export_model(_Checkpoint(path), name, Path(out))
-        name, state = read_object(path, name)
+            return _export_model(saved, name, Path(out), allow_incomplete)
+        name, state = _object_in(saved, name)
     except (CheckpointError, UnsupportedFormat) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from None
-    if Path(out).suffix == ".safetensors" and isinstance(state, dict):
-        state = _without_extra_objects(state)
+    lacking = _lacking_in(saved)
+    if Path(out).suffix == ".safetensors":
+        state, others = _for_safetensors(state)
+        lacking += [f"{first_names(others)}, which only a .pt file can hold"] if others else []
+    _check_complete(lacking, allow_incomplete)
     _write(state, name, Path(out))
     return f"{out}: {len(_tensors_in(state, name))} tensors of {name!r} from {path}"
 
 
-def _export_model(checkpoint: _Checkpoint, name: str, out: Path) -> str:
+def _export_model(checkpoint: _Checkpoint, name: str, out: Path, allow_incomplete: bool) -> str:
     """Write the only model of a library in the object with this name, and return a line."""
     inside = [
         path
@@ -123,6 +130,7 @@ def _export_model(checkpoint: _Checkpoint, name: str, out: Path) -> str:
         Path(file).name != file or not file.strip(".") for file in (files.weights, *files.texts)
     ):
         raise CheckpointCorrupt("its manifest names a file in another directory")
+    _check_complete(_lacking_in(checkpoint), allow_incomplete)
     try:
         out.mkdir(parents=True, exist_ok=True)
         if others := sorted({path.name for path in out.glob("*.safetensors")} - {files.weights}):
@@ -161,8 +169,11 @@ def read_object(path: Location, name: str = "") -> tuple[str, Any]:
             is not exactly one module.
         CheckpointError: the checkpoint is damaged.
     """
-    checkpoint = _Checkpoint(place_of(path))
-    names = checkpoint.names
+    return _object_in(_Checkpoint(place_of(path)), name)
+
+
+def _object_in(checkpoint: _Checkpoint, name: str) -> tuple[str, Any]:
+    path, names = checkpoint.path, checkpoint.names
     known = f"Its objects: {', '.join(sorted(names)) or 'none'}"
     if not name:
         modules = [module for module, keys in checkpoint.modules.items() if "" not in keys]
@@ -201,6 +212,7 @@ class _Checkpoint:
         modules: see `Manifest.state_dicts`.
         models: see `Manifest`.
         names: of all objects of the script.
+        lacking: the keys of a `state_dict()` that were left out of what has been read.
     """
 
     def __init__(self, path: Place) -> None:
@@ -226,6 +238,7 @@ class _Checkpoint:
                 self.modules.setdefault(module, {}).update(names)
         others = {key for metadata in self._metadata for key in metadata.names if "." not in key}
         self.names = {*self.modules, *others, *self._placement.owners}
+        self.lacking: set[str] = set()
 
     def read(self, name: str) -> Any:
         """Return the state of an object, without the modules that have names of their own."""
@@ -244,11 +257,16 @@ class _Checkpoint:
         self._check_joinable(object_of(path))
         names = self.modules.get(object_of(path), {})
         keys, prefix = self.models[path].keys, f"{path}.".partition(".")[2]
-        _say_lacking(
+        # The file of an adapter lacks the frozen layers on purpose, and with them their hooks.
+        tensors = {
+            key for key in names if names[key] != NOT_STORED and not key.endswith(EXTRA_STATE)
+        }
+        left_out = _owners_of(tensors) - _owners_of(keys.values())
+        self.lacking |= {
             key
-            for key, source in names.items()
-            if key.startswith(prefix) and (source == NOT_STORED or key.endswith(EXTRA_STATE))
-        )
+            for key in names.keys() - tensors
+            if key.startswith(prefix) and key.rpartition(".")[0] not in left_out
+        }
         return self._read_whole({key: names.get(own, own) for key, own in keys.items()}, 0)
 
     def _read_module(self, name: str) -> dict[str, Any]:
@@ -262,7 +280,7 @@ class _Checkpoint:
                 if key.endswith(EXTRA_STATE) and key not in extra and source in metadata.objects:
                     extra[key] = self._unpack(metadata.objects[source], shard)
         tensors = self._read_whole({key: stored[key] for key in stored if key not in extra}, 0)
-        _say_lacking(sources.keys() - stored.keys())
+        self.lacking |= sources.keys() - stored.keys()
         return tensors | extra
 
     def _check_joinable(self, name: str) -> None:
@@ -445,23 +463,45 @@ class _Checkpoint:
         return [unpack(node, lambda key, kind: tensors[key]) for node in nodes]
 
 
-def _say_lacking(keys: Iterable[str]) -> None:
-    """Name the keys of a module's `state_dict()` that the file will not have."""
-    lacking = sorted(keys)
-    if extra := [key for key in lacking if not key.endswith("*")]:
-        say(f"the file lacks {first_names(extra)}: if you need these, save them in the script")
-    if owners := [key[:-2] or "the whole module" for key in lacking if key.endswith("*")]:
-        say(
-            "the file lacks whatever hooks or overridden methods change in the state_dict() of "
-            f"{first_names(owners)}: if you need this, save it in the script"
+def _owners_of(keys: Iterable[str]) -> set[str]:
+    """Return the paths of all submodules that contain one of these keys."""
+    return {key[:index] for key in keys for index, letter in enumerate(key) if letter == "."}
+
+
+def _lacking_in(checkpoint: _Checkpoint) -> list[str]:
+    """Describe what a module's `state_dict()` has, and the checkpoint could not give."""
+    keys, found = sorted(checkpoint.lacking), []
+    if extra := [key for key in keys if not key.endswith("*")]:
+        found.append(first_names(extra))
+    if owners := [key[:-2] or "the whole module" for key in keys if key.endswith("*")]:
+        found.append(
+            "whatever hooks or overridden methods change in the state_dict() of "
+            + first_names(owners)
         )
+    return found
 
 
-def _without_extra_objects(state: dict[Any, Any]) -> dict[Any, Any]:
-    """Leave out the extra states that are no tensors, and name them."""
-    extra = (key for key in state if str(key).endswith(EXTRA_STATE))
-    _say_lacking(lacking := {key for key in extra if not isinstance(state[key], torch.Tensor)})
-    return {key: value for key, value in state.items() if key not in lacking}
+def _check_complete(lacking: list[str], allow_incomplete: bool) -> None:
+    if not lacking:
+        return
+    text = ", and ".join(lacking)
+    if not allow_incomplete:
+        raise ConfigError(
+            f"the file would lack {text}: save this in the script, or pass --allow-incomplete if "
+            "you do not need it"
+        )
+    say(f"the file lacks {text}")
+
+
+def _for_safetensors(state: Any) -> tuple[Any, list[str]]:
+    """Return a state without the extra states that are no tensors, and all keys that the format
+    cannot hold. `load_state_dict()` would not find an extra state that was flattened."""
+    extra = []
+    if isinstance(state, dict):
+        keys = (key for key in state if str(key).endswith(EXTRA_STATE))
+        extra = sorted(key for key in keys if not isinstance(state[key], torch.Tensor))
+        state = {key: value for key, value in state.items() if key not in extra}
+    return state, extra + [key for key, its in _values_in(state) if not torch.is_tensor(its)]
 
 
 def _key_of(place: TensorSlice) -> str:
@@ -519,18 +559,18 @@ def _loadable(value: Any) -> Any:
     return value.cpu() if isinstance(value, torch.Tensor) else value
 
 
+def _values_in(state: Any, path: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the values in the containers of a state, with paths such as "shadow_params.0"."""
+    if isinstance(state, (dict, list, tuple)):
+        for key, item in state.items() if isinstance(state, dict) else enumerate(state):
+            yield from _values_in(item, f"{path}.{key}")
+    else:
+        yield path[1:], state
+
+
 def _tensors_in(state: Any, name: str) -> Tensors:
-    """Return the tensors of a state by their paths, such as "shadow_params.0". A single tensor gets
-    the name of its object."""
-
-    def walk(path: str, value: Any) -> Iterator[tuple[str, torch.Tensor]]:
-        if isinstance(value, torch.Tensor):
-            yield path[1:] or name, value
-        elif isinstance(value, (dict, list, tuple)):
-            for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-                yield from walk(f"{path}.{key}", item)
-
-    return dict(walk("", state))
+    """Return the tensors of a state by their paths. A single one gets the name of its object."""
+    return {key or name: its for key, its in _values_in(state) if isinstance(its, torch.Tensor)}
 
 
 def _write(state: Any, name: str, out: Path) -> None:

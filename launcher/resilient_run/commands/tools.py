@@ -127,6 +127,11 @@ def _parser() -> argparse.ArgumentParser:
         metavar="NAME",
         help="the name that the object has in job.protect(); needed unless it is the only module",
     )
+    export.add_argument(
+        "--allow-incomplete",
+        action="store_true",
+        help="write the file even if it lacks a part of the state, such as the result of a hook",
+    )
     export.set_defaults(command=_export)
     return parser
 
@@ -187,7 +192,8 @@ def _size_text(num_bytes: int) -> str:
 def _export(arguments: argparse.Namespace) -> int:
     from resilient_run.commands.export import export  # the other commands do not need torch
 
-    print(export(arguments.checkpoint, arguments.out, arguments.object))
+    paths = arguments.checkpoint, arguments.out
+    print(export(*paths, arguments.object, allow_incomplete=arguments.allow_incomplete))
     return 0
 
 

@@ -281,7 +281,9 @@ def has_own_saving(module: nn.Module) -> bool:
     methods = (getattr(module, name, None) for name in ("state_dict", "_save_to_state_dict"))
     functions = [*filter(None, methods), *vars(module).get("_state_dict_hooks", {}).values()]
     origins = (str(getattr(getattr(one, "func", one), "__module__", "")) for one in functions)
-    known = "torch.nn.", "torch.distributed.", "torch.jit.", "torch._dynamo."
+    known: tuple[str, ...] = "torch.nn.", "torch.distributed.", "torch.jit.", "torch._dynamo."
+    if isinstance(flags := vars(module).get("_persistent"), dict) and not any(flags.values()):
+        known += ("torchmetrics.metric",)  # a metric adds only its persistent states
     return not all(origin.startswith(known) for origin in origins)
 
 

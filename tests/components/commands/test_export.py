@@ -129,33 +129,40 @@ def write_step(directory: Path, **objects: object) -> None:
     disk_of(state, directory).persist(1)
 
 
-def test_extra_states_are_exported_or_named(tmp_path, capsys) -> None:
+def assert_refused(text: str, capsys, directory: Path, out: Path, *options: str) -> None:
+    """Check that only `--allow-incomplete` writes the file, and that both calls name the gap."""
+    assert export(directory, out, *options) == 2 and not out.exists()
+    assert text in capsys.readouterr().err
+    assert export(directory, out, *options, "--allow-incomplete") == 0 and out.exists()
+    assert text in capsys.readouterr().err
+
+
+def test_extra_states_are_exported_or_refused(tmp_path, capsys) -> None:
     model = Versioned(torch.tensor([3.0]))
     model.inner = model.again = checkpoint_wrapper(Versioned({"scale": torch.ones(2), "n": 4}))
     write_step(tmp_path / "disk", model=model)
     assert export(tmp_path / "disk", tmp_path / "x.pt") == 0
     torch.testing.assert_close(torch.load(tmp_path / "x.pt"), model.state_dict(), rtol=0, atol=0)
     assert "lacks" not in capsys.readouterr().err
-    assert export(tmp_path / "disk", tmp_path / "x.safetensors") == 0
-    assert "lacks again._extra_state, inner._extra_state" in capsys.readouterr().err
+    keys = "again._extra_state, inner._extra_state, which only a .pt file"
+    assert_refused(keys, capsys, tmp_path / "disk", tmp_path / "x.safetensors")
 
 
-def test_a_module_with_a_state_dict_hook_is_named(tmp_path, capsys) -> None:
+def test_a_module_with_a_state_dict_hook_is_refused(tmp_path, capsys) -> None:
     model, calls = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2)), []
     expected = model.state_dict()
     model[1].register_state_dict_post_hook(lambda *arguments: calls.append(arguments))
     write_step(tmp_path / "disk", model=model)
-    assert export(tmp_path / "disk", tmp_path / "x.pt") == 0
-    assert "change in the state_dict() of 1:" in capsys.readouterr().err and not calls
+    assert_refused("change in the state_dict() of 1", capsys, tmp_path / "disk", tmp_path / "x.pt")
+    assert not calls
     assert_same(torch.load(tmp_path / "x.pt"), expected)
 
 
-def test_the_extra_state_of_a_divided_model_is_named(tmp_path, capsys) -> None:
+def test_the_extra_state_of_a_divided_model_is_refused(tmp_path, capsys) -> None:
     stage = Stage(is_described=True)
     stage.model.append(Versioned(1))
     write_step(tmp_path / "disk", model=stage.model, stage=stage)
-    assert export(tmp_path / "disk", tmp_path / "x.pt", "--object=model") == 0
-    assert "lacks 1._extra_state" in capsys.readouterr().err
+    assert_refused("1._extra_state", capsys, tmp_path / "disk", tmp_path / "x.pt", "--object=model")
 
 
 class Stage(Shard):
@@ -323,7 +330,7 @@ def test_any_object_with_tensors(tmp_path, size, capsys) -> None:
     assert "'losses' has no tensors" in capsys.readouterr().err
     safetensors = pytest.importorskip("safetensors.torch")
     out = tmp_path / "ema.safetensors"
-    assert export(directory, out, "--object=ema") == 0
+    assert_refused("only a .pt file", capsys, directory, out, "--object=ema")
     assert list(safetensors.load_file(out)) == ["shadows.0", "shadows.1"]
 
 

@@ -122,3 +122,27 @@ def test_lora_on_a_base_without_files_brings_its_embeddings(tmp_path):
     tensors = load_file(tmp_path / "tuned/adapter_model.safetensors")
     (name,) = (key for key in tensors if "embed_tokens" in key)
     assert torch.equal(tensors[name], base.get_input_embeddings().weight)
+
+
+@pytest.mark.parametrize(("layer", "code"), [("k_proj", 0), ("q_proj", 2)])
+def test_an_adapter_lacks_nothing_of_a_hook_on_a_frozen_layer(tmp_path, layer, code):
+    from peft import LoraConfig, get_peft_model
+
+    model = get_peft_model(language_model(tmp_path / "base"), LoraConfig(target_modules=["q_proj"]))
+    (hooked,) = (module for name, module in model.named_modules() if name.endswith(layer))
+    hooked.register_state_dict_post_hook(lambda *_: None)
+    train_and_save(tmp_path / "disk", model, model=model)
+    assert export(tmp_path / "disk", tmp_path / "tuned") == code
+    assert (tmp_path / "tuned").exists() == (code == 0)
+
+
+@pytest.mark.parametrize("is_persistent", [False, True])
+def test_only_a_persistent_metric_makes_a_file_incomplete(tmp_path, is_persistent):
+    from torchmetrics import MeanMetric
+
+    task = nn.ModuleDict({"model": language_model(tmp_path / "base"), "mean": MeanMetric()})
+    task["mean"].persistent(is_persistent)
+    train_and_save(tmp_path / "disk", task["model"], task=task)
+    assert export(tmp_path / "disk", tmp_path / "task.pt") == (2 if is_persistent else 0)
+    if not is_persistent:
+        torch.testing.assert_close(torch.load(tmp_path / "task.pt"), task.state_dict())

@@ -92,10 +92,14 @@ class Case:
         wait_until(lambda: not nodes.alive, "the job ends", nodes.seen, LIMIT_S)
         return Run.of_agents(nodes.agents, out)
 
-    def assert_exported(self, references: References, saved: Path) -> dict[str, torch.Tensor]:
+    def assert_exported(
+        self, references: References, saved: Path, *, allow_incomplete: bool = False
+    ) -> dict[str, torch.Tensor]:
         """Check the export of a checkpoint directory against `end.pt` of the plain run, in which
         the framework has joined the model. Return the tensors."""
-        export(str(saved), str(out := saved.with_name("model.pt")))
+        export(
+            str(saved), str(out := saved.with_name("model.pt")), allow_incomplete=allow_incomplete
+        )
         found, expected = torch.load(out), torch.load(self.plain(references) / "end.pt")
         assert expected
         torch.testing.assert_close(found, expected, rtol=0, atol=0, check_dtype=False)

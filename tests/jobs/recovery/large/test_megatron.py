@@ -70,7 +70,7 @@ def test_faults_change_no_bit_of_an_own_loop(launcher, references, tmp_path, arg
     run = case.run(launcher, f"{FAULTS} --checkpoint-dir={saved}")
     case.assert_as_plain(references, run)
     assert run.generations == 4 and min(first_steps(run)[2:]) > 0, run.text()
-    case.assert_exported(references, saved)
+    case.assert_exported(references, saved, allow_incomplete=True)  # without extra states
 
 
 def assert_ends_at_abort(run, back_end: str) -> None:
@@ -122,7 +122,7 @@ def test_faults_change_no_bit_of_pretrain(launcher, references, tmp_path, argume
     case, saved = pretrain(f"{arguments} --whole", num_ranks), tmp_path / "disk"
     run = case.run(launcher, f"{FAULTS} --checkpoint-dir={saved}")
     case.assert_as_plain(references, run)
-    case.assert_exported(references, saved)
+    case.assert_exported(references, saved, allow_incomplete=True)  # without extra states
     assert run.generations == 4 and min(first_steps(run)[2:]) > 0, run.text()
     assert not lines_of_ranks(run), run.text()
     if "--fp16" in arguments:
