@@ -44,4 +44,5 @@ def main(job: resilient.Job) -> None:
         accelerator.print(f"epoch {epoch}: accuracy {torch.cat(right).float().mean():.4f}")
 
 
-main()
+if __name__ == "__main__":
+    main()

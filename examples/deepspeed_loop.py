@@ -39,4 +39,5 @@ def main(job):
             print(f"epoch {epoch}  loss {loss.item():.4f}")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -19,6 +19,7 @@ import signal
 import statistics
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
 from collections import Counter
@@ -38,7 +39,6 @@ CHECKPOINT_EVERY = 20
 KILLS = {130: 1, 270: 0}
 SHOW_EVERY = 100
 HERE = Path(__file__).resolve().parent
-MODULES = {"torchrun": "torch.distributed.run", "resilient-run": "resilient_run.commands.run"}
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -67,6 +67,8 @@ def train(directory: Path, kills: dict[int, int], launcher: str, *arguments: str
         (directory / f"kill-rank-{rank}-at-step-{step}").touch()
     environment = {
         **os.environ,
+        # The environment of this Python may not be activated.
+        "PATH": sysconfig.get_path("scripts") + os.pathsep + os.environ.get("PATH", ""),
         "CUDA_VISIBLE_DEVICES": "",
         "OMP_NUM_THREADS": "1",
         "TMPDIR": str(directory),
@@ -76,7 +78,7 @@ def train(directory: Path, kills: dict[int, int], launcher: str, *arguments: str
     }
     with (directory / "output.txt").open("w") as output:
         job = subprocess.Popen(
-            [sys.executable, "-m", MODULES[launcher], *arguments],
+            [launcher, *arguments],
             cwd=directory,
             env=environment,
             stdin=subprocess.DEVNULL,

@@ -29,4 +29,5 @@ def main(job):
         torch.save(model.module.state_dict(), "model.pt")
 
 
-main()
+if __name__ == "__main__":
+    main()

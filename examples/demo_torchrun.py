@@ -42,5 +42,6 @@ def main():
         torch.save(model.module.state_dict(), "model.pt")
 
 
-main()
+if __name__ == "__main__":
+    main()
 dist.destroy_process_group()  # after DDP is gone, which can hang if it outlives its group

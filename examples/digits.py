@@ -75,4 +75,5 @@ def main(job: resilient.Job) -> None:
         print(f"sha256 {fingerprint.hexdigest()}", flush=True)
 
 
-main()
+if __name__ == "__main__":
+    main()

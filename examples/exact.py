@@ -46,4 +46,5 @@ def main(job: resilient.Job) -> None:
         print(f"sha256 {hashlib.sha256(data).hexdigest()}", flush=True)
 
 
-main()
+if __name__ == "__main__":
+    main()

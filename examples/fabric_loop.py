@@ -34,4 +34,5 @@ def main(job: resilient.Job) -> None:
         fabric.print(f"epoch {epoch}: accuracy {fabric.all_reduce(right.float().mean()):.4f}")
 
 
-main()
+if __name__ == "__main__":
+    main()

@@ -46,4 +46,5 @@ def main(job: resilient.Job) -> None:
         print("friendly reviews:", *(f"{reward:.0%}" for reward in rewards))
 
 
-main()
+if __name__ == "__main__":
+    main()

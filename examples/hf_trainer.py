@@ -47,4 +47,5 @@ def main(job: resilient.Job) -> None:
         print(f"loss after {trainer.state.global_step} steps: {loss:.4f}")
 
 
-main()
+if __name__ == "__main__":
+    main()

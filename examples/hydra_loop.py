@@ -37,4 +37,5 @@ def main(config: DictConfig) -> None:
     train(config)
 
 
-main()
+if __name__ == "__main__":
+    main()

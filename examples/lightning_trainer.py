@@ -51,4 +51,5 @@ def main(job: resilient.Job) -> None:
         print(f"accuracy {trainer.callback_metrics['accuracy']:.4f}")
 
 
-main()
+if __name__ == "__main__":
+    main()

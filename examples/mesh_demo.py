@@ -17,17 +17,15 @@ import signal
 import socket
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 from pathlib import Path
 
 import psutil
 import torch
-
-from resilient_run.report.journal import find_journal, read_journal
-from resilient_run.report.metrics import curve_of
-from resilient_run.report.summarizer import summarize
 
 HERE = Path(__file__).parent
 GPT = [
@@ -35,29 +33,23 @@ GPT = [
     "--width", "32", "--heads", "2", "--layers", "2", "--context", "32", "--batch", "16",
 ]  # fmt: skip
 TIMEOUT_S = 900
+# The environment of this Python may not be activated.
+PATH = sysconfig.get_path("scripts") + os.pathsep + os.environ.get("PATH", "")
 
 
 def agent(logs: Path, gpus: Sequence[str], *options: str) -> subprocess.Popen[bytes]:
-    command = [
-        sys.executable,
-        "-m",
-        "resilient_run.commands.run",
-        "--log-dir",
-        str(logs),
-        *options,
-    ]
-    environment = {**os.environ, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ",".join(gpus)}
+    command = ["resilient-run", "--log-dir", str(logs), *options]
+    variables = {"PATH": PATH, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ",".join(gpus)}
     log = open(logs.parent / f"{logs.name}.txt", "ab")
-    return subprocess.Popen(command, env=environment, stdout=log, stderr=log)
+    return subprocess.Popen(command, env=os.environ | variables, stdout=log, stderr=log)
 
 
-def step_of(logs: Path) -> int:
-    """Return the newest step that was logged."""
-    steps = [-1]
-    for path in logs.glob("*/metrics/*.jsonl"):
-        lines = path.read_bytes().split(b"\n")[:-1]
-        steps += [json.loads(line)["step"] for line in lines[-1:]]
-    return max(steps)
+def read_losses(logs: Path) -> list[tuple[int, int, float]]:
+    """Return the step, the generation and the loss of each step. A repeated one counts once."""
+    texts = (path.read_text() for path in logs.glob("*/metrics/*.jsonl"))
+    lines = (json.loads(line) for text in texts for line in text.split("\n")[:-1])
+    rows = sorted((line["step"], line["generation"], line["values"]["loss"]) for line in lines)
+    return list({row[0]: row for row in rows}.values())
 
 
 def wait(condition: Callable[[], object], what: str) -> None:
@@ -72,7 +64,7 @@ def wait_step(step: int, logs: Path, nodes: Sequence[subprocess.Popen[bytes]]) -
     def is_there() -> bool:
         if any(node.poll() is not None for node in nodes):
             raise SystemExit(f"the job has ended before step {step}: see {logs}.txt")
-        return step_of(logs) >= step
+        return any(logged >= step for logged, _, _ in read_losses(logs))
 
     wait(is_there, f"step {step}")
 
@@ -99,11 +91,11 @@ def plot(path: str, whole: Path, broken: Path) -> None:
     figure = Figure(figsize=(9, 4), layout="constrained")
     axes = figure.add_subplot(xlabel="step", ylabel="loss")
     for logs, color, width, label in (whole, "0.7", 5, "unbroken"), (broken, "C0", 1.2, "this run"):
-        steps, losses = zip(*curve_of(str(logs), "loss").points(), strict=True)
+        steps, _, losses = zip(*read_losses(logs), strict=True)
         axes.plot(steps, losses, color=color, lw=width, label=label)
-    summary = summarize(read_journal(find_journal(str(broken))))
-    axes.axvline(summary.recoveries[0].step, color="C3", ls="--", label="a node is lost")
-    axes.axvline(summary.scale_ups[0].step, color="C2", ls="--", label="it is back")
+    changes = [new[0] for old, new in pairwise(read_losses(broken)) if new[1] != old[1]]
+    axes.axvline(changes[0], color="C3", ls="--", label="a node is lost")
+    axes.axvline(changes[-1], color="C2", ls="--", label="it is back")
     axes.legend(loc="upper right")
     figure.savefig(path, dpi=110)
 
@@ -148,9 +140,7 @@ def main() -> None:
         for node in nodes:
             if node.poll() is None:
                 pull_the_plug(node)
-    subprocess.run(
-        [sys.executable, "-m", "resilient_run.commands.tools", "report", str(broken)], check=True
-    )
+    subprocess.run(["resilient", "report", broken], env=os.environ | {"PATH": PATH}, check=True)
     if arguments.plot:
         plot(arguments.plot, whole, broken)
     print(f"logs: {base}")

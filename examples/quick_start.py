@@ -33,4 +33,5 @@ def main(job: resilient.Job) -> None:  # with the new parameter
             print(f"epoch {epoch}: mean loss {stats.total / len(loader):.4f}", flush=True)
 
 
-main()
+if __name__ == "__main__":
+    main()

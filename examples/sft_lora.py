@@ -24,4 +24,5 @@ def main(job: resilient.Job, args: SFTConfig, model: ModelConfig) -> None:
     trainer.save_model()
 
 
-main(*TrlParser((SFTConfig, ModelConfig)).parse_args_and_config())
+if __name__ == "__main__":
+    main(*TrlParser((SFTConfig, ModelConfig)).parse_args_and_config())

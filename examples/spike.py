@@ -8,6 +8,7 @@ docs/operate/spikes.md explains the detector, and has the commands for the plot.
 from __future__ import annotations
 
 import argparse
+import json
 import sysconfig
 from pathlib import Path
 
@@ -78,17 +79,22 @@ def main(job: resilient.Job, args: argparse.Namespace) -> None:
         print(f"{num_params} parameters, held-out loss {net(held_out).item():.2f}")
 
 
+def read_losses(logs: str) -> dict[int, float]:
+    """Return the loss on held-out text by step. Of a repeated step, the last value counts."""
+    files = sorted(Path(logs).glob("*/metrics/*.jsonl"), key=lambda file: file.stat().st_mtime)
+    lines = (json.loads(line) for file in files for line in file.read_text().split("\n")[:-1])
+    return {its["step"]: its["values"]["held_out"] for its in lines if "held_out" in its["values"]}
+
+
 def plot(path: str, with_detector: str, without: str) -> None:
     """Draw the losses in the log directories of two runs."""
     from matplotlib.figure import Figure
-
-    from resilient_run.report.metrics import curve_of
 
     figure = Figure(figsize=(9, 4), layout="constrained")
     axes = figure.add_subplot(xlabel="step", ylabel="loss on held-out text", ylim=(2, 4))
     axes.axvspan(BROKEN.start, BROKEN.stop, color="0.9", label="broken batches")
     for logs, color, word in (without, "C3", "without"), (with_detector, "C0", "with"):
-        steps, losses = zip(*curve_of(logs, "held_out").points(), strict=True)
+        steps, losses = zip(*sorted(read_losses(logs).items()), strict=True)
         axes.plot(steps, losses, color=color, label=f"{word} the detector")
     axes.legend(loc="upper right")
     figure.savefig(path, dpi=110)

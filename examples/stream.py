@@ -42,4 +42,5 @@ def main(job: resilient.Job) -> None:
         print(f"rank {job.rank}: last loss {loss.item():.4f}", flush=True)
 
 
-main()
+if __name__ == "__main__":
+    main()

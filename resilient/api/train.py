@@ -81,7 +81,8 @@ def train(
         def main(job):
             ...
 
-        main()
+        if __name__ == "__main__":
+            main()
 
     The call returns when the function has returned on every rank. Its return value is that of the
     function on this rank. After a fault, the surviving processes call the function again. So

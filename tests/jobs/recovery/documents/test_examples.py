@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 import torch
 
+import resilient
 from resilient_run.report.metrics import curve_of
 from tests.components.harness import run_alone
 from tests.components.rendezvous.etcd.etcd_server import free_port
@@ -45,6 +46,24 @@ def trains_on_the_gpu(request: pytest.FixtureRequest, emulated_gpus: str | None)
         assert num_bytes > 10_000
 
 
+CALL_OF_MAIN = '\nif __name__ == "__main__":\n    main()\n'
+
+
+def test_no_program_calls_main_without_the_guard() -> None:
+    """A fork server imports the script for the data workers, and would start the training."""
+    paths = *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.py"), ROOT / "README.md"
+    assert [path for path in paths if re.search(r"^main\(", path.read_text(), re.M)] == []
+
+
+def test_the_examples_use_only_documented_names() -> None:
+    """A user copies an example, and keeps it across releases."""
+    texts = [path.read_text() for path in (ROOT / "examples").rglob("*.py")]
+    imported = {name for text in texts for name in re.findall(r"from (resilient\S*) import", text)}
+    used = {name for text in texts for name in re.findall(r"\bresilient[._][\w.]*\w", text)}
+    public = {f"resilient.{name}" for name in (*resilient.__all__, "megatron", "torchtitan")}
+    assert "resilient.train" in used and used | imported <= public
+
+
 def test_no_program_is_left_out() -> None:
     """This file, the files test_pages.py and test_orders.py run exactly these programs."""
     assert {path.stem for path in (ROOT / "examples").glob("*.py")} == {
@@ -60,7 +79,7 @@ def test_no_program_is_left_out() -> None:
         page.stem
         for page in pages
         for block in blocks_of(str(page), "python")
-        if block.endswith("\nmain()\n")
+        if block.endswith(CALL_OF_MAIN)
     } == {
         "accelerate", "diloco", "fabric", "huggingface-trainer", "hydra", "lightning", "parallel",
         "quick-start", "script", "adapters", "meshes", "state", "data", "train-function",
@@ -149,7 +168,7 @@ def blocks_of(page: str, language: str = "") -> list[str]:
 
 def first_program(page: str) -> str:
     """Return the first complete program of a page."""
-    return next(block for block in blocks_of(page, "python") if block.endswith("\nmain()\n"))
+    return next(block for block in blocks_of(page, "python") if block.endswith(CALL_OF_MAIN))
 
 
 def test_the_quick_start(launch: Callable[..., Launch]) -> None:

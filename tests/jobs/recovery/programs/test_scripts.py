@@ -47,7 +47,7 @@ def unconverted(example: str, path: Path, end: str = "") -> Path:
     lines = (ROOT / "examples" / f"{example}.py").read_text().splitlines()
     text = "\n".join(line for line in lines if not line.endswith("# new"))
     changes = {"job: resilient.Job": "", "job.rank": "0", "job.world_size": "2"}
-    for old, new in (changes | {"\n\nmain()": f"{end}\n\nmain()"}).items():
+    for old, new in (changes | {"\n\nif __name__": f"{end}\n\nif __name__"}).items():
         text = text.replace(old, new)
     path.write_text(text)
     return path
