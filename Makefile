@@ -60,7 +60,7 @@ test-quick: $(VENV)/.dev
 	$(PYTEST) $(PARALLEL) -m 'not slow and not frameworks' --ignore=tests/gpu tests
 
 ci: SLURM_TESTS := -m 'not slow'
-ci: OLD_NCCL_TESTS := -k 'test_nccl or test_node_test or four or costs_no_survivor or the_same_holds'
+ci: OLD_NCCL_TESTS := -k 'test_nccl or test_node_test or four or launch_queue or options or costs_no_survivor or the_same_holds'
 ci: test test-multinode test-slurm test-gpu test-gpu-old-nccl ## run what must pass before a change is merged
 
 test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, several hosts (root), frameworks and GPUs
@@ -142,7 +142,12 @@ test-security: $(VENV)/.dev ## test the claims of docs/operate/security.md
 
 # Of the tests with frameworks, this runs one for each of them.
 test-gpu: ## test on GPUs, or on emulated ones, and write build/gpu-report.txt
-	+@$(EACH) test-gpu-quick $(if $(HAS_GPU),test-gpu-torchtitan)
+	+@$(EACH) $(if $(HAS_GPU),test-gpu-core) test-gpu-quick $(if $(HAS_GPU),test-gpu-torchtitan)
+
+test-gpu-core: GPU_TESTS := tests/gpu
+test-gpu-core: GPU_REPORT := gpu-report-core
+test-gpu-core: gpu-venv ## run only the main aborts, votes, kills and resizes of NCCL; one GPU is enough
+	$(GPU_PYTEST) -m gpu_core
 
 test-gpu-quick: gpu-venv
 	$(GPU_PYTEST) -m 'not slow and (gpu or not frameworks)'
@@ -156,7 +161,7 @@ test-gpu-old-nccl: ## repeat the tests of NCCL with its old back end, on torch 2
 	+@$(EACH) $(AT_MOST_TORCH_2_15) TORCH_DIST_USE_NCCL2=0 \
 	  GPU_REPORT=gpu-report-old-nccl OLD_NCCL_TESTS="$(OLD_NCCL_TESTS)" test-gpu-nccl
 
-test-gpu-nccl: GPU_TESTS := $(patsubst %,tests/gpu/test_%.py,aborted_collectives nccl node_test recoveries)
+test-gpu-nccl: GPU_TESTS := $(patsubst %,tests/gpu/test_%.py,aborted_collectives compiled nccl node_test options recoveries)
 test-gpu-nccl: gpu-venv
 	$(GPU_PYTEST) -m 'not slow' $(OLD_NCCL_TESTS)
 
@@ -203,8 +208,8 @@ bench: $(VENV)/.dev ## run the main benchmarks of docs/reference/benchmarks.md
 	  overhead.memory overhead.checkpoint_stall recovery.small_state overhead.exact_cost scale.core_scale \
 	  scale.many_nodes; do $(BIN)/python -m bench.$$bench || exit; done
 
-bench-gpu: gpu-venv ## compute the cost of a healthy step on emulated GPUs
-	$(GPU_VENV)/bin/python -m bench.overhead.gpu_idle
+bench-gpu: gpu-venv ## measure real models on GPUs, or compute the cost of a healthy step on emulated ones
+	$(GPU_VENV)/bin/python -m $(if $(HAS_GPU),bench.gpu.real_models,bench.overhead.gpu_idle)
 
 bench-ray: $(VENV)-ray/.ray ## compare a recovery with that of Ray Train (needs root)
 	$(<D)/bin/python -m bench.comparisons.ray_train

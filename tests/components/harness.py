@@ -198,6 +198,8 @@ class Agent:
         """Tell these workers, or all living ones, to leave the generation. Return the time."""
         now = time.monotonic()
         self.tell(wire.Abort(generation, "the test says so"), *workers)
+        for worker in workers or self.alive:
+            worker.page.post_abort()
         return now
 
     def kill(self, worker: Worker, signum: int = signal.SIGKILL) -> None:

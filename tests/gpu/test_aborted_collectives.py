@@ -76,7 +76,9 @@ PLACES = {
 }
 
 
-@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize(
+    "place", [pytest.param(its, marks=[pytest.mark.gpu_core] * ("gate" in its)) for its in PLACES]
+)
 def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
     """Rank 1 dies, rank 2 is aborted, and rank 0 hears of this only after it has the result."""
     arguments = ("--steps=8", "--late-s=0.5", f"--strike={place.partition(',')[0]}", *PLACES[place])

@@ -12,7 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
+from resilient.core.devices.nccl import COMMUNICATOR_BYTES
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.ext.storage.messages import Persisted
@@ -95,7 +97,7 @@ while True:
 """
 
 
-@pytest.mark.gpu_core
+@pytest.mark.timeout(600)  # on real GPUs, each creation and each abort can take seconds
 def test_abort_destroy_and_make_again(
     tmp_path: Path, warm: WarmServer, figure: Figure, emulated_gpus: str | None
 ) -> None:
@@ -137,7 +139,9 @@ def test_abort_destroy_and_make_again(
     for worker in ranks:
         used = [said.step for said in worker.of(Persisted)]
         threads = [int(said.note) for said in worker.of(Persisted)]
-        assert used[-1] <= used[1] + SPARE_BYTES, f"memory of the device: {used}"
+        # On a shared GPU, the other rank may still have its communicator.
+        spare_bytes = SPARE_BYTES + COMMUNICATOR_BYTES * (torch.cuda.device_count() < 2)
+        assert used[-1] <= used[1] + spare_bytes, f"memory of the device: {used}"
         assert threads[-1] <= threads[1], threads
     if emulated_gpus and IS_NEW:
         assert not any(usage.num_uses_after_free for _, usage in emulator.usages(emulated_gpus))

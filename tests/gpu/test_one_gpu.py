@@ -109,7 +109,26 @@ def test_the_kernels_of_libraries_give_the_bits_of_torchrun(launcher, tmp_path, 
             assert [name for name in right if not ours[name].equal(right[name])] == [], faults
 
 
-def test_the_dropout_of_an_lstm_is_refused_in_the_first_step(launch, tmp_path):
-    run = launch(script=KERNELS, arguments=("ours", str(tmp_path), "lstm"), num_ranks=2).wait()
-    assert run.code == 2 and run.generations == 1, run.text()
+RNN = """
+import torch, resilient
+
+@resilient.train
+def main(job):
+    model = torch.nn.RNN(4, 4, num_layers=2, dropout=0.5).to(job.device)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    job.protect(model=model, optimizer=optimizer)
+    for step in range(job.step, 5):
+        print("step", step)
+        model(torch.ones(3, 4, device=job.device))[0].sum().backward()
+        torch.backends.cudnn.enabled = True  # the emulator has switched it off
+        optimizer.step()
+        job.commit()
+
+main()
+"""
+
+
+def test_the_dropout_of_an_rnn_is_refused_in_the_first_step(launch, launcher):
+    run = launch(script=launcher.script(RNN), num_ranks=1).wait()
+    assert (run.code, run.stdout) == (2, "step 0\n"), run.text()
     assert 'job.mark_handled("rnn_dropout")' in run.stderr, run.text()

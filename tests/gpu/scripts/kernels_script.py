@@ -17,7 +17,6 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, DistributedSampler
 
 import resilient
-from tests.gpu import IS_EMULATED
 
 LAUNCHER, OUT, HABITS = sys.argv[1], Path(sys.argv[2]), sys.argv[3].split()
 WIDTH, NUM_EPOCHS, BATCH_SIZE = 64, 2, 4
@@ -59,8 +58,6 @@ def train(device, make_loader, protect, epochs, section) -> None:
             with torch.autocast("cuda", torch.float16 if "scaler" in HABITS else torch.bfloat16):
                 loss = (model(x) - x).square().mean()
             scaler.scale(loss).backward()
-            if IS_EMULATED:  # it has no cuDNN, but the job must see an RNN that would use it
-                torch.backends.cudnn.enabled = "lstm" in HABITS
             scaler.step(optimizer)
             scaler.update()
             optimizer.zero_grad()

@@ -1,9 +1,9 @@
 """Keeps a process fit for a fork while it imports packages: no threads, and no open GPU.
 
 Many packages ask for the GPUs at their import. CUDA would be useless in a fork afterwards, so torch
-must ask NVML instead. But NVML, too, keeps files of the driver open, and neither torch nor DeepSpeed
-ever shuts it down. So **the zygote shuts NVML down after its imports, and each worker opens it
-again,** because a package may expect it to be open.
+must ask NVML instead. But NVML, too, keeps files of the driver open, and neither torch nor
+DeepSpeed ever shuts it down. So **the zygote shuts NVML down after its imports, and each worker
+opens it again,** because a package may expect it to be open.
 
 With new drivers, NVML also starts a thread that outlasts the shutdown. A fork can do without it,
 which is why torch asks NVML at all. The zygote opens NVML by itself before the imports, so that it
