@@ -40,6 +40,7 @@ from resilient.core.system_calls import pidfd_open
 from resilient.core.torch_private.names import check_torch
 from resilient.errors import ConfigError
 from resilient_run.commands.adapt import JOB_VARIABLE
+from resilient_run.commands.cuda_check import check_cuda
 from resilient_run.core.decisions.cluster.hang_detector import Limits
 from resilient_run.core.durations import EXAMPLES, seconds_in
 from resilient_run.core.exit_codes import EXIT_CODES, CannotBegin
@@ -47,7 +48,7 @@ from resilient_run.core.network import nccl_files
 from resilient_run.core.network.nccl_variables import retry_s
 from resilient_run.core.network.ports import LOOPBACK
 from resilient_run.core.rendezvous.conf import SECRET_VARIABLE
-from resilient_run.core.visible_gpus import check_cuda, may_see_gpus
+from resilient_run.core.visible_gpus import may_see_gpus
 from resilient_run.core.waits import Reminder
 from resilient_run.core.zygote import scratch, sources, zygote
 from resilient_run.output.error_file import write_error_file
