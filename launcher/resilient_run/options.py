@@ -29,9 +29,9 @@ from resilient_run import values
 from resilient_run.core import rendezvous_options
 from resilient_run.core.agent_options import AgentOptions
 from resilient_run.core.durations import EXAMPLES, seconds_in
+from resilient_run.core.forked import ask_in_fork
 from resilient_run.core.network.endpoints import split_host_port
 from resilient_run.core.network.ports import LOOPBACK, parse_port_range
-from resilient_run.core.zygote.zygote import die_with_parent
 from resilient_run.values import positive_time_s, time_s
 
 if TYPE_CHECKING:
@@ -169,27 +169,10 @@ def _num_slots(text: str) -> int:
 
 
 def count_devices(kind: str) -> int:
-    """Ask torch in another process. Torch may initialise CUDA, and then a process cannot fork."""
+    """Return the number of ranks that torchrun would start for this kind of device."""
     from torch.distributed.run import determine_local_world_size
 
-    read_fd, write_fd = os.pipe()
-    parent_pid = os.getpid()
-    pid = os.fork()
-    if pid == 0:
-        die_with_parent(parent_pid)  # the driver may hang
-        try:
-            answer = str(determine_local_world_size(kind))
-        except Exception as error:
-            answer = f"error: {error}"
-        os.write(write_fd, answer.encode()[:4000])
-        os._exit(0)
-    os.close(write_fd)
-    with os.fdopen(read_fd) as file:
-        answer = file.read()
-    os.waitpid(pid, 0)
-    if not answer.isdigit():
-        raise ValueError(answer.removeprefix("error: ") or "torch gave no answer")
-    return int(answer)
+    return int(ask_in_fork(lambda: determine_local_world_size(kind)))
 
 
 def _address(text: str) -> tuple[str, int]:

@@ -45,7 +45,7 @@ def test_a_driver_is_not_enough_for_our_torch(devices, monkeypatch):
 @pytest.mark.parametrize("visible", ["", "-1", "NoDevFiles"])
 def test_gpus_may_be_hidden_on_purpose(devices, monkeypatch, visible):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    monkeypatch.setattr(cuda_check, "_ask_in_fork", lambda _: pytest.fail("CUDA was asked"))
+    monkeypatch.setattr(cuda_check, "_problem_of_cuda", lambda _: pytest.fail("CUDA was asked"))
     cuda_check.check_cuda(with_torch=True)
 
 

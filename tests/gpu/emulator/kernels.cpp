@@ -132,10 +132,14 @@ bool needs_values(const OperatorHandle& op, const Stack& arguments) {
 }
 
 // Only scalars and indices may be on the CPU. They are copied, because the script may change them.
+// A stream would also need the GIL to release the original, and a launch may block with the GIL.
 Tensor for_kernel(const Tensor& tensor, const OperatorHandle& op, size_t index, at::Device device) {
   if (is_written(op.schema().arguments()[index])) tensor.mutable_data_ptr();  // ends copy-on-write
-  else if (tensor.is_cpu() && (tensor.dim() == 0 || (takes_indices(op) && index == 1)))
-    return tensor.unsafeGetTensorImpl()->is_wrapped_number() ? tensor : tensor.clone();
+  else if (tensor.is_cpu() && (tensor.dim() == 0 || (takes_indices(op) && index == 1))) {
+    Tensor copy = tensor.clone();
+    if (tensor.unsafeGetTensorImpl()->is_wrapped_number()) copy.unsafeGetTensorImpl()->set_wrapped_number(true);
+    return copy;
+  }
   if (tensor.device() != device) {
     TORCH_CHECK(op.schema().name() == "aten::copy_", "Expected all tensors to be on the same ",
                 "device, but found ", device, " and ", tensor.device(), " in ", op.schema().name());
