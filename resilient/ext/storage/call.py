@@ -10,7 +10,7 @@ from resilient.core.stderr import say
 from resilient.ext.storage import starts
 from resilient.ext.storage.checkpoint_reader import newest_objects
 from resilient.ext.storage.disk_trigger import DiskTrigger
-from resilient.ext.storage.messages import CheckpointOptions
+from resilient.ext.storage.messages import CheckpointOptions, ClaimStatus
 
 
 class StoredCall(CallExtension):
@@ -42,6 +42,7 @@ class StoredCall(CallExtension):
         self._trigger.write_deferred()
 
     def before_commit(self) -> None:
+        self._call.context.client.notice(ClaimStatus).check()
         self._trigger.before_commit()
 
     def after_section(self) -> None:

@@ -131,6 +131,7 @@ class DiskRequest(NamedTuple):
             checkpoint has only shards with the same value, because a repeated step can differ.
         keep, keep_every: see `checkpoint_retention.prune`.
         num_sections: see `FileIndex`. All shards and all ranks must have the same value.
+        start_id: see fence.py. 0: the location is not claimed.
     """
 
     directory: str
@@ -141,6 +142,7 @@ class DiskRequest(NamedTuple):
     keep: int = 2
     keep_every: int = 0
     num_sections: int = 0
+    start_id: int = 0
 
 
 def record_name(rank: int) -> str:

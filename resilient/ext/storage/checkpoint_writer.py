@@ -27,7 +27,7 @@ import msgspec
 from resilient.core.protocol.wire import FROZEN
 from resilient.core.state.copies.part_files import Piece, chunks_of, files_of, wrap
 from resilient.core.state.parts import Part
-from resilient.errors import CheckpointError, CheckpointMissing
+from resilient.errors import CheckpointError, CheckpointMissing, ConfigError
 from resilient.ext.storage import checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import FolderStatus, folders_in, is_superseded
 from resilient.ext.storage.checkpoint_files import (
@@ -45,7 +45,7 @@ from resilient.ext.storage.checkpoint_files import (
 )
 from resilient.ext.storage.checkpoint_folder import SIGN_EVERY_S, NewFolder
 from resilient.ext.storage.messages import checkpoint_name
-from resilient.ext.storage.places import Location, Place, place_of
+from resilient.ext.storage.places import Location, Place, fence, place_of
 from resilient.migration import FORMAT_VERSION
 
 RANKS_TIMEOUT_S = 3 * SIGN_EVERY_S
@@ -278,6 +278,7 @@ def save(
             request.num_sections,
             keep=0 if every and step % every == 0 else request.keep,
         )
+        fence.check(request.directory, request.start_id)
         folder.publish(index, msgspec.json.format(msgspec.json.encode(index)))
     except BaseException:
         folder.discard()
@@ -304,8 +305,10 @@ def write(
     Raises:
         CheckpointError, OSError: see `save`. An error is ignored if this step or a newer one is on
             disk, because its publisher removes unfinished checkpoints.
+        ConfigError: another job has taken the directory over.
     """
     directory = request.directory
+    fence.check(directory, request.start_id)
     try:
         if is_last and not is_stale():
             _make_room(request, part.manifest.step)
@@ -314,12 +317,19 @@ def write(
             return
         save(request, part, is_stale, is_last=is_last)
     except OSError, CheckpointError:
+        fence.check(directory, request.start_id)
         if not is_superseded(directory, part.manifest.step, request.num_sections):
             raise
         return
     published(part.manifest.step)
-    with contextlib.suppress(OSError, CheckpointError):  # the checkpoint is there in any case
-        checkpoint_retention.prune(directory, request.keep, request.keep_every)
+    prune(request)
+
+
+def prune(request: DiskRequest) -> None:
+    """Remove the checkpoints that a published one supersedes. After an error, they stay."""
+    with contextlib.suppress(OSError, CheckpointError, ConfigError):
+        fence.check(request.directory, request.start_id)
+        checkpoint_retention.prune(request.directory, request.keep, request.keep_every)
 
 
 def try_write(
@@ -335,7 +345,8 @@ def try_write(
         if request.shard == 0 and not is_stale():
             # Otherwise the files of the ranks would accumulate on a full disk. A rank can be one
             # step behind, and may still be asked to write that step.
-            with contextlib.suppress(OSError, CheckpointError):
+            with contextlib.suppress(OSError, CheckpointError, ConfigError):
+                fence.check(request.directory, request.start_id)
                 checkpoint_retention.clear(request.directory, (part.manifest.step - 2, math.inf))
         return f"checkpoint of step {part.manifest.step} was not written: {error}"
     return ""

@@ -22,7 +22,7 @@ from resilient.core.protocol.startup import WorkerSettings
 from resilient.core.protocol.steps import (
     StepSpans,
 )
-from resilient.errors import CheckpointUnreadable
+from resilient.errors import CheckpointUnreadable, ConfigError
 
 if TYPE_CHECKING:
     from resilient.ext.storage.places import Place
@@ -209,6 +209,25 @@ class MayPersist(Notice, frozen=True):
     """Allow or forbid checkpoints. They are forbidden while the node's lease may have ended."""
 
     allowed: bool = True
+
+
+class ClaimStatus(Notice, frozen=True):
+    """Say whether the checkpoint locations belong to this job. Only the node of rank 0 is sure to
+    find out.
+
+    Attributes:
+        start_id: the `Plan.seed` under which the job claims them, or 0.
+        is_pending: the agent does not know it yet.
+        problem: why the job must end. "": no other job is in its way.
+    """
+
+    start_id: int = 0
+    is_pending: bool = False
+    problem: str = ""
+
+    def check(self) -> None:
+        if self.problem:
+            raise ConfigError(self.problem)
 
 
 class StorageInfo(ErrorExtra, frozen=True):

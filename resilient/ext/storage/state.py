@@ -19,11 +19,12 @@ from resilient.core.state.manifest import Placement
 from resilient.core.state.parts import Part
 from resilient.core.state.protect import Protected
 from resilient.core.state.small_state.record import outline_of
-from resilient.errors import CheckpointError, CheckpointMissing
+from resilient.errors import CheckpointError, CheckpointMissing, ConfigError
 from resilient.ext.storage import checkpoint_reader, checkpoint_retention, checkpoint_writer
 from resilient.ext.storage.checkpoint_catalog import checkpoints_in, is_superseded, steps_in
 from resilient.ext.storage.checkpoint_files import DiskRequest, attempt_name
 from resilient.ext.storage.messages import Persist
+from resilient.ext.storage.places import fence
 
 WRITE_TIMEOUT_S = 1200.0
 """A rank that writes a checkpoint itself counts as hanging after this time."""
@@ -99,7 +100,10 @@ class DiskSaver(StateExtension):
         for num_sections, data in records.items():
             rank = outline_of(data).rank  # this process may have got another one since
             try:
+                fence.check(self.directory, self.start_id)
                 checkpoint_writer.write_record(self.directory, step, rank, data, num_sections)
+            except ConfigError:  # rank 0 ends the job
+                return False
             except OSError as error:
                 if not is_superseded(self.directory, step, num_sections):
                     text = f"rank {rank} cannot write to the checkpoint directory: {error}"
@@ -180,6 +184,7 @@ class DiskSaver(StateExtension):
             keep=keep,
             keep_every=keep_every,
             num_sections=self._records.num_sections,
+            start_id=self.start_id,
         )
         for extension in self._extensions.each:
             extension.checkpoint_begins()
@@ -217,9 +222,11 @@ class DiskSaver(StateExtension):
         Raises:
             CheckpointMissing: this process does not have the step, or another shard is missing.
             OSError: the storage has failed.
+            ConfigError: another job has taken the directory over.
         """
         step = order.step
         self._context.wait_for_writer()
+        fence.check(request.directory, request.start_id)
         if is_superseded(request.directory, *order.copies[0].version):
             return None
         for number, (of_shard, part) in enumerate(self._last_shards(order, request)):

@@ -18,7 +18,7 @@ from resilient.core.protocol.model import ErrorInfo, ResumeKind
 from resilient.core.protocol.page import Page
 from resilient.core.state.small_state.record import by_sections, outline_of
 from resilient.core.transient_errors import transient_cause_of
-from resilient.errors import CheckpointCorrupt, CheckpointError
+from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
 from resilient.ext.storage import checkpoint_writer, starts
 from resilient.ext.storage.checkpoint_files import LAST, DiskRequest, attempt_name
 from resilient.ext.storage.checkpoint_reader import step_to_resume
@@ -26,17 +26,20 @@ from resilient.ext.storage.messages import (
     BadCheckpoint,
     BadCopy,
     CheckpointOptions,
+    ClaimStatus,
     LeaveRandom,
     Persist,
     Persisted,
     ScanCheckpoints,
     StorageInfo,
 )
+from resilient.ext.storage.places import fence
 from resilient.ext.storage.state import DiskSaver
 from resilient.ext.storage.turns import DiskTurn
 
 WRITER_WAIT_S = 30.0
 """How long the search for the newest checkpoint waits for one that is being written."""
+_POLL_S = 0.002
 
 
 class StorageWorker(WorkerExtension):
@@ -63,6 +66,8 @@ class StorageWorker(WorkerExtension):
         """Check that the job may begin, or complete a checkpoint that a dead rank has left."""
         checkpoints, point = self._checkpoints, start.resume_point
         self.context.protected.extensions[DiskSaver].start_id = start.seed
+        if start.rank == 0 and point.kind is not ResumeKind.MEMORY:
+            self._wait_for_claim(start)
         if point.precautions.goes_back:  # no checkpoint may appear after the newer ones are gone
             self.context.protected.wait_for_writer()
         if (self._durable_step() or 0) > point.step:  # the job has given that checkpoint up
@@ -79,6 +84,20 @@ class StorageWorker(WorkerExtension):
                 self._write_records(due, predecessor.all_kept(due))
                 stored = self.context.protected.stored_records(due, start.local_rank)
                 self._write_records(due, stored, replaces=False)
+
+    def _wait_for_claim(self, start: wire.Start) -> None:
+        """Raise ConfigError if another job uses a checkpoint location. The other ranks touch no
+        checkpoint before rank 0 has joined them."""
+        while (status := self.context.client.notice(ClaimStatus)).is_pending and not status.problem:
+            self.context.wait(start.generation, _POLL_S)
+        status.check()
+        with suppress(OSError):  # the restore reports it
+            fence.check(self._checkpoints.directory, start.seed)
+
+    @property
+    def _start_id(self) -> int:
+        """The id of this start, which a worker also knows if it has never had a rank."""
+        return self.context.client.notice(ClaimStatus).start_id
 
     def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
         error = failed.error
@@ -140,7 +159,8 @@ class StorageWorker(WorkerExtension):
         by_rank: dict[int, list[bytes]] = {}
         for record in records:
             by_rank.setdefault(outline_of(record).rank, []).append(record)
-        with suppress(OSError):  # the write of the checkpoint fails, too, and says so
+        with suppress(OSError, ConfigError):  # the write of the checkpoint fails, too, and says so
+            fence.check(self._checkpoints.directory, self._start_id)
             for rank, of_rank in by_rank.items():
                 for num_sections, record in by_sections(of_rank).items():
                     checkpoint_writer.write_record(
@@ -167,6 +187,7 @@ class StorageWorker(WorkerExtension):
                 attempt=attempt_name(order.attempt, LAST),
                 keep=checkpoints.keep,
                 keep_every=checkpoints.keep_every,
+                start_id=self._start_id,
             )
             objection = self.context.protected.extensions[DiskSaver].persist_last(
                 order, request, client.has_order

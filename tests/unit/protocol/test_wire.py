@@ -43,6 +43,7 @@ from resilient.ext.nan.messages import SkipSteps
 from resilient.ext.services.messages import ExcuseRanks
 from resilient.ext.storage.messages import (
     BadCopy,
+    ClaimStatus,
     LeaveRandom,
     MayPersist,
     Persist,
@@ -118,6 +119,7 @@ FROM_AGENT: list[wire.Message] = [
     ScanCheckpoints(wire.SELF),
     wire.FindCollective(),
     MayPersist(False),
+    ClaimStatus(7, False, "another job uses it"),
     ev.GiveState(wire.SELF, BEQUEST),
     ev.KeepState(wire.SELF, BEQUEST, (3, 4), 2),
     wire.StopNotice(15),

@@ -1,8 +1,8 @@
 """Makes sure that a job can use its checkpoint directory, before it trains.
 
-A job on one node also locks the directory, because two jobs would continue from each other's
-checkpoints. The lock is on a file, because NFS does not lock directories between machines. The
-kernel releases it when the agent ends, for whatever reason. A bucket has no locks.
+claims.py keeps two jobs from using one directory. A job on one node also locks it, because a lock
+refuses the second job at once, and holds while the first one is suspended. The lock is on a file,
+because NFS does not lock directories between machines. A bucket has no locks.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from resilient.errors import ConfigError
 from resilient.ext.storage.places import DiskPlace, Place, place_of
 from resilient.ext.storage.places.place import try_out
 from resilient_run.core.exit_codes import CannotBegin
+from resilient_run.ext.storage.claims import wait_vacant
 
 _JOB_LOCK = ".lock"
 
@@ -37,13 +38,20 @@ def naming_errors(directory: str, *, has_peers: bool = False) -> Iterator[None]:
 
 
 def try_directory(directory: str, has_peers: bool) -> None:
-    """Raise CannotBegin unless the storage can do all that a checkpoint needs."""
+    """Raise CannotBegin unless the storage can do all that a checkpoint needs. Wait for a job that
+    is stopping, because it may still write a checkpoint.
+
+    Raises:
+        ConfigError: another job uses the directory.
+    """
     with naming_errors(directory, has_peers=has_peers):
-        try_out(place_of(directory))
+        try_out(place := place_of(directory))
+        # A node that has peers cannot tell yet whether a claim is that of its own job.
+        wait_vacant(place, lambda claim: claim.is_stopping or not has_peers)
 
 
 @contextmanager
-def claim(directory: str) -> Iterator[None]:
+def lock_directory(directory: str) -> Iterator[None]:
     """Lock the directory for this job. The agents of several nodes share it, and do not call this.
 
     Raises:

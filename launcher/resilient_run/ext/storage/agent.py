@@ -42,6 +42,7 @@ from resilient_run.core.workers import probe
 from resilient_run.core.workers.hooks import LastReport
 from resilient_run.core.workers.process import WorkerProcess
 from resilient_run.ext.storage import access
+from resilient_run.ext.storage.claim_keeper import ClaimKeeper
 from resilient_run.ext.storage.copies import CheckpointCopies
 from resilient_run.ext.storage.node_policy import ProbeWriters, WritersProbed
 from resilient_run.options import Options
@@ -59,11 +60,13 @@ class StorageService(AgentService):
         self._options, self._agent, self._memory = options, agent, agent.memory.shared
         self._checkpoints = _checkpoint_options(options)
         if not options.rendezvous.has_peers:
-            agent.cleanup.enter_context(access.claim(options.checkpoint_dir))
+            agent.cleanup.enter_context(access.lock_directory(options.checkpoint_dir))
+        self._claims = ClaimKeeper(options, agent)
         self._copies = CheckpointCopies(
             self._checkpoints,
             options.checkpoint_copy_to,
             newest=lambda: newest_checkpoint(agent),
+            claim=lambda: self._claims.status,
             say=agent.say,
             stored=lambda step: agent.journal.add_remark(time.monotonic(), InBucket(step)),
             timeout_s=options.config.start_s,
@@ -117,6 +120,7 @@ class StorageService(AgentService):
         """
         self._copies.writes_last |= 0 in order.shards
         send, memory = self._agent.processes.send, self._agent.memory
+        send(order.worker, self._claims.status)
         if (order.attempt, order.step) != self._pages_given:  # once for all writers of the node
             self._pages_given = order.attempt, order.step
             for page in memory.rank_pages.of_step(order.step):
@@ -128,6 +132,7 @@ class StorageService(AgentService):
 
     def on_decision(self, event: nm.NodeEvent, now_s: float) -> None:
         """Keep the workers from writing while this node may have lost its lease."""
+        self._claims.follow(now_s)
         state = self._agent.state
         if (
             not state.closed
@@ -141,14 +146,19 @@ class StorageService(AgentService):
         if isinstance(effect, nm.LimitCheckpoints):
             asyncio.get_running_loop().call_later(effect.within_s, self._copies.cancel)
 
+    def on_job_end(self) -> None:
+        self._claims.has_job_ended = True
+
     # ------------------------------------------------------------ what is on disk
 
     def on_message(self, process: WorkerProcess, message: wire.FromWorker) -> None:
         if isinstance(message, Persisted):
             self._agent.pump.see(message)
-        elif isinstance(message, ev.WorkerReady) and self._needs_writer:
-            self._needs_writer = False
-            self._agent.memory.writer.start()
+        elif isinstance(message, ev.WorkerReady):
+            process.send(self._claims.status)
+            if self._needs_writer:
+                self._needs_writer = False
+                self._agent.memory.writer.start()
 
     def add_to_report[Report: LastReport](self, process: WorkerProcess, report: Report) -> Report:
         """Add a newer step that the writer process has published."""
@@ -181,6 +191,12 @@ class StorageService(AgentService):
             self._agent.say("--checkpoint-dir had no effect: the job has made no protected step")
 
     async def finish(self, result: AgentResult) -> AgentResult:
+        try:
+            return await self._upload_last(result)
+        finally:
+            await self._claims.release()
+
+    async def _upload_last(self, result: AgentResult) -> AgentResult:
         """Upload the last checkpoint. If another job follows, that one makes up for a failure, so
         that the other nodes need not wait."""
         self._agent.reminder.begin("the upload of the last checkpoint")

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from resilient.core.protocol.model import Outcome
 from resilient.errors import CheckpointError, ConfigError
-from resilient.ext.storage.messages import GIVEN_UP, CheckpointOptions
+from resilient.ext.storage.messages import GIVEN_UP, CheckpointOptions, ClaimStatus
 from resilient.ext.storage.places import Place, place_of
 from resilient_run.core.exit_codes import CannotBegin
 from resilient_run.core.lifeline import Lifeline
@@ -53,6 +53,7 @@ class CheckpointCopies:
         checkpoints: the options for the directory. They also say what stays in the storage.
         url: the place of the copies. "": nothing is copied.
         newest: returns the newest step on disk, or None if another node has to upload it.
+        claim: returns whether the two places belong to this job.
         say: prints one line for the user.
         stored: is called with each new value of `stored_step`.
         timeout_s: a transfer is killed if it does nothing for this time.
@@ -67,12 +68,14 @@ class CheckpointCopies:
         checkpoints: CheckpointOptions,
         url: str,
         newest: Callable[[], int | None],
+        claim: Callable[[], ClaimStatus],
         say: Callable[[str], None],
         stored: Callable[[int], None],
         timeout_s: float,
     ) -> None:
         self._checkpoints, self._url, self._timeout_s = checkpoints, url, timeout_s
         self._newest, self._say, self._stored = newest, say, stored
+        self._claim = claim
         self.stored_step: int | None = None
         self._task: asyncio.Task[Any] | None = None  # the one that uploads
         self._is_cancelled = self._has_outage = self.writes_last = False
@@ -104,7 +107,7 @@ class CheckpointCopies:
             earlier: the directories and the URLs of the trainings before this one, whose last
                 upload may have failed.
         """
-        if self._task is None or (self._newest() is None and not self.writes_last):
+        if self._task is None or (self._step_to_upload() is None and not self.writes_last):
             return True
         self._ending.set_result(None)
         last = self._task = asyncio.create_task(self._upload_last(self._task, retry_s, earlier))
@@ -131,6 +134,11 @@ class CheckpointCopies:
         if self._task is not None:
             self._task.cancel()
 
+    def _step_to_upload(self) -> int | None:
+        """Return the result of `newest`, or None unless the places belong to this job."""
+        claim = self._claim()
+        return None if claim.is_pending or claim.problem else self._newest()
+
     async def _look(self) -> tuple[int, bool]:
         """Return the step to which `--resume-from` has yet to go back or 0, and whether a roll-back
         has given up checkpoints since the last transfer. The step is -1 if the directory fails."""
@@ -145,7 +153,7 @@ class CheckpointCopies:
     async def _upload_all(self) -> None:
         copied, last_error, wait_s = 0, "", POLL_S
         while not (await asyncio.wait([self._ending], timeout=wait_s))[0]:
-            if (step := self._newest()) is None:
+            if (step := self._step_to_upload()) is None:
                 continue
             # Until the job has gone back, the newest checkpoint is one that it gives up.
             chosen, has_returned = await self._look()
@@ -163,6 +171,8 @@ class CheckpointCopies:
     ) -> str:
         """Return why the last upload has failed, or ""."""
         await running
+        if problem := self._claim().problem:
+            return problem
         if (await self._look())[0] > 0:
             return ""
         loop, wait_s = asyncio.get_running_loop(), POLL_S
@@ -191,7 +201,8 @@ class CheckpointCopies:
 
     async def _transfer(self, action: str, checkpoints: CheckpointOptions, url: str) -> str:
         """Run a transfer in another process. Return why it has failed, or ""."""
-        arguments = (action, url, json.dumps(msgspec.to_builtins(checkpoints)))
+        settings = json.dumps(msgspec.to_builtins(checkpoints))
+        arguments = action, url, settings, str(self._claim().start_id)
         try:
             process = subprocess.Popen(
                 [sys.executable, "-u", "-m", "resilient_run.ext.storage.transfer", *arguments],

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.state.copies.memory_checkpoint import SlotContent
 from resilient.core.state.encoding import decode
-from resilient.errors import CheckpointError
-from resilient.ext.storage import checkpoint_retention, checkpoint_writer
+from resilient.ext.storage import checkpoint_writer
 from resilient.ext.storage.checkpoint_files import DiskRequest
 
 
@@ -33,5 +31,4 @@ class DirectorySink:
     def close(self) -> None:
         """Remove the files that ranks have written after the last pruning."""
         if request := self._published:
-            with suppress(OSError, CheckpointError):
-                checkpoint_retention.prune(request.directory, request.keep, request.keep_every)
+            checkpoint_writer.prune(request)

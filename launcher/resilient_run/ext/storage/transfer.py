@@ -26,17 +26,21 @@ from resilient.ext.storage.checkpoint_catalog import Folder, FolderStatus, check
 from resilient.ext.storage.checkpoint_files import INDEX, check_files, compare, measure, reading
 from resilient.ext.storage.checkpoint_folder import NewFolder
 from resilient.ext.storage.messages import GIVEN_UP, CheckpointOptions
-from resilient.ext.storage.places import DiskPlace, Place, place_of
+from resilient.ext.storage.places import DiskPlace, Place, fence, place_of
 from resilient.ext.storage.places.place import try_out
 from resilient_run.ext.storage.access import locked
+from resilient_run.ext.storage.claims import claimants_of, wait_vacant
 from resilient_run.ext.storage.copies import DONE, FAILED, OUTAGE, STORED, read_returns
 
 _MAX_FILES = 4
 """The files that travel at the same time. The client of S3 keeps up to 500 MB of each in memory."""
 
 
-def copy(source: Folder, directory: Place) -> None:
+def copy(source: Folder, directory: Place, start_id: int = 0) -> None:
     """Copy a checkpoint to another directory, and verify it on the way.
+
+    Args:
+        start_id: see fence.py.
 
     Raises:
         CheckpointCorrupt: the source is damaged, or has been removed.
@@ -67,6 +71,8 @@ def copy(source: Folder, directory: Place) -> None:
         stack.callback(target.discard)
         target.begin("copy")
         (directory if is_local else folder).each(send, index.files, _MAX_FILES)
+        for place in (folder.parent, directory):
+            fence.check(place, start_id)
         rival = checkpoint_catalog.find(directory, source.step)
         other = (rival.index_if_complete() if rival else None) or index
         if rival and other.num_sections == index.num_sections and other.files != index.files:
@@ -80,37 +86,38 @@ def _newest_complete(directory: Place) -> Folder | None:
     )
 
 
-def upload(options: CheckpointOptions, storage: Place) -> None:
+def upload(options: CheckpointOptions, storage: Place, start_id: int = 0) -> None:
     """Upload the newest checkpoint if the storage does not have it. Then remove old ones."""
     returns = read_returns(options.place)
     if options.chosen_step() or (newest := _newest_complete(options.place)) is None:
         return
     try:
-        _copy_if_missing(newest, storage)
+        _copy_if_missing(newest, storage, start_id)
     except CheckpointCorrupt:
         if _newest_complete(options.place) == newest:
             raise
-        return upload(options, storage)  # the job has removed it, because there are newer ones
+        return upload(options, storage, start_id)  # the job has removed it for newer ones
+    fence.check(storage, start_id)
     _give_up(options.place, storage, returns)  # only now, so that a checkpoint counts at any time
     checkpoint_retention.prune(storage, options.keep, options.keep_every)
     if options.keep_every:
-        _copy_kept_steps(options, storage)
+        _copy_kept_steps(options, storage, start_id)
 
 
-def _copy_if_missing(folder: Folder, storage: Place) -> None:
+def _copy_if_missing(folder: Folder, storage: Place, start_id: int) -> None:
     stored = checkpoint_catalog.find(storage, folder.step)
     index = stored.index_if_complete() if stored else None
     if index is None or index.files != check_files(folder.place).files:
-        copy(folder, storage)
+        copy(folder, storage, start_id)
 
 
-def _copy_kept_steps(options: CheckpointOptions, storage: Place) -> None:
+def _copy_kept_steps(options: CheckpointOptions, storage: Place, start_id: int) -> None:
     """Copy the steps of `--checkpoint-keep-every` that a newer checkpoint has overtaken."""
     stored = set(checkpoint_catalog.steps_in(storage))
     for folder in checkpoints_in(options.place):
         if folder.step % options.keep_every == 0 and folder.step not in stored:
             with suppress(CheckpointCorrupt):  # no further attempt would help
-                copy(folder, storage)
+                copy(folder, storage, start_id)
 
 
 def _give_up(directory: Place, storage: Place, returns: list[int]) -> None:
@@ -139,8 +146,11 @@ def download(options: CheckpointOptions, storage: Place) -> None:
 
     Raises:
         ConfigError: the job would begin at step 0, although the storage has had a checkpoint.
+            Or another job uses the storage.
     """
     directory, damaged = options.place, list[Folder]()
+    # The job that this node joins claims both places.
+    wait_vacant(storage, lambda claim: claim.start_id not in claimants_of(directory))
     _give_up(directory, storage, read_returns(directory))
     # If several nodes share the directory, the first one downloads for all of them.
     with locked(directory, ".download-lock", waits=True):
@@ -178,7 +188,7 @@ def _listed(folders: list[Folder]) -> str:
 
 
 def main(arguments: Sequence[str]) -> None:
-    action, url, settings = arguments
+    action, url, settings, start_id = arguments
     options = msgspec.convert(json.loads(settings), CheckpointOptions)
     try:
         os.nice(10)  # the training comes first
@@ -189,7 +199,7 @@ def main(arguments: Sequence[str]) -> None:
             try_out(storage)
             download(options, storage)
         else:
-            upload(options, storage)
+            upload(options, storage, int(start_id))
         if stored := _newest_complete(storage):
             print(f"{STORED}{stored.step}")
         print(DONE)

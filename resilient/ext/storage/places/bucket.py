@@ -150,6 +150,11 @@ class BucketPlace(Place):
                 for directory, _, _ in client.walk(path, topdown=False):
                     client.rmdir(directory)
 
+    def remove_if_empty(self) -> None:
+        with suppress(OSError), self._using() as (client, path):
+            if not _has_objects(client):
+                client.rmdir(path)
+
     def each[Item, Result](
         self,
         function: Callable[[Item], Result],

@@ -117,6 +117,10 @@ class DiskPlace(Place):
         # NFS keeps a directory as long as a process has one of its files open.
         shutil.rmtree(self.location, ignore_errors=True)
 
+    def remove_if_empty(self) -> None:
+        with suppress(OSError):
+            os.rmdir(self.location)
+
     def can_rename(self) -> bool:
         return _can_rename(self)
 

@@ -125,6 +125,10 @@ class Place(ABC):
     def clear(self) -> None:
         """Remove the place with everything in it."""
 
+    @abstractmethod
+    def remove_if_empty(self) -> None:
+        """Remove the place if it has no names."""
+
     def can_rename(self) -> bool:
         """Return whether the directories in this place can be renamed."""
         return False

@@ -323,7 +323,7 @@ def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, k
         ]  # fmt: skip
     job = at_gate(launch, *options)
     if kind == "disk":
-        only_one = {".lock", "step-00000010"}  # the writer has also removed the hidden files
+        only_one = {".claims", ".lock", "step-00000010"}  # the writer has removed its hidden files
         job.wait_until(lambda: set(os.listdir(directory)) == only_one, "a checkpoint")
     kill_at_once(job, 0, 1, 2, 3)
     run = open_gate(job)

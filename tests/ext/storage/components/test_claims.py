@@ -1,0 +1,128 @@
+"""In each kind of place, one living job has the claim, and one that has lost it changes nothing."""
+
+from __future__ import annotations
+
+import os
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import pytest
+
+from resilient.errors import ConfigError
+from resilient.ext.storage.checkpoint_catalog import steps_in
+from resilient.ext.storage.messages import CheckpointOptions
+from resilient.ext.storage.places import fence, place_of
+from resilient_run.core.network import names
+from resilient_run.ext.storage import claims, transfer
+from resilient_run.ext.storage.claims import (
+    LEASE_S,
+    RENEW_S,
+    HeldClaim,
+    LocationClaim,
+    claimants_of,
+)
+from tests.ext.storage.components.places import KINDS, content_of, make_place, save
+
+
+@pytest.fixture(params=KINDS)
+def place(request):
+    return make_place(request, request.param)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """Let `RENEW_S` pass in each wait of a start, and call `meanwhile`."""
+
+    def sleep(_: float) -> None:
+        clock.now_s += RENEW_S
+        clock.meanwhile()
+
+    clock = SimpleNamespace(now_s=0.0, sleep=sleep, meanwhile=lambda: None)
+    clock.monotonic = lambda: clock.now_s
+    monkeypatch.setattr(claims, "time", clock)
+    return clock
+
+
+def take(place, claim: LocationClaim) -> HeldClaim:
+    (held := HeldClaim(place)).renew(claim)
+    return held
+
+
+def test_a_living_job_keeps_its_claim_and_its_successor_does_not_wait(place, clock):
+    first = take(place, claim := LocationClaim(1, "n7"))
+    clock.meanwhile = lambda: first.renew(claim)
+    with pytest.raises(ConfigError, match=r"another job uses .*, from n7"):
+        take(place, LocationClaim(2))
+    assert claimants_of(place) == {1} and len(place.files()) == 1
+    clock.meanwhile = pytest.fail
+    take(place, claim).release()  # another agent of the same job
+    first.release()
+    take(place, LocationClaim(2)).release()
+    assert place.names() == []
+
+
+@pytest.mark.parametrize(
+    "claim", [LocationClaim(1, is_stopping=True), LocationClaim(1, linger_s=10 * LEASE_S)]
+)
+def test_a_start_waits_for_a_job_that_is_ending(place, clock, claim):
+    first = take(place, claim)
+    clock.meanwhile = lambda: first.renew(claim) if clock.now_s < 2 * LEASE_S else first.release()
+    take(place, LocationClaim(2))
+    assert clock.now_s >= 2 * LEASE_S and len(place.files()) == 1 and claimants_of(place) == {2}
+
+
+def test_the_claim_of_a_dead_process_or_an_old_one_is_taken_at_once(tmp_path, clock):
+    place, clock.meanwhile = place_of(tmp_path), pytest.fail
+    take(
+        place, LocationClaim(1, process=names.identity() + "0", has_peers=False)
+    )  # another start time
+    take(place, LocationClaim(2, process="on another machine"))
+    (path,) = (tmp_path / fence.CLAIMS).iterdir()
+    os.utime(path, (0, path.stat().st_mtime - LEASE_S))
+    take(place, LocationClaim(3))
+    assert claimants_of(place) == {3}
+
+
+def test_a_job_that_was_frozen_changes_nothing_after_its_successor(place, clock, tmp_path):
+    first = take(place, LocationClaim(1))
+    save(place, 10, start_id=1)
+    second = take(place, LocationClaim(2))
+    assert 0 < clock.now_s <= LEASE_S
+    save(place, 20, start_id=2)
+    second.release()
+    save(tmp_path / "own", 30)
+    before = content_of(place)
+    for change in (
+        lambda: first.renew(LocationClaim(1)),
+        lambda: save(place, 15, start_id=1),
+        lambda: save(place, 30, start_id=1, keep=1),
+        lambda: transfer.upload(CheckpointOptions(str(tmp_path / "own"), 0, 1), place, 1),
+    ):
+        with pytest.raises(ConfigError, match="another job has taken over"):
+            change()
+    assert steps_in(place) == [20, 10] and before.items() <= content_of(place).items()
+
+
+def test_of_two_jobs_that_find_the_place_vacant_one_is_refused(tmp_path, monkeypatch):
+    place, both, wait_vacant = place_of(tmp_path), threading.Barrier(2), claims.wait_vacant
+    met, refused = set(), []
+
+    def together(*arguments) -> None:
+        wait_vacant(*arguments)
+        if threading.get_ident() not in met:
+            met.add(threading.get_ident())
+            both.wait()
+
+    def job(start_id: int) -> None:
+        held = HeldClaim(place)
+        try:
+            while not refused:
+                held.renew(LocationClaim(start_id))
+        except ConfigError:
+            refused.append(start_id)
+
+    monkeypatch.setattr(claims, "wait_vacant", together)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(job, (1, 2)))
+    assert len(refused) == 1 and claimants_of(place) == {1, 2} - {*refused}
