@@ -35,10 +35,12 @@ _TRANSIENT = {
     *("httpx.NetworkError", "httpx.TimeoutException", "httpx.RemoteProtocolError"),
     *("aiohttp.ClientConnectionError", "aiohttp.ClientPayloadError"),
     *("botocore.ConnectionError", "botocore.HTTPClientError", "botocore.IncompleteReadError"),
+    *("azure.ServiceRequestError", "azure.ServiceResponseError"),
 }
 _WITH_STATUS = {
     *("urllib.HTTPError", "requests.HTTPError", "httpx.HTTPStatusError", "botocore.ClientError"),
     *("aiohttp.ClientResponseError", "huggingface_hub.HfHubHTTPError", "gcsfs.HttpError"),
+    "azure.HttpResponseError",
 }
 _FINAL = {"ssl.SSLCertVerificationError", "resilient.ConfigError", "resilient.DataWorkerDied"}
 """No time cures an error that has one of these classes in its chain."""
@@ -81,7 +83,7 @@ def _cause_in(chain: Iterator[_Link]) -> str:
 def _is_transient(link: _Link) -> bool:
     names = _names(link.kind)
     if names & _WITH_STATUS:
-        return link.number in _STATUSES
+        return link.number in _STATUSES or "azure.IncompleteReadError" in names
     if issubclass(link.kind, OSError) and link.number in _NUMBERS:
         return True
     # A bare broken pipe usually leads to a process of the script that has ended.

@@ -10,6 +10,7 @@ import traceback
 import urllib.error
 import urllib.request
 from multiprocessing.connection import Client
+from types import SimpleNamespace
 
 import pytest
 
@@ -87,6 +88,25 @@ def test_real_clients_meet_a_closed_port(monkeypatch: pytest.MonkeyPatch) -> Non
         with pytest.raises(ConnectionError) as of_dead_child:
             Client(closed.getsockname())
     assert not transient_cause_of(of_dead_child.value)
+
+
+@pytest.mark.parametrize(
+    ("name", "base", "code", "is_outage"),
+    [
+        ("HttpResponseError", "AzureError", 503, True),
+        ("ServiceRequestTimeoutError", "ServiceRequestError", None, True),
+        ("ServiceResponseError", "AzureError", None, True),
+        ("IncompleteReadError", "HttpResponseError", None, True),
+        ("ClientAuthenticationError", "HttpResponseError", 403, False),
+    ],
+)
+def test_the_errors_of_azure(name: str, base: str, code: int | None, is_outage: bool) -> None:
+    """The classes have the names and the bases of those in azure-core."""
+    module = {"__module__": "azure.core.exceptions"}
+    error = type(name, (type(base, (Exception,), module),), module)()
+    error.response = SimpleNamespace(status_code=code)
+    wrapped = caused(RuntimeError("Failed to upload block"), error)
+    assert bool(transient_cause_of(wrapped)) == is_outage
 
 
 def test_a_cycle_of_causes_ends() -> None:

@@ -160,8 +160,8 @@ MUTANTS = {
     ),
     "a later start removes what an earlier one was told to keep": Mutant(
         "resilient/ext/storage/checkpoint_retention.py",
-        old="count := max(own, keep)",
-        new="count := keep",
+        old="max(own, keep)",
+        new="keep",
         killer="tests/ext/storage/components/test_checkpoint_retention.py::"
         "test_a_checkpoint_stays_under_the_rule_by_which_it_was_written[disk]",
     ),

@@ -5,6 +5,9 @@ steps are complete as both its own index and the current job demand. So a start 
 never removes what an earlier start was told to keep. A checkpoint that is damaged, set aside,
 marked with `KEEP`, or without a rule in its index is never removed.
 
+A directory may have thousands of checkpoints that stay, and each look at one is a request. So a
+pruning decides by the names where it can, and ends its `sweep` of the folders early.
+
 This module does not import torch.
 """
 
@@ -12,8 +15,9 @@ from __future__ import annotations
 
 import functools
 import itertools
+import random
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from resilient.errors import CheckpointError, UnsupportedFormat
@@ -33,6 +37,26 @@ from resilient.ext.storage.places import Location, Place, place_of
 _LEFT_RECORD = re.compile(r"\.rank-step-(?P<step>\d{8,})(?:\+(?P<sections>\d+))?-.*")
 _REMOVING = ".removing-"
 
+_MAX_NUM_IDLE, _NUM_SAMPLED = 8, 4
+
+
+def sweep[Item](newest_first: Sequence[Item], tidy: Callable[[Item], bool]) -> None:
+    """Call `tidy` for the newest items, until it has found nothing to do several times in a row.
+    Then call it for a few others at random, so that no item is missed for ever.
+
+    Args:
+        tidy: returns whether it has done anything.
+    """
+    num_idle, items = 0, iter(newest_first)
+    for item in items:
+        num_idle = 0 if tidy(item) else num_idle + 1
+        if num_idle == _MAX_NUM_IDLE:
+            break
+    others = list(items)
+    # The generator of the module belongs to the script.
+    for item in random.SystemRandom().sample(others, min(len(others), _NUM_SAMPLED)):
+        tidy(item)
+
 
 def prune(directory: Location, keep: int, keep_every: int = 0) -> None:
     """Remove the superseded checkpoints, and what is left of older attempts.
@@ -51,25 +75,35 @@ def prune(directory: Location, keep: int, keep_every: int = 0) -> None:
     folders_of = functools.cache(lambda step: published(by_step[step], step))
     index_of = functools.cache(Folder.index_if_complete)
 
-    def complete_steps(count: int) -> list[int]:
-        steps = (step for step in by_step if any(map(index_of, folders_of(step)[:1])))
-        return list(itertools.islice(steps, count))
+    def is_complete(step: int) -> bool:
+        return any(map(index_of, folders_of(step)[:1]))
 
     def is_superseded(folder: Folder) -> bool:
-        if not (own := read_index(folder.place).keep):
+        if not (own := read_index(folder.place).keep) or folder.place.has(KEEP):
             return False
-        newer = complete_steps(count := max(own, keep))
-        return len(newer) == count and newer[-1] > folder.step
+        newer, count = [step for step in steps if step > folder.step], max(own, keep)
+        if len(newer) < count:
+            return False
+        num_missing = count - sum(place_of(directory).each(is_complete, newer[:count]))
+        further = itertools.islice(filter(is_complete, newer[count:]), num_missing)
+        return len(list(further)) == num_missing
 
-    if not (newest := complete_steps(keep)):
+    def remove_superseded(step: int) -> bool:
+        with suppress(CheckpointError, UnsupportedFormat):  # it stays, and the others go
+            superseded = list(filter(is_superseded, folders_of(step)))
+            for folder in superseded:
+                _remove_unless_kept(folder)
+            return bool(superseded)
+        return False
+
+    steps = list(itertools.dropwhile(lambda step: not is_complete(step), by_step))
+    if not steps:
         return
-    for step in by_step:
-        if step < newest[-1] and (not keep_every or step % keep_every):
-            with suppress(CheckpointError, UnsupportedFormat):  # it stays, and the others go
-                for folder in filter(is_superseded, folders_of(step)):
-                    _remove_unless_kept(folder)
-    index = index_of(folders_of(newest[0])[0])
-    clear(directory, (newest[0], index.num_sections if index else 0), is_complete=True)
+    index = index_of(folders_of(steps[0])[0])
+    clear(directory, (steps[0], index.num_sections if index else 0), is_complete=True)
+    left = {folder.step for folder in folders_in(directory)}
+    steps = [step for step in steps if step in left]
+    sweep([step for step in steps[keep:] if not keep_every or step % keep_every], remove_superseded)
 
 
 def remove_replaced(directory: Location, step: int) -> None:
@@ -121,14 +155,24 @@ def clear(directory: Location, last: tuple[float, float], *, is_complete: bool =
 
     names = place.names()
     place.remove(*(name for name in names if is_old(_LEFT_RECORD.fullmatch(name))))
-    for name in names:
+    hidden, visible = list[Folder](), list[Folder]()
+    for name in sorted(names, reverse=True):
         if name.startswith(_REMOVING):
             (place / name).clear()
         elif (match := FOLDER.fullmatch(name)) and is_old(match):
-            folder = Folder(int(match["step"]), place / name)
-            may_go = (is_complete and folder.step < last[0]) or match["hidden"]
-            if may_go and folder.status() is FolderStatus.UNFINISHED:
-                remove(folder.place)
+            (hidden if match["hidden"] else visible).append(
+                Folder(int(match["step"]), place / name)
+            )
+    older = [folder for folder in visible if is_complete and folder.step < last[0]]
+    for folder in hidden:
+        _remove_unfinished(folder)
+    sweep(older, _remove_unfinished)
+
+
+def _remove_unfinished(folder: Folder) -> bool:
+    if is_unfinished := folder.status() is FolderStatus.UNFINISHED:
+        remove(folder.place)
+    return is_unfinished
 
 
 def keep_for_ever(folder: Folder) -> None:
@@ -137,12 +181,15 @@ def keep_for_ever(folder: Folder) -> None:
 
 def adopt_rule(directory: Location, keep_every: int) -> None:
     """Keep the steps for ever that this start keeps, although an earlier one has written them."""
+
+    def adopt(folder: Folder) -> None:
+        with suppress(CheckpointError, UnsupportedFormat):  # such a folder stays anyway
+            if read_index(folder.place).keep and not folder.place.has(KEEP):
+                keep_for_ever(folder)
+
     if keep_every:
-        for folder in folders_in(directory):
-            with suppress(CheckpointError, UnsupportedFormat):  # such a folder stays anyway
-                is_new = folder.step % keep_every == 0 and not folder.place.has(KEEP)
-                if is_new and read_index(folder.place).keep:
-                    keep_for_ever(folder)
+        kept = (folder for folder in folders_in(directory) if folder.step % keep_every == 0)
+        place_of(directory).each(adopt, kept)
 
 
 def set_aside(folders: Sequence[Folder], after_step: int) -> str:

@@ -153,7 +153,8 @@ def _write_file(folder: Place, name: str, pieces: Sequence[Piece]) -> Measures:
             checksum.add(chunk)
             yield chunk
 
-    folder.create(name, measured())
+    num_bytes = sum(len(piece) if isinstance(piece, bytes) else piece.nbytes for piece in pieces)
+    folder.create(name, measured(), num_bytes)
     return checksum.measures
 
 

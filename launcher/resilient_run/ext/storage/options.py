@@ -38,6 +38,8 @@ def read_location(text: str) -> str:
         raise ValueError("what a process writes there ends with this process")
     if not rest.strip("/"):
         raise ValueError("the URL lacks a bucket or a path")
+    if "::" in rest and "://" not in rest.rpartition("::")[2] and protocol.lower() != "file":
+        raise ValueError("fsspec takes :: for a chain of URLs. Choose a name without it")
     if protocol.lower() == "file":
         return values.path(rest)
     return f"{protocol.lower()}://{rest.rstrip('/')}"

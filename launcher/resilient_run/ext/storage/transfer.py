@@ -33,7 +33,7 @@ from resilient_run.ext.storage.claims import claimants_of, wait_vacant
 from resilient_run.ext.storage.copies import DONE, FAILED, OUTAGE, STORED, read_returns
 
 _MAX_FILES = 4
-"""The files that travel at the same time. The client of S3 keeps up to 500 MB of each in memory."""
+"""The files that travel at the same time. Each keeps `MAX_REQUESTS` parts in memory."""
 
 
 def copy(source: Folder, directory: Place, start_id: int = 0) -> None:
@@ -113,11 +113,21 @@ def _copy_if_missing(folder: Folder, storage: Place, start_id: int) -> None:
 
 def _copy_kept_steps(options: CheckpointOptions, storage: Place, start_id: int) -> None:
     """Copy the steps of `--checkpoint-keep-every` that a newer checkpoint has overtaken."""
-    stored = set(checkpoint_catalog.steps_in(storage))
-    for folder in checkpoints_in(options.place):
-        if folder.step % options.keep_every == 0 and folder.step not in stored:
+    own, stored = map(checkpoint_catalog.folders_in, (options.place, storage))
+    kept = {folder.step for folder in own if options.keeps(folder.step)}
+    listed = kept & {folder.step for folder in stored}
+
+    def copy_if_missing(step: int) -> bool:
+        if checkpoint_catalog.published(stored, step):
+            return False
+        for folder in checkpoint_catalog.published(own, step)[:1]:
             with suppress(CheckpointCorrupt):  # no further attempt would help
                 copy(folder, storage, start_id)
+        return True
+
+    for step in sorted(kept - listed, reverse=True):
+        copy_if_missing(step)
+    checkpoint_retention.sweep(sorted(listed, reverse=True), copy_if_missing)
 
 
 def _give_up(directory: Place, storage: Place, returns: list[int]) -> None:

@@ -79,7 +79,7 @@ class DiskPlace(Place):
     def make(self) -> None:
         os.makedirs(self.location, exist_ok=True)
 
-    def create(self, name: str, chunks: Iterable[bytes | memoryview]) -> None:
+    def create(self, name: str, chunks: Iterable[bytes | memoryview], num_bytes: int = 0) -> None:
         _write(self._free(name), chunks, is_durable=True)
 
     def duplicate(self, name: str, source: Place) -> None:

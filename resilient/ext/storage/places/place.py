@@ -55,6 +55,11 @@ class Place(ABC):
     def parent(self) -> Self:
         return type(self)(os.path.dirname(self.location))
 
+    @property
+    def part_bytes(self) -> int:
+        """The size from which a file is written in parts. 0: none is."""
+        return 0
+
     # ------------------------------------------------------------ reading
 
     @abstractmethod
@@ -97,13 +102,19 @@ class Place(ABC):
         """Make the place exist. Writing a file also does so."""
 
     @abstractmethod
-    def create(self, name: str, chunks: Iterable[bytes | memoryview]) -> None:
-        """Write a large file durably. After a failure, a part of it may be there."""
+    def create(self, name: str, chunks: Iterable[bytes | memoryview], num_bytes: int = 0) -> None:
+        """Write a large file durably. After a failure, a part of it may be there.
+
+        Args:
+            chunks: each one is valid until the next one.
+            num_bytes: their total size, which a bucket must know for a file of over 80 GB.
+        """
 
     def take(self, name: str, file: BinaryIO) -> None:
         """Write a large file with the content of one that a place has opened."""
+        num_bytes = file.seek(0, os.SEEK_END)
         file.seek(0)
-        self.create(name, blocks_of(file))
+        self.create(name, blocks_of(file), num_bytes)
 
     @abstractmethod
     def duplicate(self, name: str, source: Place) -> None:
@@ -167,8 +178,12 @@ def try_out(place: Place) -> None:
         with trial.open("large") as file:
             return file.read() == data and trial.read("small") == data[1:]
 
+    def write_parts() -> bool:
+        trial.create("parts", [bytes(place.part_bytes), data])
+        return trial.sizes(["parts"]) == {"parts": place.part_bytes + len(data)}
+
     def remove() -> bool:
-        trial.remove("small", "large")
+        trial.remove("small", "large", "parts")
         return not trial.names()
 
     operations: dict[str, Callable[[], object]] = {
@@ -179,6 +194,7 @@ def try_out(place: Place) -> None:
         "tell the size of a file": lambda: trial.sizes(["large"]) == {"large": len(data)},
         "tell that a file is missing": lambda: not trial.has("missing"),
         "read a file": read,
+        "write a file in parts": lambda: not place.part_bytes or write_parts(),
         "try to rename a directory": lambda: [place.can_rename()],
         "remove a file": remove,
     }

@@ -1,6 +1,7 @@
 """An S3 server on the loopback interface: moto, behind a filter that causes faults.
 
-Each list has pages of three names, so that a client which reads only the first one fails.
+Each list has pages of three names, so that a client which reads only the first one fails. The key
+"expired" is refused.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class S3Server:
             [sys.executable, __file__],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            env={**os.environ, "MOTO_S3_DEFAULT_MAX_KEYS": "3"},
+            env={**os.environ, "MOTO_S3_DEFAULT_MAX_KEYS": "3", "S3_UPLOAD_PART_MIN_SIZE": "1000"},
         )
         self.address = f"127.0.0.1:{int(self._process.stdout.readline())}"
 
@@ -93,6 +94,8 @@ class _Filter:
                 rule["skip"] -= 1
                 if rule["skip"] < 0:
                     rule["times"], how = rule["times"] - 1, rule["how"]
+            if "Credential=expired/" in environ.get("HTTP_AUTHORIZATION", ""):
+                how = 403
             self._lines.setdefault(bucket, []).append("!" * bool(how) + line)
             if how == "hold":
                 self._changed.wait_for(lambda: self._rules[bucket] is not rule)

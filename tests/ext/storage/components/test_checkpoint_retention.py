@@ -14,8 +14,10 @@ from resilient.errors import CheckpointError, ConfigError
 from resilient.ext.storage import checkpoint_catalog, checkpoint_reader, checkpoint_retention
 from resilient.ext.storage.checkpoint_catalog import find, folders_in, steps_in
 from resilient.ext.storage.checkpoint_files import INDEX
+from resilient.ext.storage.messages import CheckpointOptions
 from resilient.ext.storage.places import DiskPlace, place_of
 from resilient_run.commands import tools
+from resilient_run.ext.storage import transfer
 from tests.ext.storage.components.places import (
     KINDS,
     content_of,
@@ -63,6 +65,20 @@ def test_what_is_damaged_kept_set_aside_or_unknown_is_never_removed(place):
     gone = {name.partition("/")[0] for name in before.keys() - set(place.files())}
     assert gone == {folders[7].name, folders[8].name}
     assert steps_in(place)[9:] == [6, 5, 3, 2, 1]
+
+
+@pytest.mark.parametrize("rule", [{"keep": 1000}, {"keep_every": 1}, {"keep_every": 2}], ids=str)
+def test_a_write_and_its_upload_look_at_no_more_folders_later(tmp_path, monkeypatch, rule):
+    own, storage, looks, counts = tmp_path / "own", place_of(tmp_path / "copy"), [], {}
+    options, status = CheckpointOptions(str(own), 0, **rule), DiskPlace.status
+    monkeypatch.setattr(DiskPlace, "status", lambda *its: looks.append(its) or status(*its))
+    for step in range(1, 61):
+        looks.clear()
+        save(own, step, **rule)
+        transfer.upload(options, storage)
+        counts[step] = len(looks)
+    assert 0 < counts[60] <= counts[30]
+    assert steps_in(own) == steps_in(storage) and len(steps_in(own)) > 30
 
 
 def test_what_a_second_start_keeps_survives_a_third_one(place):

@@ -5,14 +5,17 @@ from __future__ import annotations
 import errno
 import os
 import random
+from concurrent.futures import ThreadPoolExecutor
 
+import fsspec
 import pytest
 
 from resilient.errors import CheckpointUnreadable
 from resilient.ext.storage import checkpoint_reader
-from resilient.ext.storage.places import bucket, place_of
-from resilient.ext.storage.places.place import try_out
+from resilient.ext.storage.places import bucket, parts, place_of
+from resilient.ext.storage.places.place import MAX_REQUESTS, try_out
 from tests.ext.storage.components.places import KINDS, make_place, save, value_in
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(params=KINDS)
@@ -21,7 +24,7 @@ def place(request):
 
 
 def test_files_are_written_listed_read_and_removed(place, monkeypatch):
-    monkeypatch.setattr(bucket, "_RANGE_BYTES", 1000)
+    monkeypatch.setattr(parts, "PART_BYTES", 1000)
     assert not place.exists() and place.names() == [] and not place.has("a")
     try_out(place)
     assert place.files() == []
@@ -49,6 +52,7 @@ def test_files_are_written_listed_read_and_removed(place, monkeypatch):
         ("^PUT", "cannot write a file"),
         ("list-type", "cannot (write a file|list its files)"),
         ("^GET /runs", "cannot read a file"),
+        ("partNumber", "cannot write a file in parts"),
         ("^DELETE", "cannot remove a file"),
     ],
 )
@@ -74,6 +78,83 @@ def test_no_failed_request_is_taken_for_damage_or_for_an_empty_bucket(s3):
         s3.spoil(".", skip=skip)
         with pytest.raises(CheckpointUnreadable):
             assert checkpoint_reader.newest_complete(s3.url) == 3 and value_in(s3.url, 3, 1) == 3
+
+
+def test_the_parts_of_a_file_are_equal_and_not_too_many():
+    chunks = [b"a" * 7, b"", memoryview(b"b" * 25), b"c"]
+    found = list(parts.equal_parts(chunks, 10))
+    assert [*map(len, found)] == [10, 10, 10, 3] and b"".join(found) == b"".join(chunks)
+    assert parts.part_bytes_for(10**12 + 1) * parts.MAX_PARTS > 10**12
+
+
+def test_parts_travel_at_the_same_time_and_no_more_are_in_memory(s3, monkeypatch):
+    """The server holds the parts, so that a client which waits for each one sends only one."""
+    monkeypatch.setattr(parts, "PART_BYTES", 1000)
+    place, data, taken = place_of(s3.url), random.Random(0).randbytes(40_500), []
+
+    def chunks():
+        memory = bytearray(500)  # as for tensors that are not contiguous
+        for start in range(0, len(data), 500):
+            memory[:] = data[start : start + 500]
+            taken.append(start)
+            yield memoryview(memory)
+
+    def read() -> bytes:
+        with place.open("a") as file:
+            return b"".join(iter(lambda: file.read(300), b""))  # many small tensors
+
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            s3.spoil("partNumber", "hold")
+            written = pool.submit(place.create, "a", chunks())
+            wait_until(lambda: s3.num_spoiled() == MAX_REQUESTS, "all connections to send")
+            assert 500 * len(taken) <= 1000 * (MAX_REQUESTS + 1)
+            s3.spoil("^GET", "hold", skip=20)
+            written.result()
+            content = pool.submit(read)
+            wait_until(lambda: s3.num_spoiled() > 1.5 * MAX_REQUESTS, "many connections to fetch")
+        finally:
+            s3.spoil()
+    assert content.result() == data
+    assert sum(line.lstrip("!").startswith("GET") for line in s3.requests()) == 41
+
+
+@pytest.mark.slow
+def test_an_upload_ends_at_its_first_error_and_leaves_no_parts(s3, s3_server, monkeypatch):
+    monkeypatch.setattr(parts, "PART_BYTES", 1000)
+    s3.spoil("partNumber", skip=3)
+    with pytest.raises(PermissionError):
+        place_of(s3.url).create("a", iter(lambda: bytes(1000), None))  # it has no end
+    assert s3.requests()[-1].startswith("DELETE /runs/a/a?uploadId=")
+    assert b"<Upload>" not in s3_server.ask("GET", f"/{s3.name}?uploads")
+
+
+@pytest.mark.slow
+def test_renewed_credentials_are_read_without_a_failed_write(s3, tmp_path, monkeypatch):
+    def give(key: str) -> None:
+        keys.write_text(f"[default]\naws_access_key_id={key}\naws_secret_access_key=dummy\n")
+
+    place, keys = place_of(s3.url), tmp_path / "keys"
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(keys))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    monkeypatch.delenv("AWS_SECRET_ACCESS_KEY")
+    give("expired")
+    with pytest.raises(PermissionError):
+        place.put("a", b"1")
+    give("renewed")
+    save(place, 1)
+    assert value_in(place, 1) == 1
+
+
+def test_a_bucket_with_folders_keeps_none_of_a_removed_checkpoint(tmp_path, monkeypatch):
+    """With a hierarchical namespace, a folder comes with its first file, and outlives its last."""
+    monkeypatch.setitem(fsspec.config.conf, "local", {"auto_mkdir": True})
+    monkeypatch.setattr(bucket, "_has_objects", lambda client: True)
+    monkeypatch.setattr(bucket, "_clients", {})
+    for step in (1, 2, 3):
+        save(f"local://{tmp_path}", step, keep=1)
+    (folder,) = tmp_path.iterdir()
+    assert folder.name.startswith("step-00000003-") and not (folder / ".unfinished").exists()
 
 
 def test_a_name_that_nfs_remembers_as_missing_is_found(tmp_path, monkeypatch):

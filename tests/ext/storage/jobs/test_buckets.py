@@ -153,7 +153,7 @@ def test_a_script_with_several_trainings_keeps_its_results_in_the_bucket(s3, lau
         lines.append(run.stdout.split())
     steps = [*map(str, range(5)), *map(str, range(10, 15))]
     assert lines == [steps[:9], [steps[9], "-5.0", "-10.0"], ["-5.0", "-10.0"]]
-    s3.spoil("^GET /runs/a/results/rank-", times=1)
+    s3.spoil("^GET /runs/a/results/rank-", times=2)  # a new client repeats the request
     run = launcher(*options, script, env={**s3.environment, "STOP_AT": "0"})
     assert run.wait() == 2 and "cannot be compared" in run.stderr and not run.stdout, run.stderr
 

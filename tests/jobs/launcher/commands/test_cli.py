@@ -89,6 +89,7 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("--verify-every 4 --checkpoint-dir ck --checkpoint-every 6 script.py", "a multiple of"),
         ("--checkpoint-keep 0 script.py", "--checkpoint-keep must be at least 1"),
         ("--checkpoint-keep-every -4 script.py", "--checkpoint-keep-every must not be negative"),
+        ("--checkpoint-dir s3://runs/12:30::a script.py", "takes :: for a chain of URLs"),
         ("--checkpoint-keep-every 4 script.py", "needs --checkpoint-dir"),
         ("--checkpoint-dir ck --checkpoint-every 10M script.py", "10M: must be a number of steps"),
         ("--checkpoint-dir ck --checkpoint-every=-1 script.py", "or a time such as 90s"),
