@@ -11,12 +11,10 @@ exception that ends the script.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import errno
 import faulthandler
 import functools
-import gc
 import importlib.machinery
 import io
 import json
@@ -41,7 +39,7 @@ from resilient.core.stderr import MAX_TRACEBACK_CHARS, shortened, write
 from resilient.core.transient_errors import transient_cause_of
 from resilient_run.core.workers import diagnostics
 from resilient_run.core.workers.environment import OF_A_RANK
-from resilient_run.core.zygote import scratch, sources
+from resilient_run.core.zygote import scratch, shutdown, sources
 from resilient_run.core.zygote.zygote import (
     Launch,
     die_with_parent,
@@ -75,17 +73,7 @@ def run(launch: Launch, handover: startup.Handover) -> int:
     _take_num_threads()
     _count_optimizer_steps(handover)
     _unbuffer_streams()
-    atexit.register(_collect_at_end)
-    return _run_script(launch, handover)
-
-
-def _collect_at_end() -> None:
-    """Let Python free the objects that the zygote has imported when the worker ends.
-
-    Otherwise Triton, which torch 2.15 imports, prints that its objects have leaked.
-    """
-    if "triton._C.libtriton" in sys.modules:
-        gc.unfreeze()
+    return shutdown.run_script(lambda: _run_script(launch, handover))
 
 
 def run_spawned() -> None:

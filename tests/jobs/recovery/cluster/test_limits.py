@@ -101,6 +101,34 @@ def test_under_a_tight_limit_the_zygote_still_shares_the_heap_of_the_agent(limit
     assert int(subprocess.check_output(command)) < 20, "MiB of its own, out of 100"
 
 
+ENDING_SCRIPT = """
+import atexit, sys, torch
+from pathlib import Path
+
+class Logger:
+    def __del__(self, say=print):
+        say("finalizer")
+
+limit, logger = Path(sys.argv[1]), Logger()
+torch.hook_of_the_script = lambda: None
+torch.file_of_the_script = open("plain.txt", "w")
+torch.file_of_the_script.write("never closed")
+atexit.register(print, "exit handler")
+limit.write_text(str(80 << 20))  # only memory that the rank takes from now on counts
+limit.with_name("cgroup.procs").write_text("0")
+sys.exit(3)
+"""
+
+
+@pytest.mark.slow
+def test_the_shutdown_of_python_fits_under_a_tight_limit(limit, launcher):
+    """A fork of the warm server would skip the shutdown."""
+    command = [sys.executable, "-m", "resilient_run", "--log-dir=logs"]
+    run = launcher.execute([*command, str(launcher.script(ENDING_SCRIPT)), str(limit)])
+    assert run.wait() == 3 and run.stdout == "exit handler\nfinalizer\n", run.stderr
+    assert (launcher.base / "plain.txt").read_text() == "never closed"
+
+
 GROWING_SCRIPT = """
 import sys, time, psutil, torch, resilient
 from pathlib import Path
