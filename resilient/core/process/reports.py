@@ -98,8 +98,8 @@ class Reporter:
         return is_own
 
     def _follows_from_sigterm(self, failed: Failure) -> bool:
-        """Return whether SIGTERM to all processes explains the error. The signal has ended the data
-        workers and all other children of the script, so their absence is no fault."""
+        """Return whether SIGTERM to all processes explains the error. The signal ends the children
+        of the script, and the data workers a little later, so their absence is no fault."""
         client, loaders = self._client, sys.modules.get("resilient.core.torch_private.data_loader")
         if loaders and any(isinstance(one, loaders.DataWorkerDied) for one in chain(failed.error)):
             until_s = time.monotonic() + OWN_SIGNAL_S  # the data worker may have got it first

@@ -32,7 +32,7 @@ from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import Harm
 from resilient.core.protocol.page import Page
 from resilient.core.stderr import say, say_directly
-from resilient.core.torch_private import gloo
+from resilient.core.torch_private import gloo, late_sigterm
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
 
 
@@ -83,6 +83,7 @@ class WorkerLoop:
                 taken_over = new_process.continue_order(client.handover.continuation, self.context)
                 gloo.keep_back_ends(False)  # `groups.leave` destroys them in another thread
                 gloo.freeze_gc_in_forked_children()
+                late_sigterm.delay_in_data_workers()
                 process.watcher = Watcher(client.page)
             timeouts.note_default_group()
             self.open(reports=taken_over is None and not is_ready)

@@ -26,7 +26,9 @@ def before_each_read(notice: Callable[[Any, Any, int], None], until: contextlib.
     patch(_BaseDataLoaderIter, "__next__", around(read), until=until)
 
 
-def around_new_iterators(function: Callable[..., None], until: contextlib.ExitStack) -> None:
+def around_new_iterators(
+    function: Callable[..., None], until: contextlib.ExitStack | None = None
+) -> None:
     """Replace the constructors that start data workers. The function gets the usual one first."""
     patch(_MultiProcessingDataLoaderIter, "__init__", around(function), until=until)
     torchdata = sys.modules.get("torchdata.stateful_dataloader.stateful_dataloader")

@@ -31,6 +31,10 @@ NEEDED: Names = {
     "_persistent_workers _pin_memory_loop _worker_result_queue _workers _workers_status",
     "multiprocessing.connection:Connection": "_recv",
     "multiprocessing/queues": "_reader",
+    # late_sigterm.py, and children.py of the process
+    "os:": "_exit",
+    "multiprocessing/process": "_popen",
+    "multiprocessing/forkserver": "_forkserver _preload_modules",
     # ddp.py
     "torch.nn.parallel:DistributedDataParallel": "_check_reducer_finalized _ddp_init_helper "
     "_get_ddp_logging_data _match_all_reduce_for_bwd_pass _set_ddp_runtime_logging_sample_rate "

@@ -51,6 +51,7 @@ def begin(directory: str, variables: Collection[str], stacks_fd: int, stacks_sig
     stacks = f"/proc/{os.getpid()}/fd/{stacks_fd}"
 
     def prepare(below: Any, *args: Any, **kwargs: Any) -> dict[str, Any]:
+        _prepare_fork_server()
         values = {name: os.environ[name] for name in variables if name in os.environ}
         start = ChildStart(_begin_in_child, values, stacks, int(stacks_signal))
         return {**below(*args, **kwargs), "resilient_worker": start}
@@ -68,6 +69,13 @@ def begin(directory: str, variables: Collection[str], stacks_fd: int, stacks_sig
 
     patch(spawn, "get_preparation_data", around(prepare))
     patch(BaseProcess, "start", wrap_start)
+
+
+def _prepare_fork_server() -> None:
+    """Let the fork server import fork_server.py, if one is about to start."""
+    server, name = sys.modules.get("multiprocessing.forkserver"), f"{__package__}.fork_server"
+    if server is not None and name not in (names := server._forkserver._preload_modules):
+        server.set_forkserver_preload([*names, name])
 
 
 def check_guard() -> None:

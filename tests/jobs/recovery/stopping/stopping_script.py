@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -34,7 +35,7 @@ def main(job: resilient.Job) -> None:
     try:
         train(job)
     except Exception:
-        (ARGS.out / f"raised-{job.rank}").write_text(str(job.step))
+        (ARGS.out / f"raised-{job.rank}").touch()
         raise
 
 
@@ -50,7 +51,7 @@ def train(job: resilient.Job) -> None:
     model = DDP(torch.nn.Linear(8, 1).to(job.device))
     optimizer = torch.optim.AdamW(model.parameters())
     loader = job.loader(DATA, 8, shuffle=True)
-    if ARGS.how == "keeps its loader":
+    if ARGS.how.startswith("keeps its loader"):
         loader = job.loader(with_data_worker(), rebuild=False)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
     job.protect(model=model, optimizer=optimizer, scheduler=scheduler, loader=loader)
@@ -64,6 +65,9 @@ def train(job: resilient.Job) -> None:
                 wait_at_gate(job.stop_requested)
             if ARGS.how == "asks" and job.stop_requested():
                 return save(job)
+            if ARGS.hold and step == 12 and job.generation == 0 and "loader" in ARGS.how:
+                (ARGS.out / f"went-on-{job.rank}").touch()
+                wait_at_gate(lambda: must_leave(job))
             model(x.to(job.device)).square().mean().backward()
             optimizer.step()
             optimizer.zero_grad()
@@ -98,14 +102,20 @@ def train(job: resilient.Job) -> None:
 
 
 def with_data_worker() -> DataLoader:
-    return DataLoader(DATA, 8, num_workers=1, multiprocessing_context="fork")
+    context = "forkserver" if "fork server" in ARGS.how else "fork"
+    return DataLoader(DATA, 8, num_workers=1, multiprocessing_context=context)
 
 
 def hold(job: resilient.Job) -> None:
-    batches = iter(with_data_worker()) if ARGS.how == "has a plain loader" else ()
+    """Wait at the gate, and then use the children that the script has."""
+    batches = iter(with_data_worker()) if ARGS.how == "has a plain loader" else iter(())
+    next(batches, None)  # its data worker has started
+    child = subprocess.Popen(["cat"], stdin=subprocess.PIPE) if "child" in ARGS.how else None
     (ARGS.out / f"waits-{job.rank}").touch()
     wait_at_gate(lambda: (ARGS.out / "go").exists() or must_leave(job))
     list(batches)
+    if child is not None and child.wait():
+        raise RuntimeError("the child has died")
 
 
 def hear_of_a_pause(job: resilient.Job) -> None:
@@ -132,4 +142,5 @@ def save(job: resilient.Job) -> None:
     dist.barrier()
 
 
-main()
+if __name__ == "__main__":
+    main()

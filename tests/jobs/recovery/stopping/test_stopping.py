@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 from tests.jobs.recovery.harness import Launch, assert_same_state, open_gate
+from tests.support.forms import slow
 
 SCRIPT = Path(__file__).with_name("stopping_script.py")
 NOTICE = "the script has 15 s to return"
@@ -82,7 +83,7 @@ def test_the_script_calls_exit_after_sigterm(start, unbroken, how, code):
         assert_continues(start, unbroken, 6)
 
 
-@pytest.mark.parametrize("how", ["", pytest.param("exits in the handler", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("how", ["", slow("exits in the handler")])
 def test_sigterm_to_one_process_is_its_death(start, unbroken, how):
     """The spare gets it, and then a rank. The handler of the script would end the job with 9."""
     job = at_gate(start(f"--how={how and how + ' with 9'}", "--hold"))
@@ -100,24 +101,29 @@ def test_sigterm_to_one_process_is_its_death(start, unbroken, how):
 
 
 @pytest.mark.parametrize(
-    "how", ["keeps its loader", pytest.param("has a plain loader", marks=pytest.mark.slow)]
+    ("how", "mark", "step"),
+    [
+        ("keeps its loader", "went-on", 12),
+        slow("keeps its loader with a fork server", "went-on", 12),
+        slow("has a plain loader", "went-on", 12),
+        slow("has a child", "raised", 5),
+    ],
 )
-def test_sigterm_to_all_processes_is_a_stop_without_an_error(start, how):
-    """The ranks miss their data workers before they hear of the stop."""
+def test_sigterm_to_all_processes_is_a_stop_without_an_error(start, how, mark, step):
+    """The ranks hear of the stop late. Their data workers serve them until then, as sparse commits
+    need it, whereas another child dies."""
     job = at_gate(start(f"--how={how}", "--hold"))
     job.signal(signal.SIGSTOP)
     signal_descendants(job, signal.SIGTERM)
     job.signal(signal.SIGTERM)
     (job.out / "go").touch()
-    job.wait_until(lambda: list(job.out.glob("raised-*")), "a rank has missed its data worker")
+    job.wait_until(lambda: len(list(job.out.glob(f"{mark}-*"))) == 2, f"the ranks: {mark}")
     job.signal(signal.SIGCONT)
     run = job.wait()
     assert run.code == 75 and "Traceback" not in run.text(), run.text()
     assert not [one for one in run.events("WorkerFailed") if not one["in_collective"]], run.text()
-    steps = [int(path.read_text()) for path in job.out.glob("raised-*")]
-    assert [path.name for path in job.out.parent.glob("checkpoints/step-*")] == [
-        f"step-{min(steps):08}"
-    ]
+    (saved,) = job.out.parent.glob("checkpoints/step-*")
+    assert int(saved.name.removeprefix("step-")) in (step, step + 1), run.text()
 
 
 @pytest.mark.slow
