@@ -181,6 +181,7 @@ class Sizes(Struct, frozen=True, omit_defaults=True):
         trained_ranks, trained_nodes: the size of the last generation that has made a step.
         min_ranks, max_nodes: the script has failed just beyond these limits.
         errors: the symptoms that have come on the trained size, so no other size is to blame.
+        killed_ranks: the smaller size on which SIGKILL has ended an attempt since the last step.
     """
 
     trained_ranks: int = 0
@@ -188,6 +189,7 @@ class Sizes(Struct, frozen=True, omit_defaults=True):
     min_ranks: int = 0
     max_nodes: int = 0
     errors: frozenset[Symptom] = frozenset()
+    killed_ranks: int = 0
 
     def limit(self, config: Config) -> Config:
         """Return the options with these limits. Dead ranks are replaced if the job needs them."""

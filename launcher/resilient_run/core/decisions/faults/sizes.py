@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from resilient.core.protocol.model import SIGKILL_STATUS, FaultKind, Outcome
 from resilient_run.core.decisions.policy import FaultVerdict
-from resilient_run.core.decisions.state import JobState
+from resilient_run.core.decisions.state import JobState, Sizes
 
 _OF_THE_SCRIPT = (Outcome.MISCONFIGURED, Outcome.TRAIN_FUNCTION_FAILED)
 
@@ -37,7 +37,11 @@ def avoid_failed_size(before: JobState, verdict: FaultVerdict) -> FaultVerdict:
         return verdict
     if cause is None or state.generation.stepped or state.keeps_size or state.is_provisional:
         return verdict
-    if plan.world_size < sizes.trained_ranks and _lacks_host_memory(before, verdict):
+    is_killed = (cause.kind, cause.status) == (FaultKind.DIED, SIGKILL_STATUS)
+    may_lack_memory = is_killed and plan.world_size < sizes.trained_ranks
+    if may_lack_memory and sizes.killed_ranks != plan.world_size:
+        return _after_first_kill(before, verdict, replace(sizes, killed_ranks=plan.world_size))
+    if may_lack_memory and _gives_up(before, verdict):
         state = replace(before, deaths={})  # no slot is to blame
         why = f"rank {cause.rank} was killed again, perhaps for lack of host memory"
     elif verdict.outcome in _OF_THE_SCRIPT and cause.kind is FaultKind.RAISED:
@@ -61,10 +65,16 @@ def avoid_failed_size(before: JobState, verdict: FaultVerdict) -> FaultVerdict:
     return FaultVerdict(state, None, reason, is_final=True)
 
 
-def _lacks_host_memory(before: JobState, verdict: FaultVerdict) -> bool:
-    """Return whether the verdict gives up because of SIGKILL. If kills have already cost a slot in
-    this step, they have begun on the old size."""
-    cause, limit = verdict.state.root_cause, before.config.max_deaths_per_slot
-    is_killed = cause is not None and (cause.kind, cause.status) == (FaultKind.DIED, SIGKILL_STATUS)
-    gives_up = verdict.outcome is not None or bool(verdict.excluded)
-    return is_killed and gives_up and max(before.deaths.values(), default=0) < limit
+def _after_first_kill(before: JobState, verdict: FaultVerdict, sizes: Sizes) -> FaultVerdict:
+    """Give a smaller size a second attempt, even if faults on the old size have used up all others.
+    One kill says nothing about a size."""
+    if _gives_up(before, verdict):
+        return FaultVerdict(replace(before, sizes=sizes), None, "trying the new size once more")
+    return verdict._replace(state=replace(verdict.state, sizes=sizes))
+
+
+def _gives_up(before: JobState, verdict: FaultVerdict) -> bool:
+    """Return whether the verdict after a kill costs a slot or the job. If kills have already cost a
+    slot in this step, they have begun on the old size."""
+    is_first = max(before.deaths.values(), default=0) < before.config.max_deaths_per_slot
+    return is_first and (verdict.outcome is not None or bool(verdict.excluded))
