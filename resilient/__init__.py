@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 
 # Nodes compare this number. The metadata of an editable installation would keep the old one after
 # a `git pull`.
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 __all__ = [
     "CheckpointCorrupt",

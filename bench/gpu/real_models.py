@@ -14,6 +14,7 @@ import argparse
 import os
 import random
 import signal
+import sys
 import time
 from collections.abc import Callable
 from contextlib import closing
@@ -31,7 +32,12 @@ from bench.workloads.notes import Note, read_notes
 WORKLOAD = harness.ROOT / "bench" / "workloads" / "real_models.py"
 TIMEOUT_S = 1800
 NUM_WARM_STEPS = 20
-SHARED_GPU = {"NCCL_MULTI_RANK_GPU_ENABLE": "1", "NCCL_SOCKET_IFNAME": "lo", "NCCL_IB_DISABLE": "1"}
+SHARED_GPU = {
+    "NCCL_MULTI_RANK_GPU_ENABLE": "1",
+    "NCCL_SOCKET_IFNAME": "lo",
+    "NCCL_IB_DISABLE": "1",
+    "NCCL_MAX_CTAS": "2",  # the kernels of all ranks must fit the GPU together
+}
 PHASES = {"joined": "new group", "built": "setup", "restored": "restore", "step": "first step"}
 CHOICES = {
     "models": {name: [name] for name in ("resnet-50", "gpt2", "llama-1b")},
@@ -169,19 +175,29 @@ def main() -> None:
     args = parser.parse_args()
     if not torch.cuda.device_count():
         parser.error("torch sees no GPU")
+    if args.ranks == 1:
+        print("One rank has no collectives and no survivors. With --ranks 3, ranks share the GPU.")
+    failed = []
     for names in product(*(getattr(args, option) for option in CHOICES)):
         chosen = zip(CHOICES.values(), names, strict=True)
         workload = [word for values, name in chosen for word in values[name]]
         if args.tiny:
             workload = ["llama-tiny", "--length=8", *workload[1:]]
         print(f"{', '.join(names)}, {args.ranks} ranks" + " (TINY MODEL)" * args.tiny, flush=True)
-        plain, restart = run("torchrun", workload, args)
-        ours, kill = run("resilient-run", workload, args)
+        try:
+            plain, restart = run("torchrun", workload, args)
+            ours, kill = run("resilient-run", workload, args)
+        except SystemExit as failure:  # the other jobs are still of use
+            print(failure, file=sys.stderr)
+            failed.append(", ".join(names))
+            continue
         print(
             f"  healthy step {100 * (ours.step_s / plain.step_s - 1):+.2f} % (goal: 1 %), recovery "
             f"{kill.recovery_s / restart.recovery_s:.2f} of a restart (goal: 0.2), time lost "
             f"{kill.lost_s / restart.lost_s:.2f}"
         )
+    if failed:
+        sys.exit(f"these jobs have failed: {'; '.join(failed)}")
 
 
 if __name__ == "__main__":

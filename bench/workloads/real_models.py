@@ -71,7 +71,8 @@ def make_model(args: argparse.Namespace) -> tuple[nn.Module, list[nn.Module], to
     model: Any
     if args.model == "resnet-50":
         model = ResNetForImageClassification(ResNetConfig(num_labels=1000))
-        model.to(memory_format=torch.channels_last)
+        if not args.fsdp:  # it needs contiguous parameters
+            model.to(memory_format=torch.channels_last)
         images = torch.randn(NUM_SAMPLES, 3, 224, 224).bfloat16()
         return model, list(model.resnet.encoder.stages), images
     if args.model == "gpt2":

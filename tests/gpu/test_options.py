@@ -18,6 +18,7 @@ def init():
     options = dist.ProcessGroupNCCL.Options(is_high_priority_stream=True)
     options.config.max_ctas = 3
     dist.init_process_group("nccl", pg_options=options)
+    options.config.max_ctas = 4  # as for a further group
 
 if "preamble" in sys.argv:
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]) % torch.cuda.device_count())
@@ -67,7 +68,8 @@ def trained(launch, launcher, argument: str, *faults: str):
 @pytest.mark.parametrize("place", ["function", "preamble"])
 def test_the_default_group_has_the_options_of_the_script(launch, launcher, place):
     found, num_processes = trained(launch, launcher, place, KILL)
-    assert [(its["options"], its["num_groups"]) for its in found] == [([[True, 3]] * 2, 1)] * 2
+    assert [its["options"] for its in found] == [[[True, 3]] * 2] * 2
+    assert [its["num_groups"] for its in found] == [1 + (place == "function")] * 2
     assert num_processes == 3
 
 

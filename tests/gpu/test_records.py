@@ -44,8 +44,10 @@ def test_the_dropout_of_an_rnn_is_refused_and_never_seeded_without_need(python):
         assert not refusal_of_rnn_dropout([with_dropout])
         torch.backends.cudnn.enabled = True
         assert refusal_of_rnn_dropout([with_dropout]) and not refusal_of_rnn_dropout(harmless)
+        assert not suspicions.found and not refusal_of_rnn_dropout([with_dropout.eval()])
+        assert list(suspicions.found) == ["rnn_dropout"]
         suspicions.handled.add("rnn_dropout")
-        assert not refusal_of_rnn_dropout([with_dropout])
+        assert not refusal_of_rnn_dropout([with_dropout.train()])
 
         saved = (state := RandomState()).read()
         with mock.patch("torch.cuda.set_rng_state", wraps=torch.cuda.set_rng_state) as setter:

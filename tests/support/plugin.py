@@ -99,6 +99,7 @@ def _share_gpus_if_few() -> None:
         os.environ.update(
             NCCL_MULTI_RANK_GPU_ENABLE="1", NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1"
         )
+        os.environ["NCCL_MAX_CTAS"] = "2"  # the kernels of all ranks must fit the GPU together
 
 
 def _new_home(home: Path) -> Path:

@@ -27,7 +27,7 @@ import torch
 import torch.distributed as dist
 
 from resilient.core.devices import nccl, timeouts
-from resilient.core.devices.mesh import has_meshes, invalidate_meshes, watch_meshes
+from resilient.core.devices.mesh import invalidate_meshes, watch_meshes
 from resilient.core.imports import with_group_functions
 from resilient.core.patches import around, patch
 from resilient.core.protocol.footprint import Footprint
@@ -39,7 +39,6 @@ from resilient.core.torch_private.process_groups import (
     backend_of,
     end_interrupted_batches,
     forget_process_groups,
-    num_collectives,
     process_groups,
     replace_default_group,
     unconnected_backend,
@@ -102,13 +101,12 @@ def _init_again(*args: Any, **kwargs: Any) -> None:
     """Replaces `init_process_group`. A communicator gets its options only at its creation."""
     options = _copy_of(note_arguments(*args, **kwargs))
     old: Any = dist.group.WORLD
-    if options is None or (backend := backend_of(old, "cuda")) not in nccl.communicators():
+    if options is None or backend_of(old, "cuda") not in nccl.communicators():
         return
+    # The old group stays. Its destruction would wait for the other ranks, and no abort ends that.
     timeout = timeouts.OF_THE_RUNTIME
     new = dist.new_group(timeout=timeout, pg_options=options, group_desc=old.group_desc)
     replace_default_group(new)
-    if not num_collectives(backend) and not has_meshes():  # otherwise the script may still use it
-        dist.destroy_process_group(old)
 
 
 def _copy_of(pg_options: Any) -> Any:

@@ -73,11 +73,6 @@ def watch_meshes() -> None:
     make = patch(DeviceMesh, "__init__", lambda _: make_and_remember)
 
 
-def has_meshes() -> bool:
-    """Return whether this generation has created a mesh."""
-    return bool(_living)
-
-
 def invalidate_meshes() -> None:
     """Turn every mesh since the last call into a `StaleMesh`."""
     while _living:

@@ -6,11 +6,11 @@ not. The threads that would abort the collective then never run, and the launch 
 
 So **each communicator has a native thread, which waits for the agent's abort as well.** The agent
 posts a semaphore in the progress page. Usually the abort of nccl.py begins a moment later, and
-closes the native thread first. Otherwise the native thread spoils the votes and revokes its
+disarms the native thread first. Otherwise the native thread spoils the votes and revokes its
 communicator. The launch then returns, and the usual abort follows.
 
-A native thread has only the address of its communicator. So it must be closed before anybody frees
-this communicator.
+A native thread has only the address of its communicator. So it must be disarmed before anybody
+frees this communicator.
 """
 
 import threading
@@ -38,6 +38,7 @@ class NativeAborts:
         self._lock = threading.Lock()
         # id of a backend -> the backend, the address of its communicator, and its thread
         self._watched: dict[int, tuple[Any, int, NativeThread]] = {}
+        self._disarmed: list[NativeThread] = []
         self._alive: Any = None
         self._may_revoke = True
 
@@ -55,27 +56,34 @@ class NativeAborts:
             self._alive, self._may_revoke = alive, may_revoke
             if any(has_revoked) and alive is not None:
                 alive.fill(0)
-            watched, self._watched = self._watched, {}
-            for key, (backend, address, _) in watched.items():
+            for key, (backend, address, _) in self._watched.items():
                 self._watched[key] = backend, address, self._start(address)
 
     def watch(self, backend: Any) -> None:
         """Start the thread for the communicator of a backend, unless it has one or is not ready."""
         with self._lock:
+            self._close_disarmed()
             if id(backend) not in self._watched and (address := libnccl.address_of(backend)):
                 self._watched[id(backend)] = backend, address, self._start(address)
 
     def release(self, backend: Any) -> None:
-        """Close the thread of a backend. If it revokes the communicator now, wait for this."""
+        """Disarm the thread of a backend. If it revokes the communicator now, wait for this."""
         with self._lock:
             # Another caller must not free the communicator meanwhile, so the lock stays taken.
             if (entry := self._watched.pop(id(backend), None)) is not None:
-                entry[2].close()
+                self._disarmed.append(entry[2])
+                entry[2].disarm()
 
     def close(self) -> None:
         """Close all threads."""
         for backend, _, _ in list(self._watched.values()):
             self.release(backend)
+        with self._lock:
+            self._close_disarmed()
+
+    def _close_disarmed(self) -> None:
+        while self._disarmed:
+            self._disarmed.pop().close()
 
     def _start(self, address: int) -> NativeThread:
         calls: list[Call] = [(libc._exit, DEVICE_LOST_EXIT_CODE)]

@@ -11,7 +11,7 @@ import mmap
 import os
 import signal
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 type Call = tuple[Any, *tuple[int, ...]]
 """A function of a `ctypes.CDLL`, followed by its arguments, which are integers or addresses."""
@@ -35,23 +35,29 @@ class _Context(ctypes.Structure):
 
 
 class NativeThread:
-    """Waits, and then either makes all of its calls or, if it was closed meanwhile, none of them.
+    """Waits, and then makes either all of its calls or, if it was disarmed meanwhile, none of them.
 
-    The owner must call `close`, and keep alive what the arguments point to until then.
+    The owner must call `close`, and keep alive what the arguments point to until then. Only one
+    thread may use this object at a time.
 
     Args:
         waits: calls that are safe under `pthread_cancel`, such as `sem_wait` and `usleep`.
     """
 
+    _open: ClassVar[set[NativeThread]] = set()  # their stacks must outlast an owner's exception
+
     def __init__(self, waits: Sequence[Call], calls: Sequence[Call]) -> None:
         self._pid, self._id = os.getpid(), ctypes.c_ulong()
         self._steps: list[tuple[_Context, mmap.mmap]] = []  # the last one first
-        self._turn = (ctypes.c_int64 * 4)()  # a semaphore, which the thread or `close` takes
+        self._turn = (ctypes.c_int64 * 4)()  # a semaphore, which the thread or `disarm` takes
+        self._has_called: bool | None = None
         libc.sem_init(self._turn, 0, 1)
         take_turn = libc.sem_wait, ctypes.addressof(self._turn)
-        # Each context keeps this mask. Otherwise a signal would end a wait too early.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        self._open.add(self)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
         try:
+            # Each context keeps this mask. Otherwise a signal would end a wait too early.
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
             for call in reversed([*waits, take_turn, *calls, (libc.pthread_exit, 0)]):
                 self._prepend(call)
             first = ctypes.byref(self._steps[-1][0])
@@ -60,20 +66,27 @@ class NativeThread:
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
-    def close(self) -> bool:
-        """End the thread, and return whether it has made its calls. Call this only once.
+    def disarm(self) -> bool:
+        """Prevent the calls, or else wait for their end. Return whether the thread has made them.
 
-        If it has not begun them, the GIL is not released. So the caller can make them in its place
-        before another thread takes the GIL.
+        In the first case, this neither blocks nor releases the GIL. So the caller can make the
+        calls in its place before another thread takes the GIL.
         """
-        if self._pid != os.getpid():  # a fork does not have the thread
-            return False
-        if _with_gil.sem_trywait(self._turn) != 0:
+        if self._has_called is None:
+            is_here = self._pid == os.getpid()  # a fork does not have the thread
+            self._has_called = is_here and _with_gil.sem_trywait(self._turn) != 0
+            if self._has_called:
+                libc.pthread_join(self._id, None)
+        return self._has_called
+
+    def close(self) -> bool:
+        """Do the same, and also end the thread."""
+        has_called, is_open = self.disarm(), self in self._open
+        self._open.discard(self)
+        if is_open and not has_called and self._pid == os.getpid():
+            libc.pthread_cancel(self._id)
             libc.pthread_join(self._id, None)
-            return True
-        _with_gil.pthread_cancel(self._id)
-        _with_gil.pthread_join(self._id, None)
-        return False
+        return has_called
 
     def _prepend(self, call: Call) -> None:
         function, *arguments = call

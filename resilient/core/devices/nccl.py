@@ -33,6 +33,7 @@ import torch.distributed as dist
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from resilient.core import on_demand
+from resilient.core.protocol.page import Page
 from resilient.core.state.threads import beside_captures
 from resilient.core.state.verdict import Verdict
 from resilient.core.torch_private.process_groups import (
@@ -348,9 +349,10 @@ class Aborts:
         self._others: dict[int, Any] = {}  # see `including`
         self._has_left = threading.Event()
 
-    def enter(self, semaphore: int) -> None:
-        """Until `leave`, let a post of the semaphore at this address abort without the GIL."""
-        self._semaphore = semaphore
+    def enter(self, page: Page) -> None:
+        """Until `leave`, let `page.post_abort` abort the communicators without the GIL."""
+        # A further training enters its first generation twice, and threads wait there already.
+        self._semaphore = self._semaphore or page.new_abort_semaphore()
 
     def leave(self) -> None:
         with self._lock:

@@ -232,7 +232,7 @@ class AgentClient:
             self._aborting = self._aborted >= generation
             self._num_rounds = 0
             self._may_make_groups = True
-        nccl.aborts.enter(self.page.new_abort_semaphore())
+        nccl.aborts.enter(self.page)
         self._abort_seen.clear()
 
     def is_aborted(self, generation: int) -> bool:

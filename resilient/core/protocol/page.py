@@ -214,8 +214,12 @@ class Page:
         sem_post(self._address_of(_ABORT_SEMAPHORE))
 
     @property
+    def waits_with_gil(self) -> bool:
+        """Whether the watcher has not got the GIL for long, and the GPU has work left."""
+        return bool(self.words[_WAITS_WITH_GIL])
+
+    @property
     def waits_with_gil_address(self) -> int:
-        """The address of a word that is not 0 while the GIL is held, and the GPU has work left."""
         return self._address_of(_WAITS_WITH_GIL)
 
     def _address_of(self, word: int) -> int:
@@ -413,7 +417,7 @@ class Page:
         if not words[_LOOKED_NS]:
             return Sight()
         looked_s, waited_s = words[_LOOKED_NS] / 1e9, words[_WAITED_MS] / 1e3
-        if words[_WAITS_WITH_GIL]:  # the watcher has not run since this wait began
+        if self.waits_with_gil:  # the watcher has not run since this wait began
             now_s = time.monotonic()
             looked_s, waited_s = now_s, now_s - looked_s
         return Sight(

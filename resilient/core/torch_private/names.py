@@ -111,7 +111,9 @@ NEEDED_BY_NCCL: Names = {
 }
 """The names that only a build for GPUs has."""
 
-NEEDED_BY_OLD_NCCL: Names = {"torch.distributed:ProcessGroupNCCL": "_comm_ptr _group_end"}
+NEEDED_BY_OLD_NCCL: Names = {
+    "torch.distributed:ProcessGroupNCCL": "_comm_ptr _group_end _is_initialized"
+}
 """The names of the old back end of NCCL, which torch has only before 2.16."""
 
 NEEDED_BY_TORCHRUN: Names = {

@@ -127,7 +127,8 @@ def communicator_of(backend: Any) -> int:
     with suppress(RuntimeError):  # it was aborted
         if hasattr(type(backend), "comm_ptr"):
             return int(backend.comm_ptr)
-        if hasattr(backend, "_comm_ptr"):
+        # For a non-blocking communicator that is not ready, this call would wait with the GIL.
+        if hasattr(backend, "_comm_ptr") and backend._is_initialized():
             return int(backend._comm_ptr())
     return 0
 
@@ -155,11 +156,11 @@ def with_timeout(pg_options: Any, timeout: timedelta) -> Any:
 
 
 def watch_default_options(note: Callable[[Any], None], until: ExitStack) -> None:
-    """Pass the `pg_options` of each new default group to this function."""
+    """Pass a copy of the `pg_options` of each new default group to this function."""
 
     def make_group(make: Any, /, *args: Any, **kwargs: Any) -> Any:
         if kwargs.get("group_desc") == "default_pg":
-            note(kwargs.get("backend_options"))
+            note(copy.copy(kwargs.get("backend_options")))
         return make(*args, **kwargs)
 
     patch(distributed_c10d, "_new_process_group_helper", around(make_group), until=until)

@@ -52,20 +52,25 @@ def refusal_of_rnn_dropout(objects: Iterable[Any]) -> ConfigError | None:
     generator, at the first pass after that one was set.
     """
     parts = (part for value in objects if isinstance(value, nn.Module) for part in value.modules())
-    is_exposed = torch.backends.cudnn.enabled and "rnn_dropout" not in suspicions.handled
-    if is_exposed and any(
-        isinstance(part, nn.RNNBase)
+    if not torch.backends.cudnn.enabled or "rnn_dropout" in suspicions.handled:
+        return None
+    rnns = [
+        part
+        for part in parts
+        if isinstance(part, nn.RNNBase)
         and part.dropout > 0
         and part.num_layers > 1
         and any(param.is_cuda for param in part.parameters())
-        for part in parts
-    ):
-        return ConfigError(
-            "cuDNN draws the dropout of an RNN from a generator that torch does not save, so a "
-            "recovery would change its masks. Begin each step with "
-            "torch.cuda.set_rng_state(torch.cuda.get_rng_state()), which seeds it from torch's "
-            'generator, and call job.mark_handled("rnn_dropout")'
-        )
+    ]
+    why = "cuDNN draws the dropout of an RNN from a generator that torch does not save"
+    advice = (
+        "Begin each step with torch.cuda.set_rng_state(torch.cuda.get_rng_state()), which seeds it "
+        "from torch's generator"
+    )
+    if any(rnn.training for rnn in rnns):
+        return ConfigError(f'{why}. {advice}, and call job.mark_handled("rnn_dropout")')
+    if rnns:  # a frozen one draws nothing, but the script may switch its mode
+        suspect("rnn_dropout", why, f"{advice}.")
     return None
 
 
