@@ -87,7 +87,8 @@ class ClaimKeeper:
                 except ConfigError as error:
                     self._note(place, str(error))
                     break
-                self._note(place)
+                if held.has_no_rival:
+                    self._note(place)
             with suppress(TimeoutError):
                 async with asyncio.timeout(RENEW_S):
                     await self._is_closing.wait()

@@ -9,8 +9,11 @@ A start that finds a claim must tell a living job from a dead one:
 
 * If the claim is renewed, the job lives, and the start is refused. It waits instead if that job is
   stopping, because a scheduler may start the successor early.
-* If the process has ended, or the claim is `LEASE_S` old, the start *revokes* it. The age comes
-  from the clock of the storage, because those of two machines may differ.
+* If the only agent of the job has ended, or the claim is `LEASE_S` old, the start *revokes* it. The
+  age comes from the clock of the storage, because those of two machines may differ. An outage may
+  have just ended, so the start also waits for the time in which a renewal would come.
+
+Only a job that knows its own id revokes a claim. New nodes may continue the job of a dead claim.
 
 A job that was only frozen finds its claim revoked, and writes nothing more; see fence.py.
 """
@@ -71,8 +74,13 @@ def claimants_of(place: Place) -> set[int]:
     return set(_by_start((place / fence.CLAIMS).names()))
 
 
-def wait_vacant(place: Place, is_rival: Callable[[LocationClaim], bool]) -> None:
-    """Return when no rival has a claim to this location. Revoke those of dead jobs.
+def wait_vacant(
+    place: Place, is_rival: Callable[[LocationClaim], bool], *, revokes: bool = False
+) -> None:
+    """Return when only dead rivals have a claim to this location.
+
+    Args:
+        revokes: revoke these claims.
 
     Raises:
         ConfigError: a living job uses the location.
@@ -85,8 +93,12 @@ def wait_vacant(place: Place, is_rival: Callable[[LocationClaim], bool]) -> None
             try:
                 if is_rival(claim := _read(claims, start_id, max(files))):
                     if start_id not in watches:
-                        watches[start_id] = _Watch(claim, files, _age_s(claims, files))
-                    is_vacant &= _revoke_if_dead(place, claim, files, watches[start_id])
+                        age_s = min(_age_s(claims, files), LEASE_S - 2 * RENEW_S * revokes)
+                        watches[start_id] = _Watch(claim, files, age_s)
+                    if not _is_dead(place, claim, files, watches[start_id]):
+                        is_vacant = False
+                    elif revokes:
+                        _revoke(claims, claim, files)
             except FileNotFoundError:  # it has just been renewed or released
                 is_vacant = False
         if is_vacant:
@@ -107,9 +119,9 @@ class _Watch:
         self.files, self.renewed_s, self.refuses_s = files, now_s - age_s, now_s + claim.linger_s
 
 
-def _revoke_if_dead(place: Place, claim: LocationClaim, files: set[str], watch: _Watch) -> bool:
-    """Return whether the claim is gone. Raise ConfigError if its job goes on."""
-    claims, now_s = place / fence.CLAIMS, time.monotonic()
+def _is_dead(place: Place, claim: LocationClaim, files: set[str], watch: _Watch) -> bool:
+    """Return whether the job of a claim counts as dead. Raise ConfigError if it goes on."""
+    now_s = time.monotonic()
     is_renewed, watch.files = not files <= watch.files, files
     if claim.is_stopping:
         watch.refuses_s = now_s + claim.linger_s + RENEW_S
@@ -120,13 +132,17 @@ def _revoke_if_dead(place: Place, claim: LocationClaim, files: set[str], watch: 
                 "give each job its own location"
             )
         watch.renewed_s = now_s
-    has_ended = names.is_dead(claim.process)
-    if not has_ended and now_s < watch.renewed_s + LEASE_S:
-        return False
-    if claim.has_peers or not has_ended:
+    return _has_ended(claim) or now_s >= watch.renewed_s + LEASE_S
+
+
+def _has_ended(claim: LocationClaim) -> bool:
+    return not claim.has_peers and names.is_dead(claim.process)
+
+
+def _revoke(claims: Place, claim: LocationClaim, files: set[str]) -> None:
+    if not _has_ended(claim):
         claims.put(fence.marker_name(claim.start_id), b"")
     claims.remove(*files)
-    return True
 
 
 def _read(claims: Place, start_id: int, name: str) -> LocationClaim:
@@ -152,11 +168,17 @@ class HeldClaim:
     """The claim of this job to one location. Several of its agents may hold it at the same time.
 
     Its methods raise OSError if the storage fails.
+
+    Attributes:
+        has_no_rival: a renewal has found that no other job uses the location, even if it has then
+            failed to write, as on a full disk.
     """
 
     def __init__(self, place: Place) -> None:
         self._place, self._claims = place, place / fence.CLAIMS
         self._file = ""  # the newest one of this agent
+        self._seen_s: dict[str, float] = {}  # when each file of this job was first listed
+        self.has_no_rival = False
 
     def renew(self, claim: LocationClaim) -> None:
         """Renew the claim, or take it if the job does not have it.
@@ -168,11 +190,17 @@ class HeldClaim:
         if fence.marker_name(claim.start_id) in listing:
             raise fence.taken_over(self._place)
         if older := _by_start(listing).get(claim.start_id):
+            self.has_no_rival, own, now_s = True, self._file, time.monotonic()
+            self._seen_s = {name: self._seen_s.get(name, now_s) for name in older}
             self._put(claim)
-            self._claims.remove(*older)
+            # Another agent may outlast this one, so its file stays unless it has been abandoned.
+            stale = (name for name, seen_s in self._seen_s.items() if now_s - seen_s > 2 * RENEW_S)
+            self._claims.remove(*{*stale, *older & {own}})
             return
         while True:
-            wait_vacant(self._place, lambda other: other.start_id != claim.start_id)
+            self.has_no_rival = False
+            wait_vacant(self._place, lambda other: other.start_id != claim.start_id, revokes=True)
+            self.has_no_rival = True
             self._put(claim)
             if claimants_of(self._place) <= {claim.start_id}:
                 return

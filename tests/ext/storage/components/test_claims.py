@@ -57,6 +57,7 @@ def test_a_living_job_keeps_its_claim_and_its_successor_does_not_wait(place, clo
     assert claimants_of(place) == {1} and len(place.files()) == 1
     clock.meanwhile = pytest.fail
     take(place, claim).release()  # another agent of the same job
+    assert claimants_of(place) == {1}
     first.release()
     take(place, LocationClaim(2)).release()
     assert place.names() == []
@@ -72,7 +73,7 @@ def test_a_start_waits_for_a_job_that_is_ending(place, clock, claim):
     assert clock.now_s >= 2 * LEASE_S and len(place.files()) == 1 and claimants_of(place) == {2}
 
 
-def test_the_claim_of_a_dead_process_or_an_old_one_is_taken_at_once(tmp_path, clock):
+def test_the_claim_of_a_dead_process_is_taken_at_once_and_an_old_one_soon(tmp_path, clock):
     place, clock.meanwhile = place_of(tmp_path), pytest.fail
     take(
         place, LocationClaim(1, process=names.identity() + "0", has_peers=False)
@@ -80,8 +81,38 @@ def test_the_claim_of_a_dead_process_or_an_old_one_is_taken_at_once(tmp_path, cl
     take(place, LocationClaim(2, process="on another machine"))
     (path,) = (tmp_path / fence.CLAIMS).iterdir()
     os.utime(path, (0, path.stat().st_mtime - LEASE_S))
+    clock.meanwhile = lambda: None
     take(place, LocationClaim(3))
-    assert claimants_of(place) == {3}
+    assert claimants_of(place) == {3} and clock.now_s == 2 * RENEW_S
+
+
+@pytest.mark.parametrize("cause", ["outage", "dead agent"])
+def test_a_job_that_renews_late_keeps_its_claim(tmp_path, clock, cause):
+    claim = LocationClaim(1, process=names.identity() + "0" * (cause == "dead agent"))
+    first = take(place := place_of(tmp_path), claim)
+    if cause == "outage":
+        os.utime(next((tmp_path / fence.CLAIMS).iterdir()), (0, 0))
+    clock.meanwhile = lambda: first.renew(claim)
+    with pytest.raises(ConfigError, match="another job uses"):
+        take(place, LocationClaim(2))
+
+
+def test_new_nodes_that_continue_a_job_do_not_revoke_its_claim(tmp_path, clock):
+    take(place := place_of(tmp_path), LocationClaim(1, is_stopping=True))
+    claims.wait_vacant(place, lambda claim: claim.is_stopping)
+    held = take(place, LocationClaim(1))
+    for _ in range(3):
+        clock.sleep(0)
+        held.renew(LocationClaim(1))
+    held.release()
+    assert place.names() == []
+
+
+def test_an_error_does_not_count_as_a_vacant_place(tmp_path):
+    (tmp_path / fence.CLAIMS).symlink_to(fence.CLAIMS)
+    with pytest.raises(OSError):
+        (held := HeldClaim(place_of(tmp_path))).renew(LocationClaim(1))
+    assert not held.has_no_rival
 
 
 def test_a_job_that_was_frozen_changes_nothing_after_its_successor(place, clock, tmp_path):
