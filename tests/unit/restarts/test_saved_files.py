@@ -27,6 +27,7 @@ def saved(path, time_s, *names, is_marked=False):
         torch.save(STATE, path / name)
     if is_marked:
         path.chmod(path.stat().st_mode | stat.S_ISVTX)
+        os.setxattr(path, "user.resilient.save", b"%d" % (time_s * 10**9))
     return written_at(path, time_s)
 
 
@@ -95,6 +96,21 @@ def test_a_marked_directory_counts_only_if_an_earlier_one_shows_its_end(tmp_path
         for text, expected in (now[:-1], old), (now, new):
             (tmp_path / "step-2" / name).write_text(text)
             assert newest(f"{tmp_path}/*").path == expected
+
+
+def test_a_directory_that_is_overwritten_needs_each_file_anew(tmp_path):
+    best = saved(tmp_path / "best", 1, "weights.pt", "optimizer.pt")
+    last = saved(tmp_path / "last", 3, "weights.pt", "optimizer.pt", is_marked=True)
+    assert newest(f"{tmp_path}/*").path == last
+    os.utime(tmp_path / "last/optimizer.pt", (2, 2))
+    assert newest(f"{tmp_path}/*") == (best, (last,))
+
+
+def test_a_file_that_only_the_first_directory_has_is_not_missed_for_ever(tmp_path):
+    saved(tmp_path / "step-1", 1, "weights.pt", "tokenizer.pt")
+    second, third = (saved(tmp_path / f"step-{step}", step, "weights.pt") for step in (2, 3))
+    os.setxattr(second, "user.resilient.save", b"finished")
+    assert newest(f"{tmp_path}/*") == (third, ())
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is")

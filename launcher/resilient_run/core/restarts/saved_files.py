@@ -5,14 +5,15 @@ of their archive last, safetensors names its size in its header, and torch.distr
 writes its metadata last. A file of another format only must not be empty.
 
 A directory does not show that a file is missing, so it must have the files of the newest complete
-one before it. One with the mark of unfinished.py counts only if this comparison shows that each of
-its files was written to the end.
+one before it, or of one after which the script went on. One with the mark of unfinished.py counts
+only if this comparison shows that each of its files was written to the end, and in this save.
 """
 
 from __future__ import annotations
 
 import glob
 import json
+import math
 import os
 import zipfile
 from collections import Counter
@@ -74,7 +75,11 @@ def _lacking_files(matches: list[_Match], world_size: int) -> set[str]:
     expected: list[Path] = []
     for index, (path, written_ns) in enumerate(directories):
         if unfinished.is_marked(path):
-            found, needed = Counter(map(_form_of, written_ns)), Counter(map(_form_of, expected))
+            began_ns = (
+                unfinished.began_ns(path) or math.inf
+            )  # older files are those of another save
+            new = (file for file, time_ns in written_ns.items() if time_ns >= began_ns)
+            found, needed = Counter(map(_form_of, new)), Counter(map(_form_of, expected))
             has_all = bool(needed) and found >= needed
         else:
             # Names may contain the step, so the files of each kind are counted. One for each rank
@@ -83,7 +88,8 @@ def _lacking_files(matches: list[_Match], world_size: int) -> set[str]:
             has_all = all(kinds[kind] >= min(num, world_size) for kind, num in counts.items())
         if not has_all:
             lacking.add(path)
-        elif index + 1 < len(directories):
+        # Otherwise a file that only one old directory has would be missed in all later ones.
+        if (has_all or unfinished.is_finished(path)) and index + 1 < len(directories):
             expected = _saved_together(written_ns, directories[index + 1].times_ns)
     return lacking
 

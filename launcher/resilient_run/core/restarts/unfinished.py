@@ -6,6 +6,7 @@ loss of the whole job.
 
 The mark is the sticky bit of the directory. A file would disturb scripts that list their
 checkpoints, or that demand an empty directory. A file system without modes keeps no mark.
+An extended attribute also has the time at which the save began, and says when it is over.
 """
 
 from __future__ import annotations
@@ -20,9 +21,28 @@ from typing import Any
 
 from resilient.core.patches import around, patch
 
+_ATTRIBUTE, _FINISHED = "user.resilient.save", b"finished"
+
 
 def is_marked(directory: str) -> bool:
     return bool(os.stat(directory).st_mode & stat.S_ISVTX)
+
+
+def began_ns(directory: str) -> int | None:
+    """Return when the save of a marked directory began, by the clock of its file system."""
+    note = _note_of(directory)
+    return int(note) if note.isdigit() else None
+
+
+def is_finished(directory: str) -> bool:
+    """Return whether the script is known to have gone on after it saved this directory."""
+    return _note_of(directory) == _FINISHED
+
+
+def _note_of(directory: str) -> bytes:
+    with suppress(OSError):  # it has none, or the file system cannot keep one
+        return os.getxattr(directory, _ATTRIBUTE)
+    return b""
 
 
 def run_with_marks(pattern: str, script: Callable[[], object]) -> None:
@@ -68,6 +88,7 @@ class _Marks:
         if fnmatch.fnmatch(name, self._name) and any(os.path.samefile(parent, p) for p in parents):
             self._fds.append(fd := os.open(path, os.O_RDONLY | os.O_DIRECTORY))
             os.fchmod(fd, os.fstat(fd).st_mode | stat.S_ISVTX)
+            os.setxattr(fd, _ATTRIBUTE, b"%d" % os.fstat(fd).st_ctime_ns)
 
     def clear(self, _optimizer: object = None) -> None:
         self._has_stepped = True
@@ -75,4 +96,5 @@ class _Marks:
             fd = self._fds.pop()
             with suppress(OSError):
                 os.fchmod(fd, os.fstat(fd).st_mode & ~stat.S_ISVTX)
+                os.setxattr(fd, _ATTRIBUTE, _FINISHED)
             os.close(fd)
