@@ -73,25 +73,38 @@ def _refuse_unread_settings(used: dict[str, object], waived: set[str]) -> None:
         "distributed_type": kind not in ("FSDP", "DEEPSPEED"),
         "mixed_precision": kind != "DEEPSPEED" and used.get("_mixed_precision") == "no",
     }
-    for path, text in _configurations():
-        asked = dict(_SETTING.findall(text))
-        if unread := [key for key in asked if lacks[key] and key not in waived]:
-            settings = " and ".join(f"`{key}: {asked[key]}`" for key in unread)
-            waivers = " ".join("=".join(_WAIVERS[key]) for key in unread)
-            raise ConfigError(
-                f"this job would train without {settings} of {path}, because only `accelerate "
-                f"launch` reads this file: run `resilient adapt -- accelerate launch --config_file "
-                f"{path} SCRIPT`, or set {waivers} if the file is not meant for this job"
-            )
+    unread = {
+        path: {
+            key: value for key, value in _SETTING.findall(text) if lacks[key] and key not in waived
+        }
+        for path, text in _configurations()
+    }
+    if (path := next(filter(unread.get, unread), None)) is None:
+        return
+    settings = " and ".join(f"`{key}: {value}`" for key, value in unread[path].items())
+    waivers = " ".join("=".join(_WAIVERS[key]) for key in unread[path])
+    text = (
+        f"without {settings} of {path}, because only `accelerate launch` reads this file: run "
+        f"`resilient adapt -- accelerate launch --config_file {path} SCRIPT`, or set {waivers} if "
+        "the file is not meant for this job"
+    )
+    # A repository may offer several configurations. The job is right if it is one of them.
+    if path == _default_configuration() or all(unread.values()):
+        raise ConfigError(f"this job would train {text}")
+    warn("unread configuration", f"this job trains {text}")
+
+
+def _default_configuration() -> Path:
+    cache = os.environ.get("XDG_CACHE_HOME", "~/.cache")
+    home = os.path.expanduser(os.environ.get("HF_HOME", f"{cache}/huggingface"))
+    return Path(home, "accelerate/default_config.yaml")
 
 
 def _configurations() -> Iterator[tuple[Path, str]]:
     """Yield the default configuration of Accelerate, and those in or just below this directory."""
-    cache = os.environ.get("XDG_CACHE_HOME", "~/.cache")
-    home = os.path.expanduser(os.environ.get("HF_HOME", f"{cache}/huggingface"))
     patterns = "*.y*ml", "*[cC]onf*/*.y*ml", "accelerate*/*.y*ml"
     nearby = (path for pattern in patterns for path in sorted(Path().glob(pattern)))
-    paths = itertools.chain([Path(home, "accelerate/default_config.yaml")], nearby)
+    paths = itertools.chain([_default_configuration()], nearby)
     with suppress(OSError):
         for path in filter(os.path.isfile, itertools.islice(paths, _MAX_FILES)):
             with suppress(OSError), path.open(errors="replace") as file:

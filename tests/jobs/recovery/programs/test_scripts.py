@@ -94,7 +94,6 @@ def test_a_job_without_the_settings_of_its_configuration_is_refused(launch, tmp_
     script = unconverted("hf_trainer", tmp_path / "train.py")
     script.write_text(script.read_text().replace("num_train_epochs=3", "max_steps=3"))
     (tmp_path / "configs").mkdir()
-    (tmp_path / "configs/a.yaml").write_text("distributed_type: MULTI_GPU\nmixed_precision: 'no'\n")
     (tmp_path / "configs/b.yaml").write_text("distributed_type: FSDP\nmixed_precision: bf16\n")
     run = launch(*options, script=script, num_ranks=2).wait()
     line = "without `distributed_type: FSDP` and `mixed_precision: bf16` of configs/b.yaml"
@@ -102,6 +101,9 @@ def test_a_job_without_the_settings_of_its_configuration_is_refused(launch, tmp_
     waivers = dict(re.findall(r"(ACCELERATE_\w+)=(\w+)", run.stderr))
     run = launch(*options, script=script, num_ranks=2, env=waivers).wait()
     assert run.code == 0 and "b.yaml" not in run.stderr, run.text()
+    (tmp_path / "configs/a.yaml").write_text("distributed_type: MULTI_GPU\nmixed_precision: 'no'\n")
+    run = launch(*options, script=script, num_ranks=2).wait()
+    assert run.code == 0 and run.stderr.count(line) == 1, run.text()
 
 
 @with_frameworks
