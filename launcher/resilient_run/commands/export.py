@@ -102,11 +102,11 @@ def export(checkpoint: str, out: str, name: str = "", *, allow_incomplete: bool 
         name, state = _object_in(saved, name)
     except (CheckpointError, UnsupportedFormat) as error:
         raise ConfigError(f"{path} cannot be read: {error}") from None
-    lacking = _lacking_in(saved)
+    _check_complete(_lacking_in(saved), allow_incomplete)
     if Path(out).suffix == ".safetensors":
         state, others = _for_safetensors(state)
-        lacking += [f"{first_names(others)}, which only a .pt file can hold"] if others else []
-    _check_complete(lacking, allow_incomplete)
+        lacking = [f"{first_names(others)}, which only a .pt file can hold"] if others else []
+        _check_complete(lacking, allow_incomplete, cure="export to such a file")
     _write(state, name, Path(out))
     return f"{out}: {len(_tensors_in(state, name))} tensors of {name!r} from {path}"
 
@@ -481,14 +481,15 @@ def _lacking_in(checkpoint: _Checkpoint) -> list[str]:
     return found
 
 
-def _check_complete(lacking: list[str], allow_incomplete: bool) -> None:
+def _check_complete(
+    lacking: list[str], allow_incomplete: bool, cure: str = "save this in the script"
+) -> None:
     if not lacking:
         return
     text = ", and ".join(lacking)
     if not allow_incomplete:
         raise ConfigError(
-            f"the file would lack {text}: save this in the script, or pass --allow-incomplete if "
-            "you do not need it"
+            f"the file would lack {text}: {cure}, or pass --allow-incomplete if you do not need it"
         )
     say(f"the file lacks {text}")
 
