@@ -139,8 +139,8 @@ def test_of_two_jobs_that_find_the_place_vacant_one_is_refused(tmp_path, monkeyp
     place, both, wait_vacant = place_of(tmp_path), threading.Barrier(2), claims.wait_vacant
     met, refused = set(), []
 
-    def together(*arguments) -> None:
-        wait_vacant(*arguments)
+    def together(*arguments, **keywords) -> None:
+        wait_vacant(*arguments, **keywords)
         if threading.get_ident() not in met:
             met.add(threading.get_ident())
             both.wait()
