@@ -32,6 +32,7 @@ from resilient.ext.inject.messages import InjectStart
 from resilient.ext.machines.messages import (
     ClearMachine,
     CountFault,
+    DistrustCheck,
     JudgeNode,
     ListMachine,
     MoveRanks,
@@ -245,6 +246,7 @@ EFFECTS: list[ev.Effect] = [
     ev.TerminateWorker(Worker("n0", 0)),
     ev.KillWorker(Worker("n0", 0), "why"),
     ev.ExcludeSlot(Slot("n0", 0), "why"),
+    DistrustCheck("disk", ("n0", "n1")),
     Persist(Worker("n0", 0), 40, (StateCopy(40),)),
     ev.GiveState(Worker("n0", 0), BEQUEST),
     ev.KeepState(Worker("n0", 0), BEQUEST, (3, 4), 2),

@@ -109,14 +109,16 @@ def test_parts_travel_at_the_same_time_and_no_more_are_in_memory(s3, monkeypatch
             written = pool.submit(place.create, "a", chunks())
             wait_until(lambda: s3.num_spoiled() == MAX_REQUESTS, "all connections to send")
             assert 500 * len(taken) <= 1000 * (MAX_REQUESTS + 1)
-            s3.spoil("^GET", "hold", skip=20)
+            # The window opens fully after five requests, in whichever order these arrive.
+            s3.spoil("^GET", "hold", skip=5)
             written.result()
             content = pool.submit(read)
             wait_until(lambda: s3.num_spoiled() > 1.5 * MAX_REQUESTS, "many connections to fetch")
         finally:
             s3.spoil()
     assert content.result() == data
-    assert sum(line.lstrip("!").startswith("GET") for line in s3.requests()) == 41
+    fetches = [line for line in s3.requests() if line.lstrip("!").startswith("GET")]
+    assert len(fetches) == 41, fetches
 
 
 @pytest.mark.slow
