@@ -49,12 +49,14 @@ def trains_on_the_gpu(request: pytest.FixtureRequest, emulated_gpus: str | None)
 CALL_OF_MAIN = '\nif __name__ == "__main__":\n    main()\n'
 
 
+@pytest.mark.cpu_only
 def test_no_program_calls_main_without_the_guard() -> None:
     """A fork server imports the script for the data workers, and would start the training."""
     paths = *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.py"), ROOT / "README.md"
     assert [path for path in paths if re.search(r"^main\(", path.read_text(), re.M)] == []
 
 
+@pytest.mark.cpu_only
 def test_the_examples_use_only_documented_names() -> None:
     """A user copies an example, and keeps it across releases."""
     texts = [path.read_text() for path in (ROOT / "examples").rglob("*.py")]

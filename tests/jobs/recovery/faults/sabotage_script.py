@@ -90,12 +90,12 @@ def protect(job: Job, protect=Job.protect, **objects) -> None:
         objects["model"].register_forward_pre_hook(lambda *_: fail_from_step_4(job), prepend=True)
 
 
-def join(store, rank: int, world_size: int, device: torch.device, join=groups.join) -> None:
+def join(store, rank: int, world_size: int, device, pg_options, join=groups.join) -> None:
     """Leave 4 MiB free in a process that has trained before."""
     if torch.cuda.max_memory_allocated():
         num_bytes = torch.cuda.mem_get_info()[0] - (4 << 20)
         ballast.append(torch.empty(num_bytes, dtype=torch.uint8, device=device))
-    join(store, rank, world_size, device)
+    join(store, rank, world_size, device, pg_options)
 
 
 if ARGS.creation:
