@@ -11,6 +11,7 @@ connections.
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 import os
@@ -18,8 +19,9 @@ import select
 import socket
 import sys
 import time
+import warnings
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from typing import Any
 
@@ -42,7 +44,6 @@ from resilient.core.torch_private.process_groups import (
     process_groups,
     replace_default_group,
     unconnected_backend,
-    with_timeout,
 )
 from resilient.errors import ConfigError, DeviceFault
 from resilient.notices import warn
@@ -99,20 +100,23 @@ def note_arguments(*args: Any, **kwargs: Any) -> Any:
 
 def _init_again(*args: Any, **kwargs: Any) -> None:
     """Replaces `init_process_group`. A communicator gets its options only at its creation."""
-    options = _copy_of(note_arguments(*args, **kwargs))
+    pg_options = note_arguments(*args, **kwargs)
     old: Any = dist.group.WORLD
-    if options is None or backend_of(old, "cuda") not in nccl.communicators():
+    if pg_options is None or backend_of(old, "cuda") not in nccl.communicators():
         return
     # The old group stays. Its destruction would wait for the other ranks, and no abort ends that.
-    timeout = timeouts.OF_THE_RUNTIME
-    new = dist.new_group(timeout=timeout, pg_options=options, group_desc=old.group_desc)
-    replace_default_group(new)
+    replace_default_group(_create(dist.new_group, pg_options, group_desc=old.group_desc))
 
 
-def _copy_of(pg_options: Any) -> Any:
-    """Return options for a group of the runtime. Torch writes to them, and the script may pass its
-    own ones to further groups."""
-    return None if pg_options is None else with_timeout(pg_options, timeouts.OF_THE_RUNTIME)
+def _create(make_group: Callable[..., Any], pg_options: Any, **kwargs: Any) -> Any:
+    """Create a group that has the timeout of the runtime, and the options of the script.
+
+    Torch writes to the options, which the script may pass to further groups. It would also warn
+    that their timeout is another one.
+    """
+    with nullcontext() if pg_options is None else warnings.catch_warnings(action="ignore"):
+        options = copy.copy(pg_options)
+        return make_group(timeout=timeouts.OF_THE_RUNTIME, pg_options=options, **kwargs)
 
 
 def _destroy_if_not_default(destroy: Any, group: Any = None) -> None:
@@ -239,14 +243,9 @@ def join(
         shared = _agree_on_sharing(store, rank, shares_device() and not nccl.accepts_shared_gpu())
     _unstack_excepthook()
     backend = _backend(device, shared=shared)
-    dist.init_process_group(
-        backend,
-        store=store,
-        rank=rank,
-        world_size=world_size,
-        timeout=timeouts.OF_THE_RUNTIME,
-        pg_options=_copy_of(pg_options) if "nccl" in backend else None,
-    )
+    place = {"store": store, "rank": rank, "world_size": world_size}
+    options = pg_options if "nccl" in backend else None
+    _create(dist.init_process_group, options, backend=backend, **place)
     _hooks[1] = sys.excepthook
     if lazy_gloo.peers_of(dist.group.WORLD) is not None:  # else gloo has waited for all ranks
         if store.add(_JOINED_KEY, 1) == world_size:

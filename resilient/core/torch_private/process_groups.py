@@ -148,13 +148,6 @@ def timeout_of(group: Any) -> timedelta | None:
     )
 
 
-def with_timeout(pg_options: Any, timeout: timedelta) -> Any:
-    """Return a copy of the options of a back end. Torch warns if their timeout is another one."""
-    options = copy.copy(pg_options)
-    options._timeout = timeout
-    return options
-
-
 def watch_default_options(note: Callable[[Any], None], until: ExitStack) -> None:
     """Pass a copy of the `pg_options` of each new default group to this function."""
 
