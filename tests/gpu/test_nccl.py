@@ -97,7 +97,7 @@ while True:
 """
 
 
-@pytest.mark.timeout(600)  # on real GPUs, each creation and each abort can take seconds
+@pytest.mark.timeout(120 if IS_EMULATED else 600)  # real creations and aborts can take seconds
 def test_abort_destroy_and_make_again(
     tmp_path: Path, warm: WarmServer, figure: Figure, emulated_gpus: str | None
 ) -> None:
