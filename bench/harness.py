@@ -3,8 +3,6 @@
 Run a benchmark as a module at the top of the repository: `python -m bench.recovery.real_size`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs the launchers of a benchmark on simulated hosts, which are network namespaces."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

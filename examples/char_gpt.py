@@ -7,8 +7,6 @@ The job chooses a mesh from the allowed sizes and the number of ranks. When rank
 it chooses a new mesh, and reshards the model and the optimizer in memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sysconfig

@@ -11,8 +11,6 @@ The demo always trains on the CPU. With two ranks, the sum of the gradients does
 order of its terms, so a correct run ends with the same bits.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

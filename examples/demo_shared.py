@@ -1,7 +1,5 @@
 """The text, the model and the step log, which the two training scripts of demo.py share."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -9,8 +9,6 @@ accuracy. The last line is a fingerprint of the final parameters. Two runs with 
 print the same fingerprint, even if processes are killed on the way.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 

@@ -7,8 +7,6 @@ Both commands print the same fingerprint. `exact=True` cuts the global batch int
 size never changes, and adds up their gradients in a fixed order.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import torch

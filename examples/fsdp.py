@@ -7,8 +7,6 @@ from the memory of its node. With `--commits all`, this usually repeats no step 
 the job repeats the steps since the newest copy there.
 """
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 from torch import nn

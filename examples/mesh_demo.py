@@ -7,8 +7,6 @@ for four nodes. The demo takes some minutes on two cores. With --experts, two su
 mixture of experts of moe.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

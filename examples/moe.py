@@ -8,8 +8,6 @@ other weights are sharded over all ranks. The second command goes from 4 to 2 to
 degree of the expert parallelism changes twice on this way, and the global batch stays the same.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import sysconfig

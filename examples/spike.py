@@ -5,8 +5,6 @@
 docs/operate/spikes.md explains the detector, and has the commands for the plot.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sysconfig

@@ -6,8 +6,6 @@ The data is split into shards. A shard moves to another rank with its read posit
 is skipped or repeated. `job.loader` also takes an iterable data set, and splits it itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import torch

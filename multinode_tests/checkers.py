@@ -4,8 +4,6 @@ The one idea: the verdict is made from what the processes wrote, what etcd holds
 says, never from what the command reports of itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Several processes of pytest-xdist may run these tests at once. Each has hosts of
 the runs that nothing has happened to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

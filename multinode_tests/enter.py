@@ -5,8 +5,6 @@ and ends as the child has ended. (nsenter would do, but it stops itself when its
 and nobody wakes it.) Either one's end is the other one's.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -4,8 +4,6 @@ The one idea: a member is a process like any other, and the cluster is asked thr
 gateway from the switch, where no fault reaches: tests need no client of their own.
 """
 
-from __future__ import annotations
-
 import base64
 import http.client
 import json

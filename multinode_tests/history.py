@@ -1,7 +1,5 @@
 """What the processes of a job have done, from their diaries (see train_script.py)."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -16,8 +16,6 @@ when the test's process dies; names of network namespaces that a dead process ha
 at the next start.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -5,8 +5,6 @@ is only what is special about its fault. Until then, the job trains only the ste
 the test allow, so it cannot end before its fault.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import sys

@@ -8,8 +8,6 @@ There is no registry. The images are almost empty, and containerd mounts Python 
 into each container. The GPUs are only a number in the status of the node.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

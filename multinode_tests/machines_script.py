@@ -9,8 +9,6 @@ host, with the error of a bad mount. At the step in the file `log`, the ranks ha
 between the optimizer and the commit.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import itertools

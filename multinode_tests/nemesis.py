@@ -4,8 +4,6 @@ Cuts are silent: packets are lost, nobody is told, as when a switch fails or a f
 `unplug` is seen by the host itself.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

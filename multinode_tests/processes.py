@@ -4,8 +4,6 @@ The one idea: a command is the same whether it is begun anew or forked from a pr
 imports already (`WarmServer`); tests ask for conditions, with a bound, and say what was seen.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

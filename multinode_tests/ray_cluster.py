@@ -4,8 +4,6 @@ The host `head` runs the head node and the driver, and has no CPU for tasks. Eac
 one. All programs of Ray stay in the foreground, so they end with their hosts.
 """
 
-from __future__ import annotations
-
 import secrets
 import sys
 from pathlib import Path

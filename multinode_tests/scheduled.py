@@ -4,8 +4,6 @@ The script is scheduled_script.py. It runs as train.py, and writes its files to 
 all nodes share.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -11,8 +11,6 @@ With FSDP2=1 in the environment, the model is sharded. Otherwise the job is exac
 result does not depend on the number of ranks in any bit.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

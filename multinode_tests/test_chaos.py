@@ -6,8 +6,6 @@ everything is healed: then the job has to go on. Faults are drawn so that the st
 back). `RESILIENT_SEED=N` repeats the choices; the moments depend on the machine.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

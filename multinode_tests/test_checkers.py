@@ -1,7 +1,5 @@
 """The checkers find what they are for, and nothing else: histories written by hand."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

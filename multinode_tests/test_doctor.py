@@ -1,7 +1,5 @@
 """`resilient doctor --node-test` between hosts."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """What happens to etcd while a job trains: the job needs it to recover, never to train."""
 
-from __future__ import annotations
-
 import signal
 import time
 

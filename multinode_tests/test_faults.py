@@ -5,8 +5,6 @@ within the tolerance of checkers.py. Where a host is replaced, the net has dropo
 the small state of its ranks must survive.
 """
 
-from __future__ import annotations
-
 import time
 
 import pytest

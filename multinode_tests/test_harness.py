@@ -1,7 +1,5 @@
 """The hosts and the nemesis do what they say: else every other test here would prove nothing."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -4,8 +4,6 @@ Each test checks the state that Kubernetes reports for the Job, and compares the
 with those of the same script under plain `python`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

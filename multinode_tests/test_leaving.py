@@ -1,7 +1,5 @@
 """Agents that are asked to leave, and a script that fails: how each `resilient-run` ends."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -6,8 +6,6 @@ host is switched off, and a new one becomes the standby node. In the end, each s
 loss and the state that it has under plain torchrun.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import json

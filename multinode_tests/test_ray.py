@@ -4,8 +4,6 @@ Each test that trains compares the final parameters with those of the same scrip
 `python`. Afterwards, Ray must report that all CPUs are free, and which nodes are alive.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import subprocess

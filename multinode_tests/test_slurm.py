@@ -4,8 +4,6 @@ Each test checks the state that Slurm reports, and compares the final parameters
 same script under plain `python`.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from collections.abc import Iterator

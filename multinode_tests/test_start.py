@@ -1,7 +1,5 @@
 """Jobs to which nothing happens, on hosts that are not what one would wish, and bad input."""
 
-from __future__ import annotations
-
 import pytest
 
 from multinode_tests import hosts

@@ -12,8 +12,6 @@ A step may count without its "commit" line: a process can be killed or interrupt
 last step has no such line, because it is committed when the function has returned.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

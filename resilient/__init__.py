@@ -10,8 +10,6 @@ import torch, so that tools which only read a journal start fast. Torch is impor
 two names, `resilient.State` or `resilient.Protectable` is first used.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING, Any
 

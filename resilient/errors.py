@@ -18,8 +18,6 @@
 Handle errors by their class, and not by the text of their message.
 """
 
-from __future__ import annotations
-
 
 class ResilientError(Exception):
     """Base class of all errors of this project, except `Interrupted`.

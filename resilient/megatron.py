@@ -1,7 +1,5 @@
 """Megatron-LM with recovery: write `-m resilient.megatron` before `pretrain_gpt.py`."""
 
-from __future__ import annotations
-
 import importlib
 import runpy
 import sys

@@ -13,8 +13,6 @@ objects of the script. resilient/core/state/moving/format_5.py has these, and a 
 Nothing here touches a file or imports torch. CONTRIBUTING.md says how to change a stored form.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Callable, Mapping

@@ -8,8 +8,6 @@ Only the node with rank 0 logs the warning. Otherwise a launcher that merges the
 nodes would show it 1,000 times. If no process of this node gives it, the leader prints it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

@@ -1,7 +1,5 @@
 """torchtitan with recovery: write `-m resilient.torchtitan` in place of `-m torchtitan.train`."""
 
-from __future__ import annotations
-
 import importlib
 from functools import partial
 from typing import Any

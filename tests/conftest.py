@@ -1,7 +1,5 @@
 """Chooses the device, and the order of the tests. support/plugin.py has the other hooks."""
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

@@ -28,8 +28,6 @@ namespaces that have only a loopback interface, and whose processes end with the
 needs `unshare` and `ip`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -9,8 +9,6 @@ new one on one rank, less one usual step there.
     .venv-emulator-large/bin/python -m bench.comparisons.deepspeed_resize
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -7,8 +7,6 @@ last step before the kill and the first new step, less one usual step.
     .venv-emulator-large/bin/python -m bench.comparisons.deepspeed_restart
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -10,8 +10,6 @@ The hosts are network namespaces with one rank each, so the benchmark needs root
 Both parts fail if a sample is skipped or repeated.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

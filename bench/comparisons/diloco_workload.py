@@ -4,8 +4,6 @@ Each rank appends JSON lines to OUT/log-HOST-PID.txt: one with the size of the d
 batch, one for each evaluation of rank 0, and one with the bytes that its host has sent.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

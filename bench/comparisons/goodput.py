@@ -9,8 +9,6 @@ draws, the luck of so few kills would change the goodput by more than the error 
 steps and the checkpoints mostly sleep, so that other load hardly changes their duration.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

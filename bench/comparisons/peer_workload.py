@@ -6,8 +6,6 @@ A batch and its dropout depend only on the step and the rank. So no system has t
 or a generator. The file `digest-N` asks for a checksum after N steps, and `end-N` for the end.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import json

@@ -10,8 +10,6 @@ ones. This favours Ray Train, which goes back to a checkpoint of the first step 
 ranks is shown as well.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import statistics

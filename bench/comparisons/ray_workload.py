@@ -6,8 +6,6 @@ Both systems train the same model with DDP and AdamW on one or two nodes. They k
 defaults. After each step, a rank appends a line to the file `steps` in the directory OUT.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -7,8 +7,6 @@ turns, at random moments after the first 20 steps. The *effective time* is the t
 divided by that with them. The benchmark fails unless all four runs end with the same weights.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

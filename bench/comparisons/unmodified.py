@@ -12,8 +12,6 @@ and DLRover ends processes by their names. This needs root.
     python -m bench.comparisons.unmodified timm/train.py --nvrx PYTHON --dlrover PYTHON
 """
 
-from __future__ import annotations
-
 import random
 import shlex
 import signal

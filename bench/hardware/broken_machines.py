@@ -20,8 +20,6 @@ torchrun gets the same standby node, restarts, and a checkpoint at every step. I
 the same timeout as `--hang-timeout` of resilient-run, instead of their default of 30 minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import subprocess

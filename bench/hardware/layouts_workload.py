@@ -4,8 +4,6 @@ Each rank sleeps in the middle of its forward pass, for as long as a larger mode
 with FSDP2 and on the mesh, there are collectives before and after this work.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 

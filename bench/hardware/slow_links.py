@@ -13,8 +13,6 @@ The exit code is 1 if the job excludes any other node than the one with the bad 
 one. The loss of the job is measured from the commits of its ranks, and compared with its report.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import re

@@ -6,8 +6,6 @@ slower for a while. With --healthy, all ranks stay healthy, so each report is a 
 Start other programs at the same time to see what a busy machine changes.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import re

@@ -5,8 +5,6 @@ and sends zeros. The shard is written and read in pieces of 1 MiB, like a state 
 tensors.
 """
 
-from __future__ import annotations
-
 import argparse
 import multiprocessing
 import os

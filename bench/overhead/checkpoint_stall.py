@@ -10,8 +10,6 @@ process has restored the state from the memory of the node, and until it has com
 step has no pause.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

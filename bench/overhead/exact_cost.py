@@ -11,8 +11,6 @@ ordered sum that exact=True uses, and a sum that does not depend on the order. T
 the gradients to a common grid, and adds them as int64.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import math

@@ -14,8 +14,6 @@ within the jobs, and not the error of the model.
 * *Waits* are those that leave the GPU without work.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import json

@@ -4,8 +4,6 @@ No step of the script waits for the GPU. Each rank reads the emulator's clock be
 writes all readings to a file at the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

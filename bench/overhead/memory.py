@@ -7,8 +7,6 @@ resident sizes, which is an upper bound. For a spare, only the pages that no oth
 count (its USS).
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

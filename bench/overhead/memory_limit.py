@@ -4,8 +4,6 @@ The job is that of real_size.py, or one with 10M samples, 10,000 tensors or 12 M
 values. It must end with torchrun's bits, and the kernel must kill nothing. This needs root.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -16,8 +16,6 @@ The *processor time* is that of all threads of a rank. Other programs disturb it
 elapsed time. It does not include the agent, which polls during both turns.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import os

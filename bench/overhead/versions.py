@@ -4,8 +4,6 @@ Two ranks train a stack of linear layers with FSDP2 on a tiny batch. The job run
 versions, and once with three of them in bfloat16.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import statistics

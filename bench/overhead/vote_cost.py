@@ -5,8 +5,6 @@ The ranks only sleep between the votes. On GPUs, the host goes on as with a fuse
 Run: python -m bench.overhead.vote_cost [--ranks 2 4] [--steps 200]
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

@@ -7,8 +7,6 @@ time of its own scans, in all threads, after the first quarter of a healthy job.
 --verify-every, and a third one gets a single NaN at a random step of its second half.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

@@ -4,8 +4,6 @@ Two ranks train a tiny model with DDP, so the loader decides all times. Each bat
 of processor time. Rank 1 is killed at a random step near each of the --positions of one epoch.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import random

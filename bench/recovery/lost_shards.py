@@ -14,8 +14,6 @@ over the steps before the first kill, because a median would hide the copies. Wi
 --wait-s 0`, it shows what the copies cost if no core is idle.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import statistics

@@ -3,8 +3,6 @@
 Each rank appends a line to events.jsonl when it begins a step; see `harness.Event`.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@ It uses plain torch on emulated GPUs. Run:
     .venv-emulator/bin/python -m bench.recovery.nccl_reconfigure
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

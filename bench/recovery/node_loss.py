@@ -15,8 +15,6 @@ gets a checkpoint at every step, restarts, and host names that resolve. It also 
 keeps a restart from reading the keys of the previous attempt. The two launchers take turns.
 """
 
-from __future__ import annotations
-
 import math
 import statistics
 import sys

@@ -6,8 +6,6 @@ a recovery: they are longer than usual, so their optimizer steps would seldom be
 fails unless the job has the bits of torchrun without a fault.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -20,8 +20,6 @@ its weight. random_kills.py counts these.
 The factors in brackets compare with torchrun, which has the same settings of `malloc`.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import importlib.util

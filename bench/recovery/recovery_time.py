@@ -10,8 +10,6 @@ The launchers take turns, so that other load on the machine affects both. The la
 R`, where R is the median of torchrun divided by the median of resilient-run.
 """
 
-from __future__ import annotations
-
 import statistics
 from pathlib import Path
 

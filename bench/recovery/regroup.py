@@ -8,8 +8,6 @@ signal until both survivors have the result of an `all_reduce` between the two o
     python -m bench.recovery.regroup --rounds 200
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -14,8 +14,6 @@ If the record of a step has not reached the other node, the job returns to an ea
 of power, in which the kernel cannot send what it has, is not measured.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

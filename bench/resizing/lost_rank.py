@@ -10,8 +10,6 @@ than ranks.
 Run: python -m bench.resizing.lost_rank [--runs 3]
 """
 
-from __future__ import annotations
-
 import statistics
 from itertools import pairwise
 from pathlib import Path

@@ -10,8 +10,6 @@ limits this device to the speed of a network, and needs the Linux programs unsha
 Run: python -m bench.resizing.reshard [--mib 1536] [--turns 5] [--only transfer|plan] [--gbit 8]
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import statistics

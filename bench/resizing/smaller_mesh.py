@@ -5,8 +5,6 @@ row is one job. It prints the speed after the loss in percent of the speed befor
 estimate by which the job has chosen its mesh, and with the advice that the job prints.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import statistics

@@ -7,8 +7,6 @@ The limits are CPU time on one core, so other programs do not count. The exit co
 is exceeded.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -7,8 +7,6 @@ two memory checkpoints of its shards, and two of the node before it. 20 further 
 The exit code is 1 if a killed rank takes longer than the limit.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

@@ -18,8 +18,6 @@ Messages and bytes are those between etcd and all agents, as etcd counts them. T
 those of both directions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

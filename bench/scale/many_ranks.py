@@ -8,8 +8,6 @@ The requests to the store are those of a whole generation, from its recovery to 
 include the requests for the collectives of the script, which NCCL would make on GPUs.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -8,8 +8,6 @@ would. Without a fault, the nodes send the summaries of their steps as often as 
 The run fails if the leader loses its lease, or if a killed rank causes more than one recovery.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import multiprocessing

@@ -5,8 +5,6 @@ are computed, and no state is moved. A second run measures the memory. The figur
 all that the earlier parts have kept.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 import tracemalloc

@@ -8,8 +8,6 @@ each checkpoint interval, and its best row is the one to compare.
 The exit code is 1 if a step has trained on other samples than its own.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

@@ -8,8 +8,6 @@ The row of torchrun is computed. Each change of the nodes restarts it from its n
 and it has the best interval for the trace. It notices each change at once.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from itertools import accumulate, pairwise
 

@@ -4,8 +4,6 @@ Each row has the time in milliseconds, `add` or `remove`, and a node, as in `204
 This is the format of the traces of Bamboo (Thorpe et al., NSDI 2023).
 """
 
-from __future__ import annotations
-
 import csv
 import sys
 from collections import Counter

@@ -4,8 +4,6 @@ A step takes a fixed amount of node time, for most of which the ranks sleep as i
 the speed grows with the number of nodes, even if they share a few cores.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import time

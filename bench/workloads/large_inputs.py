@@ -1,7 +1,5 @@
 """A training with very many samples, tensors or protected values, for memory_limit.py."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """A model with the 161 parameters and 159 buffers of ResNet-50."""
 
-from __future__ import annotations
-
 from torch import Tensor, nn
 
 

@@ -8,8 +8,6 @@ Each rank appends its committed steps to its own file. The times come from CLOCK
 all processes of a machine share.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import ctypes

@@ -8,8 +8,6 @@ depends on the state and not on the batch.
 Each process appends a line to events.jsonl at each point that it passes; see `harness.Event`.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The model of transformer.py and of tests/gpu/test_speed.py. It has the proportions of GPT-2."""
 
-from __future__ import annotations
-
 import torch
 import torch.nn.functional as F
 from torch import nn

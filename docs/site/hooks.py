@@ -4,8 +4,6 @@ A link such as `../../examples/digits.py` works on GitHub, but the site has only
 So each file that a page links to becomes a page of the site, and the links lead to this page.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from pathlib import Path

@@ -4,8 +4,6 @@ The API is read from the source text, and not from imported objects. So the page
 how a release of Python prints annotations and docstrings.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import textwrap
@@ -226,7 +224,7 @@ def further_names(file: str) -> Iterator[tuple[str, str]]:
     described = {name for _, name, _ in API + ADAPTER_API}
     described |= definitions("resilient/errors.py").keys()
     for line in ast.walk(ast.parse((ROOT / file).read_text())):
-        if isinstance(line, ast.ImportFrom) and line.module not in ("__future__", "typing"):
+        if isinstance(line, ast.ImportFrom) and line.module != "typing":
             source = f"{line.module}".replace(".", "/") + ".py"
             for alias in (its for its in line.names if its.name not in described):
                 yield summary(source, alias.name, alias.asname or alias.name)

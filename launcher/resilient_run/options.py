@@ -6,8 +6,6 @@ options all come from `TABLE`. To add an option, add a row and an attribute of t
 its options is given. Torch is imported only by the functions that need it, so the help is fast.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

@@ -7,8 +7,6 @@ the agent cannot do this, because Slurm may signal only the process that it has 
 The agents name their machine file in the same way, so that a requeued job can avoid its machines.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -6,8 +6,6 @@ first of them, and `complete_options` fills in what each agent needs for this.
 The functions `tell_*` write the lines that `resilient-srun` reads from stderr.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

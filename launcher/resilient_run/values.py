@@ -4,8 +4,6 @@ Each function takes the text of an option, and can serve as a `type` of argparse
 ArgumentTypeError says what is wrong with the text, and the caller adds the name of the option.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from argparse import ArgumentTypeError

@@ -4,8 +4,6 @@ docs/frameworks/adapters.md shows how to write an adapter. Ours use only the nam
 and of `resilient.adapter.data`, and a contract in pyproject.toml holds them to it.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The methods with which the job calls an adapter. loop.py has the other direction."""
 
-from __future__ import annotations
-
 import functools
 import re
 import sys

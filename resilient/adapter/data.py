@@ -3,8 +3,6 @@
 An adapter that protects the position of its loader by itself needs none of them.
 """
 
-from __future__ import annotations
-
 from resilient.adapter.kept import AnyFrameworkLoader, KeptFrameworkLoader
 from resilient.core.data.base import StandIn
 from resilient.core.data.indexed import Indexed

@@ -4,8 +4,6 @@ The framework decides which batches make a step, and where an epoch ends. So thi
 batches, and never reads one that the framework alone would not read.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import suppress

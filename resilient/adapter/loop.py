@@ -1,7 +1,5 @@
 """The interface through which an adapter uses the job."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Finds the adapters of the frameworks that the script has imported."""
 
-from __future__ import annotations
-
 import functools
 import pkgutil
 import sys

@@ -1,7 +1,5 @@
 """Finds the extensions that both `Job` and the loop of a framework use, without an early import."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from resilient.core import extensions

@@ -1,7 +1,5 @@
 """Gives the adapters of frameworks their view of a call of the train function."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager

@@ -8,8 +8,6 @@ function. In the training loop, the method first commits the step in progress, i
 made this step. So no step is lost that all ranks have made.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping

@@ -8,8 +8,6 @@ If the ranks step an optimizer and no trainer is in sight, the program has a loo
 then leaves the runtime where it stands, and goes on as an unmodified script.
 """
 
-from __future__ import annotations
-
 import linecache
 import re
 import sys

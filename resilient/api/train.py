@@ -1,7 +1,5 @@
 """The decorator `@resilient.train`, which calls the train function once in each generation."""
 
-from __future__ import annotations
-
 import atexit
 import dataclasses
 import functools

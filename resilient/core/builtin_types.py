@@ -1,7 +1,5 @@
 """The built-in types that only Python 3.15 has, as tuples that suit `isinstance` and `in`."""
 
-from __future__ import annotations
-
 import builtins
 from typing import Any
 

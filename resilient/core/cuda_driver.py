@@ -6,8 +6,6 @@ The calls raise OSError if the driver is missing or refuses. A `gpu` is the inde
 device. A *page* is one allocation of the driver, which is mapped as a whole.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import os

@@ -5,8 +5,6 @@ has a *factory* for each interface that it implements. A factory returns None if
 off, and imports the implementation only otherwise. So what is off costs nothing.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import importlib.util

@@ -1,7 +1,5 @@
 """Reads how much memory this host has left, within the limits of the cgroups of a process."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -5,8 +5,6 @@ one worker of each node reports its modules after its first step. Spares import 
 wait, and the zygote has a successor import them, from which all later workers are forked.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import dis

@@ -11,8 +11,6 @@ The first use imports the module. A recovery should not wait for an import, so t
 that the job needs the module calls `load`.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from types import ModuleType

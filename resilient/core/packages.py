@@ -8,8 +8,6 @@ Only the script's *own* packages are set back. Another package may have made its
 behind a flag, so a change there needs a new process. Both ways give the same result.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import inspect

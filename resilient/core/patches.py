@@ -10,8 +10,6 @@ stand-in that a library has kept works again in the next generation, and a call 
 stand-ins runs our patch only once.
 """
 
-from __future__ import annotations
-
 import functools
 import pkgutil
 import threading

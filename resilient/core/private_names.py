@@ -9,8 +9,6 @@ torch_private/names.py and frameworks/names.py list all names, each in one of tw
   says so, and the job runs without it.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """Shows in `ps` and `top` which process is which rank."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 

@@ -1,7 +1,5 @@
 """Lets code that runs again read a file as it was the first time."""
 
-from __future__ import annotations
-
 import os
 import stat
 from contextlib import suppress

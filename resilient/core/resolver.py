@@ -10,8 +10,6 @@ fails at once. torch then logs a warning, so the launcher sets TORCH_CPP_LOG_LEV
 user has set this variable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -1,7 +1,5 @@
 """Reads the parameters of a function of the script."""
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format
 from collections.abc import Callable

@@ -8,8 +8,6 @@ Information and warnings go through the logger `resilient`. Like the loggers of 
 handler of its own and does not propagate, so that `logging.basicConfig` prints nothing twice.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

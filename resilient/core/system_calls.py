@@ -3,8 +3,6 @@
 Python has most of them only if it was compiled with new headers. The builds of conda use old ones.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

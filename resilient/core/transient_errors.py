@@ -7,8 +7,6 @@ arrives only as a printed traceback. The same three facts are then read from its
 The answer only decides for how long the job tries again. It never decides what is restored.
 """
 
-from __future__ import annotations
-
 import errno
 import re
 import sys

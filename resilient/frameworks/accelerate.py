@@ -8,8 +8,6 @@ DataLoader with the same arguments, and the loader of the job takes the sampler 
 For a kept loader, Accelerate prepares the script's own loader as usual.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import os

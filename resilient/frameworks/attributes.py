@@ -1,7 +1,5 @@
 """Attributes that a script changes while a framework trains, such as counters and settings."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any, NamedTuple

@@ -7,8 +7,6 @@ A training may repeat a save after a fault. It then replaces the file of the fir
 never replaces a file that was in a directory before the training came to this directory.
 """
 
-from __future__ import annotations
-
 import os
 
 from resilient.adapter import ConfigError

@@ -6,8 +6,6 @@ the partition or of a gathered copy, so the job neither saves nor writes them. T
 protected as usual. The wrappers keep process groups and streams, so no process runs them twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 

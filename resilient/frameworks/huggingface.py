@@ -9,8 +9,6 @@ logs, evaluates or saves. This work is a section of the step. If a fault interru
 trainer finds the same decisions in its state, and does the work again.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """Finds Hugging Face's `Trainer`. Only a job with one imports huggingface.py, and transformers."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

@@ -3,8 +3,6 @@
 An adapter checks its table before the first step. A test fails if it uses a name that no table has.
 """
 
-from __future__ import annotations
-
 from resilient.adapter import Feature, Names, check_release
 
 RELEASES = {

@@ -4,8 +4,6 @@ The job stores the configuration and the keys in its checkpoints, and `resilient
 tensors. Nothing here reads a weight, so it works with any sharding, and needs no collective.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import sys

@@ -5,8 +5,6 @@ Hugging Face's `Trainer`, whose subclasses they are. See directories.py for the 
 depends on this module, so a release with other names only gets a line.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import sys

@@ -8,8 +8,6 @@ Rollouts that outlive an optimizer step are a part of the state. All ranks keep 
 so that the loss of a node loses none. On another number of ranks, they are divided anew.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from typing import Any

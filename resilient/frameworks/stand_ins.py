@@ -1,7 +1,5 @@
 """Lets Accelerate and Fabric prepare the loader inside a result of `job.loader(loader)`."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Any

@@ -14,8 +14,6 @@ keeps its CUDA context and its compiled code. `_Remains` checks that the old tra
 memory. If not, only this rank gets a new process.
 """
 
-from __future__ import annotations
-
 import gc
 import math
 import os

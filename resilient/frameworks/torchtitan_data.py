@@ -6,8 +6,6 @@ buffered tokens, and several ranks may need it. So it would cost too much in eac
 loads the mark, and reads the batches since then again.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import math

@@ -15,8 +15,6 @@ for completions over HTTP. The server is only a cache of the weights, and may lo
   The creation of a communicator cannot be aborted, so its thread may be left behind.
 """
 
-from __future__ import annotations
-
 import atexit
 import copy
 import functools

@@ -1,7 +1,5 @@
 """Fixtures for the tests of components, which those of the extensions use, too."""
 
-from __future__ import annotations
-
 from multiprocessing import set_start_method
 
 import pytest

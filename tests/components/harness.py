@@ -5,8 +5,6 @@ test acts as the coordinator: it starts and aborts generations, and checks the m
 workers. Each message is recorded with its arrival time.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import runpy

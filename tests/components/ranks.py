@@ -1,7 +1,5 @@
 """Runs a function on several forked ranks with a gloo group, and returns their results."""
 
-from __future__ import annotations
-
 import ctypes
 import faulthandler
 import os

@@ -1,7 +1,5 @@
 """The error of an outage is recognized however it is wrapped, and a bug is not taken for one."""
 
-from __future__ import annotations
-
 import errno
 import pickle
 import socket

@@ -4,8 +4,6 @@ A test that is not about such a timeout must not meet it on a busy machine. A li
 the tests encloses the call instead. A call that names its `timeout_s` still has it.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 The fault waits until all ranks are at its line, so a seed repeats itself. node.py runs the job.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

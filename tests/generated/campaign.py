@@ -6,8 +6,6 @@ python -m tests.generated --seed 17 --set size=6       # the same with another c
 python -m tests.generated --where holder=buffer,momentum --where layout=FSDP2 --by means
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -4,8 +4,6 @@ A new kind is a row in one of the tables. `_is_valid` leaves out only what plain
 and never what `resilient` gets wrong. A change of a table gives each seed another script.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from textwrap import dedent, indent

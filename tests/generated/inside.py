@@ -1,7 +1,5 @@
 """The functions that a generated script imports. They do not use `resilient`."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 import zlib

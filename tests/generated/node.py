@@ -4,8 +4,6 @@ It has real sockets, pages, stores, arenas and checkpoints. Its clock stands sti
 the coordinator passes on a busy machine.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

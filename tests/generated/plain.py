@@ -3,8 +3,6 @@
 The script finds a stand-in under the name `resilient`. The stand-in only counts the steps.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys

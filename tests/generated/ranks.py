@@ -9,8 +9,6 @@ once, looks for no copies of the state, and its unfinished checkpoints stay unfi
 copies the progress page before the exception. Only a worker that asks for a new process gets one.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import functools
 import gc

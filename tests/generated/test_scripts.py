@@ -1,7 +1,5 @@
 """Each generated script has the bits of plain torch, or is refused with good reason."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

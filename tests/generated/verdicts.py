@@ -6,8 +6,6 @@ shown a loss. A job that refused everything would be right, but useless. So a re
 for the kinds in `UNFIT` and `LOST`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Fixtures and markers for the GPU tests, and the figures that some of them measure."""
 
-from __future__ import annotations
-
 import os
 import signal
 import textwrap

@@ -1,7 +1,5 @@
 """The checks of test_records.py. Each of them runs in a process of its own."""
 
-from __future__ import annotations
-
 import ctypes
 import socket
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each result is written when it arrives. So the report is also useful if pytest h
 and its last line then names the test that was running.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections import Counter

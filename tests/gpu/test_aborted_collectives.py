@@ -3,8 +3,6 @@
 `RESILIENT_SEED=N` repeats the choices, but the moments depend on the machine.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The emulator assumes that exported memory survives. So only real GPUs can show this.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from resilient_run.ext.arena import gpu_keeper

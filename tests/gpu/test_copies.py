@@ -1,7 +1,5 @@
 """Copies to host memory: pinned, on a stream of their own, beside what the device computes."""
 
-from __future__ import annotations
-
 import statistics
 import threading
 import time

@@ -3,8 +3,6 @@
 Most of them also run on real GPUs, which shows whether they expect the right thing.
 """
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

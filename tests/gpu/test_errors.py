@@ -1,8 +1,6 @@
 """What CUDA's own errors are, and whether the device says the same. Without a GPU they are made up:
 tests/components/devices/test_device.py."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A job needs no more GPU memory than the same loop in plain torch, and a replica stays on GPUs."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Rank 0 waits for a peer that does not come.
 """
 
-from __future__ import annotations
-
 import itertools
 import statistics
 import time

@@ -1,7 +1,5 @@
 """The node test over NCCL, on full GPUs, and beside a node that trains."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

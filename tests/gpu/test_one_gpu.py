@@ -1,7 +1,5 @@
 """What a single GPU can show. Two ranks share it, and use gloo, as they do by default."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The GPU completes the records of its rank, and the host does not wait for it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.gpu import record_checks as checks

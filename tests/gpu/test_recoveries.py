@@ -1,8 +1,6 @@
 """Faults and properties of a recovery that only a GPU has, with the scripts of
 tests/jobs/recovery."""
 
-from __future__ import annotations
-
 import json
 import re
 

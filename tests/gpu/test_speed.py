@@ -9,8 +9,6 @@ The emulator runs the same code with a tiny model. It shows that each variant do
 says, and that all of them compute the same parameters. It also counts what a usual step waits for.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """The time that a rank works is that of its device, which computes later than it is asked to."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The report of the GPU tests has what a maintainer needs, also if tests fail or pytest crashes."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

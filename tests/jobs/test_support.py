@@ -1,7 +1,5 @@
 """The tools of the tests notice what they must notice, and forgive the waiting for a processor."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -4,8 +4,6 @@ All other tests import the source tree, so they would not notice a file that the
 test needs the package index.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

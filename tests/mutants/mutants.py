@@ -10,8 +10,6 @@ not show that the test looks at the right thing.
 tests/simulation/mutants.py has the mutants of the control plane.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -5,8 +5,6 @@ of this repository, and imports those of the copy. If a test there starts jobs, 
 warm server of the copy.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """The tests of the data plane notice each mistake in mutants.py."""
 
-from __future__ import annotations
-
 import ast
 import shutil
 from collections.abc import Iterator

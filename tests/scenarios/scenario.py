@@ -86,8 +86,6 @@ A file is complete: an effect that is not listed fails it. `python -m tests.scen
 FILE...` prints files with what happens now; look at every line before you keep it.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator

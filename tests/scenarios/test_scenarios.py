@@ -1,7 +1,5 @@
 """Every script in these folders must run exactly as it says. See scenario.py for the language."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

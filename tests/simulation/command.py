@@ -6,8 +6,6 @@ this module uses a real clock, to print how long the simulation took, and severa
 (`--jobs`). Neither can influence a run.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import time

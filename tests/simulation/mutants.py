@@ -8,8 +8,6 @@ given the right one as its first argument. Its name is the mutation's, its docst
 programmed wrong.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 import time

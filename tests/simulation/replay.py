@@ -11,8 +11,6 @@ After a difference, the replay continues from the new state. But the recorded ev
 to the old decisions, so later differences may only be consequences of the first one.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import sys

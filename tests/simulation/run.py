@@ -3,8 +3,6 @@
 python -m tests.simulation.run SEED      prints everything that happens in this job, and its result
 """
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import sys

@@ -1,7 +1,5 @@
 """Texts for the trace of a simulated job: events, effects and changes as short lines."""
 
-from __future__ import annotations
-
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import cache

@@ -9,8 +9,6 @@ reached its maximum number of runs.
 A run depends only on its seed and its faults, so the same input always gives the same result.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 

@@ -9,8 +9,6 @@ python -m tests.simulation.story SEED NODES --nan       does so in this family, 
 python -m tests.simulation.story FILE           prints everything that happens in a story
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import json

@@ -1,7 +1,5 @@
 """A simulated cluster keeps its promises, tells the same story twice, and notices broken ones."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import sys

@@ -1,8 +1,6 @@
 """`python -m tests.simulation`: what it prints of runs that fail, and how it ends; and that a trace
 depends on its seed alone."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -3,8 +3,6 @@
 The faults are given, so each case also shows which outcome the job must have.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from typing import Any

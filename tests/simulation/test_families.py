@@ -1,7 +1,5 @@
 """The jobs of each family of seeds keep all promises, and reach what their family is about."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.run import run

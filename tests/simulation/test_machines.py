@@ -1,7 +1,5 @@
 """A simulated job finds its broken machine, and blames no machine for a bug of its script."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.run import run

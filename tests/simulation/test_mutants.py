@@ -1,7 +1,5 @@
 """The simulator's checkers bite: each mistake that is put into the decisions is found."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

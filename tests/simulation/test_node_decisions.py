@@ -4,8 +4,6 @@ Each test shows that the decision is taken, and that a promise is broken if the 
 The faults are given, so the tests do not depend on what a seed draws.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Mapping

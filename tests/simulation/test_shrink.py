@@ -1,7 +1,5 @@
 """Fewest faults that still break the same promise, within a bound, and the same each time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random

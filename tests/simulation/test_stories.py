@@ -5,8 +5,6 @@ fix, and has the name of its file in stories/. Some fixes were made in the launc
 or in a check. Then the function changes that part of the simulator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

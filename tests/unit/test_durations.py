@@ -1,7 +1,5 @@
 """Times in options have one grammar."""
 
-from __future__ import annotations
-
 import pytest
 
 from resilient_run.core.durations import seconds_in

@@ -1,7 +1,5 @@
 """The search for the extensions, of which any may have been deleted."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """What may be imported from where, beyond what import-linter's contracts say in pyproject.toml."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import importlib

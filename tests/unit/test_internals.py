@@ -5,8 +5,6 @@ and dots. A name belongs to the file that was named last before it. Other spans,
 the script and options, are not checked.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

@@ -4,8 +4,6 @@ pyproject.toml has the contract that the kernel imports no extension. Like that 
 tests also count the imports inside functions and under TYPE_CHECKING.
 """
 
-from __future__ import annotations
-
 import ast
 import graphlib
 import re

@@ -1,7 +1,5 @@
 """The forms of older formats that no stored checkpoint of the tests has."""
 
-from __future__ import annotations
-
 import zlib
 
 from resilient import migration

@@ -1,7 +1,5 @@
 """Our patches and those of other libraries leave each other alone, and a page lists all of ours."""
 
-from __future__ import annotations
-
 import ast
 import math
 import pickle

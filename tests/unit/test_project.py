@@ -4,8 +4,6 @@ The tests of the set-up run the real recipes in a copy of the files. Small scrip
 programs that would download or compile something.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,8 +1,6 @@
 """The generated pages in docs/reference are up to date, and leave out no public name.
 The other pages keep the form that CONTRIBUTING.md describes."""
 
-from __future__ import annotations
-
 import ast
 import re
 import runpy

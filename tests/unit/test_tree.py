@@ -1,7 +1,5 @@
 """Each package says where to begin, and tests are named after their modules."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

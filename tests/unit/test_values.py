@@ -1,7 +1,5 @@
 """What users type gives the result of clean input, or a message that names the cause."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Puts an agent together from the kernel, the built-in services and those of the extensions."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import closing

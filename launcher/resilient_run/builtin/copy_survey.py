@@ -4,8 +4,6 @@ The nodes are asked only while somebody looks, so the training pays nothing. The
 of its own, because a silent node must not delay the rest of the status.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

@@ -1,7 +1,5 @@
 """Serves the page and the metrics of the job, and gives other nodes its history for their pages."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 from resilient_run.builtin.copy_survey import CopySurvey

@@ -1,7 +1,5 @@
 """Serves the commands of all services on the control socket, and carries out `resilient drain`."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Mapping

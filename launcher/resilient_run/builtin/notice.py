@@ -1,7 +1,5 @@
 """Runs the command of `--notice` in each second, and reports the preemption that it announces."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Imports the decisions that only some jobs need, early enough that no recovery waits for them."""
 
-from __future__ import annotations
-
 import importlib
 
 from resilient_run.core.agent.context import AgentContext

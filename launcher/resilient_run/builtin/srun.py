@@ -1,7 +1,5 @@
 """Tells `resilient-srun` when a job ends, and whether another one follows."""
 
-from __future__ import annotations
-
 from resilient_run import slurm_step
 from resilient_run.core.agent.host import AgentHost
 from resilient_run.core.agent.service import AgentResult, AgentService

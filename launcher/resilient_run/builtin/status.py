@@ -1,7 +1,5 @@
 """Describes what this node does, for `resilient status`, the progress line and the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

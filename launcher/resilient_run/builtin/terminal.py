@@ -1,7 +1,5 @@
 """Tells the user on stderr what the job does, what it waits for, and how it has ended."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -4,8 +4,6 @@ Each asks an agent of the job on this machine, and this agent asks the leader. T
 decisions/job/stop_requests.py and ext/updates/switching.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import glob
 import math

@@ -1,8 +1,6 @@
 """The command `resilient doctor`, which checks whether this node can train, and says what to do if
 not."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -8,8 +8,6 @@ to the nodes that know the secret. Each of them appends its name there, and late
 node then prints the verdict on all nodes.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

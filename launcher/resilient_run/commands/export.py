@@ -12,8 +12,6 @@ keys and its configuration; see `Adapter.find_models`. So an export runs no code
 It fails if the file would lack a part of the state, unless the user accepts that.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections import Counter

@@ -3,8 +3,6 @@
 This module collects the inputs with their origins, and prints the results of cost_model.py.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -3,8 +3,6 @@
 Each command is a function that takes the parsed arguments, prints, and returns the exit code.
 """
 
-from __future__ import annotations
-
 import argparse
 import glob
 import json

@@ -9,8 +9,6 @@ while the process has no other thread. In each new worker, this call returns aga
 modules that import torch are imported late, because `main` prepares this import.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import difflib

@@ -19,8 +19,6 @@ line describes. It is 3 if the result of an update is not known. `resilient adap
 code of its job or its program.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """The options that the kernel of an agent needs. options.py has the table of all options."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The grammar of a time in every option, key and variable: 90, 500ms, 10m, 1h30m or 1:30:00."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

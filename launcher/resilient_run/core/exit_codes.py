@@ -1,7 +1,5 @@
 """The exit codes of resilient-run. docs/operate/troubleshooting.md explains them."""
 
-from __future__ import annotations
-
 import signal
 
 from resilient.core.protocol.model import Fault, Outcome

@@ -1,7 +1,5 @@
 """Runs a command that may hang, with a time limit, and kills all that it has started."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors

@@ -10,8 +10,6 @@ either one first. The kernel remembers the group and not its number, so the sign
 later group with the same number.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -5,8 +5,6 @@ backend is given. The nodes of a larger job meet in etcd, or in a rendezvous tha
 endpoint serves. The constants below show how each key of `--rdzv-conf` is used.
 """
 
-from __future__ import annotations
-
 import difflib
 import os
 import re

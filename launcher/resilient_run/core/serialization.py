@@ -1,7 +1,5 @@
 """Encodes messages whose texts may contain bytes that are not text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -8,8 +8,6 @@ The process also sends the exit code through this socket, because its own exit s
 an agent that is process 1 of a container reaps all processes that end.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import select

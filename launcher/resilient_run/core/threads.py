@@ -1,7 +1,5 @@
 """Calls a function that may hang, such as one that reads a file system, in a thread of its own."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future

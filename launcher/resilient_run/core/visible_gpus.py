@@ -1,7 +1,5 @@
 """Whether CUDA_VISIBLE_DEVICES leaves a GPU to the job."""
 
-from __future__ import annotations
-
 import os
 
 

@@ -6,8 +6,6 @@ time. So each long wait gets lines, and a helper process is given up only if it 
 Both count their polls instead of reading a clock, because the whole job may have been suspended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """What a health check returns: a reading with a verdict."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ On a terminal, there is also a progress line. After a failure, the report has th
 `resilient-run` adds nothing to the output of an unmodified script that does not fail.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import deque

@@ -1,7 +1,5 @@
 """Writes the first failure of a job into the file that a scheduler reads."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """The numbers of the job in the text format of Prometheus. Needs the package prometheus-client."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The interface through which an extension speaks on the console about the state of its policy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from resilient.core.protocol.events import Effect

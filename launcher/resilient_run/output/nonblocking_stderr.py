@@ -7,8 +7,6 @@ share the open file. And a write to `sys.stderr` that never returns would hold t
 buffer, so the interpreter could not end.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

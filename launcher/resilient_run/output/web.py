@@ -8,8 +8,6 @@ The server only reads, and it knows three paths. Everything that a
 client sends or fails to send is bounded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import hashlib

@@ -1,7 +1,5 @@
 """The numbers of a job as JSON: for `resilient report --json`, and for the page of a job."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

@@ -8,8 +8,6 @@ So the step from which an attempt continues is inferred at its first step:
   attempt before have taken about equally long.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from resilient.core.protocol.events import ScriptStepped

@@ -5,8 +5,6 @@ ranks keep a step until the next one is whole. So the job can continue from the 
 the newest copies of its shards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 

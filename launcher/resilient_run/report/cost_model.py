@@ -18,8 +18,6 @@ real job does (protocol/setbacks.py).
 **None of the constants was measured on real GPUs.** They are estimates for Llama-8B on H100.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable

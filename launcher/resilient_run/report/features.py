@@ -4,8 +4,6 @@ The report must also work if an extension was deleted. No message of this extens
 So each of its classes has a stand-in that matches no value, and whose fields are all None.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from resilient.core import extensions

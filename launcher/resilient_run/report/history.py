@@ -15,8 +15,6 @@ led, there is only the header to read. The times of all terms are converted to t
 of the newest one, through the wall clocks of their nodes. `Summarizer` names the gaps.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress

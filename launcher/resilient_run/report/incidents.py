@@ -10,8 +10,6 @@ A slowdown continues the incident that has left the job with fewer ranks. The te
 page all show these records.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 from resilient.core.protocol.model import Fault, FaultKind

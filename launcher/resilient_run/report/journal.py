@@ -1,7 +1,5 @@
 """Finds and reads journals, also those that are damaged or come from an earlier release."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Collection, Iterable, Iterator

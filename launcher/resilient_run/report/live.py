@@ -4,8 +4,6 @@
 second. `resilient report --html` writes the same page with the data inside.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -3,8 +3,6 @@
 If a step was repeated after a fault, the values of the newest generation count.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping

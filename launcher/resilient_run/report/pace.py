@@ -1,7 +1,5 @@
 """The pace of a training over time, in a bounded number of points."""
 
-from __future__ import annotations
-
 import itertools
 from bisect import bisect_right
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Collects what is known about a recovery or a scale-up, and turns this into its numbers."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reads the records of a journal, and computes the numbers of summary.py from them."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterable

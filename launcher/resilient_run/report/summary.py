@@ -36,8 +36,6 @@ The *effective training time ratio* is (training time - time lost) / training ti
 time begins with the first call of the train function. The time before it is the start-up time.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import KW_ONLY, astuple, dataclass, field, replace
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Finds the variables that a function may read before it sets them, from its source."""
 
-from __future__ import annotations
-
 import ast
 import functools
 import re

@@ -4,8 +4,6 @@ A suspicion is a fact about the script, and not about one fault. So it lasts as 
 training, and also counts for a later fault in which no rank survives to look at its objects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 from resilient.core.protocol.model import Suspicion

@@ -5,8 +5,6 @@ change its size. A *kept* loader (kept.py) leaves the script's own pipeline as i
 a kind is imported when a script creates its first loader of this kind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 

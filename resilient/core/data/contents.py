@@ -1,7 +1,5 @@
 """Looks into samples and batches, which can be any nested containers."""
 
-from __future__ import annotations
-
 import argparse
 import copy
 import dataclasses

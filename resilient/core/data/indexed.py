@@ -12,8 +12,6 @@ An evaluation has no position to keep. So it has as many shards as the job has r
 rank gets what a DataLoader with a `DistributedSampler` would give it.
 """
 
-from __future__ import annotations
-
 import bisect
 import functools
 import inspect

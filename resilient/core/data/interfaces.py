@@ -1,7 +1,5 @@
 """The interfaces around a loader: its options, the source of its batches, and the job."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -11,8 +11,6 @@ In `join()` of DDP, the ranks also find out before each commit whether all have 
 not, the batches of the epoch end there. The *tail* of a longer loader belongs to the later code.
 """
 
-from __future__ import annotations
-
 import array
 import inspect
 import itertools

@@ -1,7 +1,5 @@
 """Tells from the arguments of `Job.loader` which kind of loader they need."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any

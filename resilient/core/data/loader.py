@@ -11,8 +11,6 @@ step can have several local batches. On a mesh, the samples are divided among th
 ranks of a replica get the same local batches.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Callable, Iterator, Mapping

@@ -15,8 +15,6 @@ The later batches are in no checkpoint, so each kind of loader must produce them
 * A kept loader is read through a `BatchQueue`, which its reader fills when it repeats the reads.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress

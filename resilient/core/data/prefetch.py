@@ -11,8 +11,6 @@ draws of a batch are those up to the next fetch. If a prefetcher draws for a bat
 the last batches of an epoch can get other numbers after a fault.
 """
 
-from __future__ import annotations
-
 import copy
 import threading
 from collections import deque

@@ -9,8 +9,6 @@ rank, each request has a seed instead.
 workers.py starts the processes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import operator
 import pickle

@@ -21,8 +21,6 @@ If they begin a pass, its first read goes on to the batch after them. These read
 The log is a part of the small state of its rank. Nothing here is a collective.
 """
 
-from __future__ import annotations
-
 import gc
 import threading
 import zlib

@@ -12,8 +12,6 @@ floating-point number. It reads only some entries. The *whole* checksum reads al
 the limits of a `Hasher`, and leaves out only the directory and the flags. It raises a suspicion.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 import zlib

@@ -10,8 +10,6 @@ is repeated. So the state of the loader has a `DrawStart`: the global generators
 draw has used, and the attributes of the sampler that it has changed.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

@@ -13,8 +13,6 @@ may describe a large array beside it. Small values are copied. A large value has
 code that runs again after a fault must make it again. Otherwise the job stops.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import queue

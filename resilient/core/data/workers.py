@@ -8,8 +8,6 @@ The data workers are those of torch's `DataLoader`, with two differences:
   they share.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import functools

@@ -5,8 +5,6 @@ stream measure the commit there. They include the kernels of the commit, and the
 device waits for the host. The clock reads them at a later commit, and never waits for them.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from statistics import median_low

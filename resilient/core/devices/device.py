@@ -7,8 +7,6 @@ The exception alone does not show this. The first exception may come from a coll
 library. So the device is queried, too, with a call that does not wait for it.
 """
 
-from __future__ import annotations
-
 import gc
 import re
 import time

@@ -5,8 +5,6 @@ this for `GradScaler`. If anything else writes to the state, the checksums of th
 it, and the job repeats steps. So a gate that leaks never causes a wrong value.
 """
 
-from __future__ import annotations
-
 import inspect
 from contextlib import ExitStack
 from itertools import chain

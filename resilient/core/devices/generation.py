@@ -1,7 +1,5 @@
 """The place of this process in one generation."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import torch.distributed as dist

@@ -9,8 +9,6 @@ nothing can end this wait. So a separate socket first finds out whether the stor
 connections.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import inspect

@@ -15,8 +15,6 @@ freed as many, so the node needs no more memory. They are also cheapest then, be
 machine soon returns free pages to its host.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import mmap

@@ -3,8 +3,6 @@
 See https://docs.nvidia.com/deeplearning/nccl/user-guide/docs/api/comms.html.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import os

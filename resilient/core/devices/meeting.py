@@ -3,8 +3,6 @@
 A collective would wait for ever there, or would meet another one. So the ranks use the store.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -7,8 +7,6 @@ every mesh, and turns it into a `StaleMesh` when its generation ends. This also 
 of the mesh to the old process groups.
 """
 
-from __future__ import annotations
-
 import functools
 import weakref
 from collections.abc import Callable, Iterable

@@ -17,8 +17,6 @@ Torch has an old back end for NCCL, and a new one, which is the default in torch
 one since torch 2.16. docs/internals/nccl.md lists what we assume of each.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import threading

@@ -5,8 +5,6 @@ the operations that a vote must confirm, and the aborts that the script or torch
 gives the reasons.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 import threading

@@ -11,8 +11,6 @@ the stream of the training. The clock reads these events in a later step, and ne
 The agent reads the times from the progress page of the process, so no message is necessary.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

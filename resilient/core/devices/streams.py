@@ -8,8 +8,6 @@ The streams of other threads never wait for a commit. Their collectives would wa
 rank, while the same vote waits for them on another rank.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ gets `OF_THE_RUNTIME`, and the agent enforces the timeout of the script. The age
 rank for which the others wait, and can spare a rank in a debugger.
 """
 
-from __future__ import annotations
-
 import math
 from datetime import timedelta
 

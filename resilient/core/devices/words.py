@@ -1,7 +1,5 @@
 """The word of a vote, and its way through NCCL; see loop/votes.py."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any, NamedTuple
 

@@ -9,8 +9,6 @@ have another placement than its parameter. For example, the gradient of a replic
 be a partial sum. Then it is redistributed first.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -15,8 +15,6 @@ As with torch's DDP, all ranks must run the same backward passes, also for paddi
 collectives of several modules would not have the same order on all ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any

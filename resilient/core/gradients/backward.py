@@ -4,8 +4,6 @@ An autograd hook of each parameter reports that its gradient is there. `Backward
 class of everything that needs this. `DdpWatch` only watches how torch exchanges the gradients.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from operator import attrgetter

@@ -11,8 +11,6 @@ may have collectives. A microbatch that a rank gets only for this reason is *pad
 weight zero.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

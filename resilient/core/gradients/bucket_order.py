@@ -6,8 +6,6 @@ in which order the ranks add it up, and a communication hook may mix the values 
 order is a part of the state. Otherwise the step after each recovery would be rounded differently.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 import torch

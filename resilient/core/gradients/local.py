@@ -3,8 +3,6 @@
 After the average, a wrong value is on all ranks, and nobody can tell where it came from.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any

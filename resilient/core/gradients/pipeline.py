@@ -8,8 +8,6 @@ loss function gets only the samples before the padding. The padding then has the
 All replicas run the same number of microbatches, because FSDP2 has collectives in each of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any

@@ -10,8 +10,6 @@ a mean over this batch. Two habits show in the first steps that this may not hol
 The job then keeps its size. If it already has another one, it ends before a wrong update.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import ExitStack

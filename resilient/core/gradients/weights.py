@@ -14,8 +14,6 @@ may have experts gives the factor to the *loss*, which is each single number at 
 pass begins. This misses a gradient that a module adds by itself, as for a hidden auxiliary loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any

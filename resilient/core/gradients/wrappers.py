@@ -5,8 +5,6 @@ some of them wraps its model again, usually in one certain epoch. After a fault 
 has the wrapper of its set-up. A restore therefore gives this wrapper the form of the newest one.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ request for a batch commits the last step. Otherwise the batches are for an eval
 nothing, unless new_loaders.py adopts them. `data.interfaces.Hooks` describes the calls.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable, Collection

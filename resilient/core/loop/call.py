@@ -4,8 +4,6 @@ The script sees a `TrainCall` through its `Job`, and protect.py restores its sta
 `finish` when the function has returned, and `close` in any case.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import threading

@@ -7,8 +7,6 @@ node keeps them in a temporary file. They are a part of the protected state, too
 start reads them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Mapping

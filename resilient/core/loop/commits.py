@@ -16,8 +16,6 @@ it.
 A step that is only counted (sparse.py) is provisional in the same way, but cannot be taken back.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

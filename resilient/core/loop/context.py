@@ -4,8 +4,6 @@ Process groups, hooks and the `Job` belong to one generation, and are created ag
 one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol

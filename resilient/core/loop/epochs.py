@@ -20,8 +20,6 @@ step. But a script that leaves the loop because of a stop wants to continue; see
 After a `return` within the loop, the code after the loop has never run, and does not run later.
 """
 
-from __future__ import annotations
-
 import ast
 import dis
 import inspect

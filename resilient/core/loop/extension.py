@@ -9,8 +9,6 @@ An extension that takes over a decision of the kernel does not use a hook, but s
 that makes it: `Steps.strategy`, `Gradients.custom`, `Monitors.durable` or `Monitors.schedule`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from inspect import ismethod
 from typing import Any

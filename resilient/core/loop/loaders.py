@@ -1,7 +1,5 @@
 """Creates the loaders of `job.loader`, protects them, and releases them at the end of the call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any

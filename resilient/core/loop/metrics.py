@@ -7,8 +7,6 @@ A line with a bad verdict is dropped, also if the job does not repeat its step. 
 the optimizer, so it may show old weights or the result of an aborted collective.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -9,8 +9,6 @@ A recovery runs the code before the batches again, which creates the same loader
 So the number of a loader in its epoch, and the number of its pass, show which pass continues.
 """
 
-from __future__ import annotations
-
 from typing import Any, Protocol
 
 import msgspec

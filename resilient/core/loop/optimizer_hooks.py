@@ -12,8 +12,6 @@ This gives up the gradients of one step. So if the pause has time, the rank firs
 and pauses directly after its commit. If the body of the loop goes on there, it pauses as usual.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -3,8 +3,6 @@
 All ranks run the same sequence, because several of its parts are collectives.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

@@ -8,8 +8,6 @@ body of its loop, so the job does not continue from a step whose section was int
 body.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass

@@ -25,8 +25,6 @@ vote in each step, but the host reads the verdict only a step later. The script 
 wrong weights, so `torch.save` and `Module.state_dict` wait for the verdict.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import threading

@@ -41,8 +41,6 @@ them, which sparse.py explains.
 `TRANSITIONS` lists all changes of the phase. Nothing outside of this file sets the phase.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -14,8 +14,6 @@ enters a section alone cannot meet a collective of the script. Gloo gives no wro
 votes need no sum. They only compare the words, which takes log2(ranks) rounds of messages.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import threading

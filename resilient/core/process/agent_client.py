@@ -17,8 +17,6 @@ the job, but a tool such as earlyoom sends it to one process to end it. Only the
 two apart, so the worker reports the signal, and the agent stops the job or kills the worker.
 """
 
-from __future__ import annotations
-
 import os
 import queue
 import select

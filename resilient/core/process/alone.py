@@ -1,7 +1,5 @@
 """Runs a train function once, in a process that `resilient-run` has not started."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A second call must begin like the first call of a new process. If this process c
 that far, a new one takes over its state and its order (new_process.py).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Ends a worker process at once, at places where the script could catch SystemExit."""
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

@@ -6,8 +6,6 @@ worker with an agent calls them. The order is that of `resilient.ext.ORDER`, and
 hooks that end something.
 """
 
-from __future__ import annotations
-
 import enum
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ that the memory is free at once. A garbage collection would take longer than the
 recovery.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

@@ -4,8 +4,6 @@ After a fault, a rank first reports to its agent. While the leader decides, the 
 old process groups. This keeps the recovery short.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable

@@ -11,8 +11,6 @@ in the same way (`bequeath` and `inherit`). No abort reaches such a transfer, so
 thread, which the worker leaves behind as soon as it has another order.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

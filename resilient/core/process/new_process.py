@@ -19,8 +19,6 @@ process reports the error like one of the train function, and can write or donat
 next order to enter a generation, it passes the same image on to a further process.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

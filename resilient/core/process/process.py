@@ -1,7 +1,5 @@
 """Holds what a worker process keeps from its start to its end, through all trainings."""
 
-from __future__ import annotations
-
 import os
 from contextlib import ExitStack
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Chooses the device of a rank, and keeps track of the memory that a process on it needs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import torch

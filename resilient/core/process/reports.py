@@ -4,8 +4,6 @@ After a fault, the report comes before the clean-up, because the leader can deci
 all reports.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 import time

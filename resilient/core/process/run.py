@@ -1,7 +1,5 @@
 """The ways into a worker: a train function, and a preamble that needs a rank or has failed."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import traceback

@@ -1,7 +1,5 @@
 """Describes a training as the script has asked for it, and creates its state in this process."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -16,8 +16,6 @@ The watcher writes the result to the progress page. It reads the stack only if t
 progress since the last look. This also happens in a healthy step that is longer than the interval.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

@@ -5,8 +5,6 @@ the call of the train function and the process groups end with the generation. `
 runs one generation.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Describes the activity of a training thread. The agent finds hangs from these values."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import NamedTuple
 

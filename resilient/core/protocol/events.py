@@ -6,8 +6,6 @@ the end of the worker is an event of its own. If an event names an older generat
 what the coordinator knows about this process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec import Struct, field

@@ -1,7 +1,5 @@
 """The time limits for stopping a rank, which follow from its device and from its state."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 _LEAVE_FACTOR = 3

@@ -9,8 +9,6 @@ the structs of the kernel in turn. So write `installed.Extras` in an annotation,
 evaluates only when it builds a decoder, and do not import the name.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterable
 from types import ModuleType

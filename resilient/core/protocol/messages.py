@@ -6,8 +6,6 @@ message imports these modules, even if the extension is off. So they contain onl
 only this package.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ simulator, the tests and a replayed journal can repeat any decision. All times a
 caller's monotonic clock.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, KeysView, Sequence

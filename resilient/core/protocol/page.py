@@ -30,8 +30,6 @@ tail.**
 The records for the memory checkpoints must stay longer. They are in node_memory/loose.py.
 """
 
-from __future__ import annotations
-
 import ctypes
 import math
 import mmap

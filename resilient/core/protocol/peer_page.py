@@ -16,8 +16,6 @@ for the buffer of the connection, or if the power fails before TCP has repeated 
 a wait for the next node in each step could rule this out. The job then returns to an earlier step.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import struct

@@ -5,8 +5,6 @@ decision about all ranks but two is as fast as a decision about two ranks. Only 
 that name each rank have to iterate over a set.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Iterable, Iterator
 from functools import reduce

@@ -17,8 +17,6 @@ The copies come as groups of ranks, with labels that stand for runs of shards. S
 time for each group, and not for each shard.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

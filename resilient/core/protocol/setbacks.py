@@ -8,8 +8,6 @@ A job with *sparse commits* commits only the steps that something needs, such as
 fault is a setback, so the copies come more often. `sparse_commits_pay` chooses between the modes.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

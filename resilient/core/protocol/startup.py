@@ -4,8 +4,6 @@ They do not travel over the socket, because a worker needs them before it reads 
 must survive the start of a fresh interpreter.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Sets of steps, which are kept as their unbroken runs."""
 
-from __future__ import annotations
-
 from bisect import bisect
 from collections.abc import Iterable
 from typing import TypeAlias

@@ -8,8 +8,6 @@ msgspec checks the type of every field when it decodes. Bytes that do not fit ra
 Nothing is pickled.
 """
 
-from __future__ import annotations
-
 import functools
 
 import msgspec

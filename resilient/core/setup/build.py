@@ -19,8 +19,6 @@ function begins with the first values of these, so the changes are repeated (ini
 that is not possible, or if the script has changed the result, the factory is called again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple

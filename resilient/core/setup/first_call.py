@@ -9,8 +9,6 @@ random states that follow from the rank and from the *seed of the training*. It 
 of ranks, and needs no copy from a lost node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

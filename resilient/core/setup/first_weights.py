@@ -10,8 +10,6 @@ copy must come out as it did the first time. So there are two rules:
 2. A tensor is left out if any rank keeps its trained state in it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

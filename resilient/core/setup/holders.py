@@ -21,8 +21,6 @@ The limits below only choose between setting back and watching. What is watched 
 arrays and tensors is held only weakly; see `Reference`. What has been freed cannot be set back.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import functools

@@ -16,8 +16,6 @@ The rule has two exceptions:
 `job.build` leaves out a factory in the second call. So it repeats the `Effects` of this factory.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import logging

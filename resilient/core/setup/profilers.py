@@ -5,8 +5,6 @@ function that begins between these steps stops a profiler that it has not starte
 an error. Each further attempt and each later start would fail in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack
 

@@ -6,8 +6,6 @@ of an epoch. Every rank has run this code to its end before, so its files are al
 be. A save to a new path is carried out, because the script may read it again.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

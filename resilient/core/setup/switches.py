@@ -6,8 +6,6 @@ function may also replace `print` or `sys.stdout`, because often only rank 0 pri
 process can have another rank in the next call.
 """
 
-from __future__ import annotations
-
 import builtins
 import functools
 import gc

@@ -4,8 +4,6 @@ Offsets are in elements. A box is one pair (start, stop) for each dim of the who
 not include stop.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import NamedTuple, TypeAlias

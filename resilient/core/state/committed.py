@@ -12,8 +12,6 @@ This holds for a survivor that offers its state, and for the copy that becomes a
 prediction costs time, but never a bit.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from resilient.core.state.objects.protectable import Replicated

@@ -10,8 +10,6 @@ by reference, as a copy or in a file. Containers are copied, so a node does not 
 original object does.
 """
 
-from __future__ import annotations
-
 import ctypes
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque

@@ -9,8 +9,6 @@ A generation calls the hooks of each `StateExtension` in this order:
 All ranks call them at the same points, so those of `Protected.protect` may run collectives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from typing import Protocol
 

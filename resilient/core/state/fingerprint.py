@@ -4,8 +4,6 @@ Torch has no hash that depends on the order of the elements. So a device adds th
 columns; see `sums_of`. If no device has to compute the same number, the host uses `hash_of`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import io
 from collections import deque

@@ -5,8 +5,6 @@ ranks at a distance of 1, 2, 4 and so on. A result with an entry for each rank s
 each rank. So prefer `reduce_words`, `add_words` and `gather_merged` in a healthy step.
 """
 
-from __future__ import annotations
-
 import hashlib
 import queue
 from collections.abc import Callable, Collection, Sequence

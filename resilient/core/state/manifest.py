@@ -10,8 +10,6 @@ stores, sends or reshards the tensor uses this entry. With DDP, no entry has a m
 box is a whole tensor.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from itertools import accumulate
 from math import prod

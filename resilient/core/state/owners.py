@@ -10,8 +10,6 @@ move. The *owners* of such objects are the exception, and so is rank 0, because 
 a value only there. They take the record and the shard that their number had.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Any, TypeAlias
 

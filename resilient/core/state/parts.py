@@ -5,8 +5,6 @@ describes itself, so it needs neither its process nor its device mesh. A rank ha
 component that it holds; see moving/holders.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, NamedTuple

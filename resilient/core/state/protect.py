@@ -10,8 +10,6 @@ methods that the worker and most other callers need. A class that works closely 
 parts, such as `memory` or `replay`, takes this part when it is created.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

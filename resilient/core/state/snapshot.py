@@ -7,8 +7,6 @@ committed.py. The metadata (buffers, schedulers, gradient scalers, the position 
 copied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter, eq, methodcaller

@@ -6,8 +6,6 @@ torch, compiles the kernel in sums.cu. **The kernel only changes the cost.** It 
 checkpoint tests it again, because the host computes the sums of the copy.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ may keep its memory elsewhere. It then adds a `MemoryManager` to `managers`. Suc
 training, so a manager stays for the life of its process.
 """
 
-from __future__ import annotations
-
 from torch import Tensor, UntypedStorage
 
 from resilient.core.torch_private.tensors import local_tensor

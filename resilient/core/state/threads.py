@@ -1,7 +1,5 @@
 """Starts threads that use only the GPU of this rank, and disturb no capture of a CUDA graph."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """The result of a vote, which the device knows before the host; see loop/votes.py."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

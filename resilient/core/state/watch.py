@@ -12,8 +12,6 @@ All that follows from the names and the forms of the tensors is worked out once,
 plan*. A usual watch only collects the forms and the addresses, for which no Python code runs.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Lets `torch.compile` work in a process that calls the train function more than once."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import ExitStack
 from dataclasses import asdict, replace

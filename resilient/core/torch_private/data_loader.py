@@ -14,8 +14,6 @@ This module works around four problems of torch's data workers:
   (`_take_over`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import multiprocessing

@@ -11,8 +11,6 @@ The class itself stays the same, so `isinstance`, subclasses, and frameworks tha
 themselves keep working.
 """
 
-from __future__ import annotations
-
 import json
 import warnings
 import weakref

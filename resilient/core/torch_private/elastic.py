@@ -3,8 +3,6 @@
 Each function imports its part of torch, because `resilient-run --help` needs none of them.
 """
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

@@ -7,8 +7,6 @@ debug server of torch, whose threads do not need the GIL. It queries this server
 socket in a private directory.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

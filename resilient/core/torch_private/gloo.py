@@ -32,8 +32,6 @@ gloo has three weak points, and each needs a remedy:
   threads.
 """
 
-from __future__ import annotations
-
 import ctypes
 import functools
 import gc

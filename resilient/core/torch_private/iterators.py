@@ -1,7 +1,5 @@
 """Observes the iterators of torch's DataLoader. data_loader.py takes over their data workers."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable

@@ -7,8 +7,6 @@ few more batches to reach a step that they can save, so their data workers must 
 the rank uses another signal to end its data workers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

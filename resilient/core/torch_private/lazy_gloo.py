@@ -12,8 +12,6 @@ it (gloo.py), and needs the rank for which it waits. Only the store shows this r
 has just asked for its address. So each lazy group gets a store that notes these ranks.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable

@@ -6,8 +6,6 @@ others, which takes seconds for a large model. But the layers of a model are ali
 get equal plans. So torch plans only the distinct positions, which also helps a new process.
 """
 
-from __future__ import annotations
-
 import functools
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ A test fails if this package uses a name that no table has. This module itself i
 torch, so it works with any release.
 """
 
-from __future__ import annotations
-
 import pkgutil
 from contextlib import suppress
 from typing import Any

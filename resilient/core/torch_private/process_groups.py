@@ -1,7 +1,5 @@
 """Functions around private names of process groups and meshes."""
 
-from __future__ import annotations
-
 import copy
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Follows the steps of all optimizers, also in a script that compiles them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

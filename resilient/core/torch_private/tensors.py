@@ -1,8 +1,6 @@
 """Functions around private names of tensors, modules, optimizers, gradient scalers and the backward
 pass."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """The rendezvous handler that plain torchrun gets with `--rdzv-backend etcd3`."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

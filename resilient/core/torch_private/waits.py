@@ -13,8 +13,6 @@ DDP waits in C++, so gradients/backward.py and ddp.py report its waits. Other wa
 those in a CUDA graph are not seen.
 """
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Callable

@@ -2,8 +2,6 @@
 Begin to read at call.py.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from resilient.ext.arena.messages import ArenaSettings

@@ -16,8 +16,6 @@ on a GPU alternate between two *sides*. Each has its own description, copies and
 Python walks through the tensors only to make an `_Arrangement`, which a usual seal uses again.
 """
 
-from __future__ import annotations
-
 import os
 import time
 import zlib

@@ -1,7 +1,5 @@
 """Defers the initialization of the tensors that `job.protect` is going to overwrite."""
 
-from __future__ import annotations
-
 from torch import Tensor, nn
 
 from resilient.core.loop.call import TrainCall

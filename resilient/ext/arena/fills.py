@@ -19,8 +19,6 @@ All this only saves time, and relies on many private parts of torch. So each wor
 first, and runs without it if that fails.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator

@@ -4,8 +4,6 @@ With expandable segments, torch's allocator builds its memory from pages that th
 So a storage stays an ordinary one. A page may have other tensors, too, which nobody reads later.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import ExitStack, suppress

@@ -12,8 +12,6 @@ the bytes of the storage from there. Three rules keep this mapping from doing ha
   module run. The child then gets a private copy, or no access if there is no memory for a copy.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import functools

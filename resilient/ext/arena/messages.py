@@ -1,7 +1,5 @@
 """The files through which a worker finds the arenas of its node."""
 
-from __future__ import annotations
-
 from resilient.core.protocol.messages import Extra
 from resilient.core.protocol.startup import WorkerSettings
 

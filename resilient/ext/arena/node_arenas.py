@@ -16,8 +16,6 @@ A block on a GPU has a position in its arena, too, but leaves a hole in the file
 the agent holds the file descriptor of each of its pages under the position of this page.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import socket

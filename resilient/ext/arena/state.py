@@ -8,8 +8,6 @@ Only a shard without a replica is sealed. A shard may lose its replica later, wh
 or when the states turn out to differ. Its tensors then enter the arena.
 """
 
-from __future__ import annotations
-
 import os
 
 import torch

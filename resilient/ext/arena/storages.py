@@ -8,8 +8,6 @@ A block lives for as long as a storage uses it. A storage leaves its block when 
 memory, as in `resize_` or `share_memory_`.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 from collections.abc import Callable

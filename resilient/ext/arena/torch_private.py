@@ -3,8 +3,6 @@
 If a release lacks one of them, its `Feature` is off, and the job computes the same.
 """
 
-from __future__ import annotations
-
 import ctypes
 import threading
 from collections.abc import Callable

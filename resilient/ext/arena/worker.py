@@ -1,7 +1,5 @@
 """Binds the arena to the device of a worker, and shares the record of deferred initialization."""
 
-from __future__ import annotations
-
 import torch
 import torch.distributed as dist
 

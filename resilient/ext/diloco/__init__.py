@@ -2,8 +2,6 @@
 Begin to read at rounds.py.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from resilient.ext.diloco.options import DiLoCo

@@ -1,7 +1,5 @@
 """Makes a round of DiLoCo the step of the job."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The options of `@resilient.train(diloco=...)`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from resilient.errors import ConfigError

@@ -14,8 +14,6 @@ A new rank gets it from its group. If a whole group is lost, the job returns to 
 with any shard. The copies for the next node travel during a round, while the slow links are idle.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from typing import Any

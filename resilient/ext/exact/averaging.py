@@ -26,8 +26,6 @@ Each microbatch begins with the module buffers from before the step, such as the
 BatchNorm. Before the optimizer steps, all ranks get the buffers as microbatch 0 has left them.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections import deque

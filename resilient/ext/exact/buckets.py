@@ -4,8 +4,6 @@ The position of a parameter in these tensors depends only on the module, and not
 which the gradients arrive. So all generations add up the gradients in the same order.
 """
 
-from __future__ import annotations
-
 import functools
 import sys
 from collections.abc import Iterable, Sequence

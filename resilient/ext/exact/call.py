@@ -4,8 +4,6 @@ The random numbers must not depend on the rank that computes a microbatch. So th
 seed before each microbatch, and one that is equal on all ranks after the last one.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, cast
 
 import torch

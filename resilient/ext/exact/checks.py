@@ -9,8 +9,6 @@ There are three measures:
   with the same inputs and random numbers. The results must have the same bits.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

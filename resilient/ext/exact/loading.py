@@ -1,7 +1,5 @@
 """The options that make the batches of a built loader independent of the number of ranks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from resilient.errors import ConfigError

@@ -11,8 +11,6 @@ A *node* (start, stop) of the tree is the sum of the microbatches start..stop-1.
 (start, middle) and (middle, stop).
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import NamedTuple

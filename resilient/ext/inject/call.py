@@ -1,7 +1,5 @@
 """Causes the faults of `--inject` in the steps, and records these for `resilient check`."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import torch

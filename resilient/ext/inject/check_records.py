@@ -4,8 +4,6 @@ Each rank writes one file in each generation. The first line is a `Heading`, and
 describes one call of `optimizer.step()`. A value has a few numbers there, however large it is.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from contextlib import suppress

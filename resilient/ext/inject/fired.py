@@ -1,7 +1,5 @@
 """The word of the heartbeat page in which a worker shows which injected faults have happened."""
 
-from __future__ import annotations
-
 from resilient.core.protocol.page import LASTING_WORD, Page
 
 

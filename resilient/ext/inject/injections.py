@@ -6,8 +6,6 @@ fault itself (`resilient.ext.inject.injector`), because only the worker knows wh
 or inside `optimizer.step()`.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Annotated
 

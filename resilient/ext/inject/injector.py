@@ -5,8 +5,6 @@ records this in its progress page. So the agent knows that the fault has happene
 request it again. The report knows when the fault began.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import math

@@ -1,7 +1,5 @@
 """The faults that the agent leaves to a rank."""
 
-from __future__ import annotations
-
 import os
 
 from resilient.core.protocol.messages import Extra

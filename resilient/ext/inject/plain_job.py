@@ -5,8 +5,6 @@ with a DistributedSampler, DDP and the frameworks are untouched, and nothing is 
 `Job` describes the methods.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import sys

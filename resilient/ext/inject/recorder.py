@@ -8,8 +8,6 @@ the *hidden* values: the attributes of modules and optimizers, private attribute
 `state_dict()` leaves out. It does not look at the private parts of libraries.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import os

@@ -1,7 +1,5 @@
 """Records each optimizer step, and stops or ends the run, as `resilient check` asks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from resilient.core.loop.call import TrainCall

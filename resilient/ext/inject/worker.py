@@ -1,7 +1,5 @@
 """Arms the faults of `--inject` for each generation, and seeds the runs of `resilient check`."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from resilient.core.checks import suspicions

@@ -1,7 +1,5 @@
 """The messages about broken and slow machines: health checks, node tests, and the verdicts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from enum import Enum
 from typing import NamedTuple

@@ -23,8 +23,6 @@ leader treats both kinds alike; see ext/nan/policy.py.
 Only the user knows what a spike is, and asks for a roll-back; see ext/nan/roll_backs.py.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 

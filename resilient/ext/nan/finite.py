@@ -1,7 +1,5 @@
 """Finds NaN and infinities in tensors, without a copy of a dense tensor."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from itertools import batched

@@ -4,8 +4,6 @@ A rank that finds an *anomaly* leaves its generation, and reports it. The leader
 *precautions* of the next generation.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from msgspec import Struct

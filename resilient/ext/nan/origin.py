@@ -6,8 +6,6 @@ replica, the value began on the stage of the pipeline that has seen it first. Th
 tensor-parallel group exchange values in each layer, so they are named together.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

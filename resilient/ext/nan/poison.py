@@ -9,8 +9,6 @@ the bucket get only such copies. So a healthy step pays nothing, and only the st
 ranks train can be poisoned. ext/nan/call.py tells what the job does then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import Any
 

@@ -10,8 +10,6 @@ such a checkpoint late, and a new leader cannot always know whether rank 0 has s
 `--roll-back` is such a request, too. Rank 0 makes it when it has restored the newest checkpoint.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from fnmatch import fnmatchcase

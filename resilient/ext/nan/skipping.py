@@ -1,7 +1,5 @@
 """Lets the optimizers change nothing in a skipped step, and gives this step a substitute batch."""
 
-from __future__ import annotations
-
 import functools
 from contextlib import ExitStack
 from typing import Any

@@ -11,8 +11,6 @@ beginning of an epoch, it comes from the first step after them. A fault does not
 because the random numbers that the step draws may depend on the shape of its batch.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from resilient.core.protocol.model import ResumePoint

@@ -4,8 +4,6 @@ A watched step must have the bits of an ordinary one. So the hooks only read, an
 compiled code. They wait for the device after each module and each gradient, which is slow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Explains the NameError of a script whose loop has had no step, because all were skipped."""
 
-from __future__ import annotations
-
 from resilient.core.process.extension import Failure, WorkerExtension
 from resilient.core.protocol.model import ErrorInfo
 from resilient.ext.nan.messages import NanInfo

@@ -1,7 +1,5 @@
 """The field with which an error names the storage or the connection that has failed."""
 
-from __future__ import annotations
-
 from resilient.core.protocol.model import (
     ErrorExtra,
     ErrorInfo,

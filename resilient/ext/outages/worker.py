@@ -1,7 +1,5 @@
 """Tells the leader that an error has come from a storage or a connection outside of the job."""
 
-from __future__ import annotations
-
 from resilient.core.process import failure
 from resilient.core.process.extension import Failure, Origin, WorkerExtension
 from resilient.core.protocol.model import ErrorInfo, Harm

@@ -1,7 +1,5 @@
 """The order with which a waiting worker rehearses the train function."""
 
-from __future__ import annotations
-
 import msgspec
 
 from resilient.core.protocol.events import (

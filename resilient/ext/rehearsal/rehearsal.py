@@ -11,8 +11,6 @@ Afterwards the process has everything that a first call leaves behind, above all
 * **An order ends it,** wherever the script is. So a recovery does not wait for its step.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

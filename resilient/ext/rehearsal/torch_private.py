@@ -5,8 +5,6 @@ the names of its groups as constants. Torch checks neither when it uses the code
 does not expect the rank of a process to change.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

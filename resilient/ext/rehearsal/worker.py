@@ -1,7 +1,5 @@
 """Starts a rehearsal in a waiting worker, and drops what does not fit the rank that it gets."""
 
-from __future__ import annotations
-
 import functools
 
 import torch.distributed as dist

@@ -1,7 +1,5 @@
 """Adds the checks of a script to one call of the train function."""
 
-from __future__ import annotations
-
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.state.manifest import Mesh

@@ -1,7 +1,5 @@
 """The messages about repeated steps, which show whether a lost value matters."""
 
-from __future__ import annotations
-
 import enum
 from typing import TypeAlias
 

@@ -3,8 +3,6 @@
 An evaluation reads a whole pass between two steps, so it has no position to lose.
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from collections.abc import Collection

@@ -3,8 +3,6 @@
 The checks only read. A mistake with which a fault would change the result ends the job.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable, Collection, Iterable, Mapping

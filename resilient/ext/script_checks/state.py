@@ -1,7 +1,5 @@
 """Looks for the values that a restore has not brought back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from resilient.core.protocol.model import ResumeKind, ResumePoint

@@ -1,7 +1,5 @@
 """Keeps the suspicions of a job for its next start, or forgets them if the training is over."""
 
-from __future__ import annotations
-
 from resilient.core.loop.context import ProcessContext
 from resilient.core.process.extension import WorkerExtension
 from resilient.ext.script_checks.evidence import recomputation

@@ -1,7 +1,5 @@
 """Connects `job.service`, `job.versions` and `job.wait` with one call of the train function."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from functools import partial

@@ -17,8 +17,6 @@ The end of a connection gives the turn back. Within a load or a change, it resta
 If a turn is judged within its load, the rank keeps the connection while this load can do harm.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 

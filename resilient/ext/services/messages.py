@@ -1,7 +1,5 @@
 """The messages about the waits of the ranks for services."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

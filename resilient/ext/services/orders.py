@@ -12,8 +12,6 @@ A second thread calls the functions of the script. Nobody can end this one if th
 it is left behind then. All these threads are daemons, and do not delay the end of the script.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 import math

@@ -1,7 +1,5 @@
 """The part of the heartbeat page in which a rank shows its agent how it waits for services."""
 
-from __future__ import annotations
-
 import math
 
 from resilient.core.protocol.page import EXTENSION_WORDS, TEXT_BYTES, Page

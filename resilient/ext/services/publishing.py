@@ -9,8 +9,6 @@ and has no value of an aborted collective. The files are flushed only in a direc
 the node. A start of the job trusts no older file.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -9,8 +9,6 @@ Between two steps, the ranks *publish* each version whose files are missing; see
 is the only collective work, so any rank may look a version up alone.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterable, Mapping

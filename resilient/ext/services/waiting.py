@@ -11,8 +11,6 @@ A wait ignores a pause, because this rank cannot know whether the others have co
 A stop aborts the generation when the time of its pause is over.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sys

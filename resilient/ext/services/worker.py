@@ -1,7 +1,5 @@
 """Keeps the orders to services from one call to the next, and names the service behind an error."""
 
-from __future__ import annotations
-
 import functools
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any

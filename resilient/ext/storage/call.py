@@ -1,7 +1,5 @@
 """Connects the checkpoint directory with one call of the train function."""
 
-from __future__ import annotations
-
 from torch.optim import Optimizer
 
 from resilient.core.loop.call import TrainCall

@@ -10,8 +10,6 @@ Where directories can be renamed, a folder is hidden while it is written, and is
 This module does not import torch.
 """
 
-from __future__ import annotations
-
 import enum
 import itertools
 import math

@@ -10,8 +10,6 @@ This module does not import torch, so that `resilient checkpoints` starts fast. 
 written a checkpoint. So this module opens no file outside the checkpoint.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -4,8 +4,6 @@ Both the writer of a job and the copy to another place use this. checkpoint_cata
 folders. This module does not import torch.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress

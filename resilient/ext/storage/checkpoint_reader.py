@@ -7,8 +7,6 @@ error names the checkpoint, and the leader chooses the one before.
 No file of a checkpoint is a pickle, because a pickle can run any code; see part_files.py.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Callable, Container, Iterator

@@ -11,8 +11,6 @@ pruning decides by the names where it can, and ends its `sweep` of the folders e
 This module does not import torch.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import random

@@ -14,8 +14,6 @@ Sections can change a step after its commit. So the name of each hidden file has
 its state: the step, and the number of sections. A checkpoint consists of files of one version.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import re

@@ -12,8 +12,6 @@ together. They also do so at each check of `--verify-every`, because only its st
 interval.py has the pure rules: `disk_interval_s` and `is_time_for_disk`.
 """
 
-from __future__ import annotations
-
 import time
 
 from resilient.core.devices.generation import GenerationContext

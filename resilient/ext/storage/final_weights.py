@@ -11,8 +11,6 @@ If the script overwrites its parameters in another way after its last commit, th
 last step is not on disk; see `KeptResult.end_function`.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from contextlib import ExitStack, suppress

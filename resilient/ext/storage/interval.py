@@ -3,8 +3,6 @@
 The interval follows from the same rule as that of the memory checkpoints, within bounds.
 """
 
-from __future__ import annotations
-
 from resilient.core.protocol.setbacks import GPU_MTTF_S, CopyInterval, Setbacks, worthwhile_s
 
 MIN_DISK_INTERVAL_S, MAX_DISK_INTERVAL_S = 300.0, 1800.0

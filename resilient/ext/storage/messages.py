@@ -1,7 +1,5 @@
 """The messages about checkpoints on a disk or in a bucket."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

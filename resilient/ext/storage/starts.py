@@ -6,8 +6,6 @@ checkpoint, not even one that is damaged or set aside. The agent has made sure o
 They would otherwise be taken for the progress of this job.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from resilient.core.protocol.model import ResumePoint

@@ -3,8 +3,6 @@
 checkpoint_writer.py writes the files, and checkpoint_reader.py reads them for a restore.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set

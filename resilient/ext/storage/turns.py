@@ -1,7 +1,5 @@
 """The note of each node about the newest checkpoint on disk, which outlives the ranks."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from resilient.core.protocol.node_memory.images import NodeMemory

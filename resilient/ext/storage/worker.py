@@ -1,7 +1,5 @@
 """Carries out the orders for checkpoints on disk while a worker is in no generation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

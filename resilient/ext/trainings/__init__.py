@@ -2,8 +2,6 @@
 Begin to read at sequence.py.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from resilient.ext.storage.messages import StorageSettings

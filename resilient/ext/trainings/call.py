@@ -1,7 +1,5 @@
 """Lets a training that has finished in an earlier job run again only for its result."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from resilient.core.loop.call import TrainCall

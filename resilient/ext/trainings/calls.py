@@ -4,8 +4,6 @@ A value is compared by its content if it is a setting or small data. Any other o
 model or a logger, is compared only by its class, because its attributes may differ in each process.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import enum

@@ -5,8 +5,6 @@ But after `return "pruned"`, this code has never run, and would give another val
 stores its value before the end of the loop is committed, and a later call ends at the loop with it.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from typing import Any

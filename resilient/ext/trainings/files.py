@@ -3,8 +3,6 @@
 A single training without checkpoints has no such file, so the storage is imported only for one.
 """
 
-from __future__ import annotations
-
 import functools
 from collections import deque
 from collections.abc import Callable, Iterator

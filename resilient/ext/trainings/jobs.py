@@ -3,8 +3,6 @@
 sequence.py knows the results of the trainings. This module speaks to the agent about them.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import os

@@ -1,7 +1,5 @@
 """The messages about a script with several trainings, each of which runs as a job of its own."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from resilient.core.protocol.events import (

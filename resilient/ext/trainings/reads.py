@@ -5,8 +5,6 @@ process that starts later runs this code again, but the disk has only the newest
 rank 0 keeps the small files that it reads there. If another file was overwritten, the job ends.
 """
 
-from __future__ import annotations
-
 import builtins
 import io
 import os

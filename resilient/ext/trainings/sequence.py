@@ -20,8 +20,6 @@ If it has finished, too, rank 0 has noted its call, and refuses another one that
 single training that gives no answer may get other options, but not as the beginning of a sweep.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Connects the end of one training with the next one, and refuses the result of another call."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Iterator

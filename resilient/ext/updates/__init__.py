@@ -5,8 +5,6 @@ The agent and the interpreter of an unmodified script use the code versions, so 
 no torch.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from resilient.ext.updates.messages import UpdatePoint

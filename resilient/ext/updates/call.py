@@ -1,7 +1,5 @@
 """In an update, the old code keeps its state, and the new code is on probation."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import ExitStack
 from typing import Any

@@ -4,8 +4,6 @@ A file counts only among the ranks that have loaded it, because rank 0 and older
 have more modules than the others.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Sequence
 

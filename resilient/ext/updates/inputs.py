@@ -14,8 +14,6 @@ ranks when this set-up has ended, so it decides only in the restore. A file that
 this process has created is like one of its variables, as long as nothing writes it again.
 """
 
-from __future__ import annotations
-
 import builtins
 import io
 import os

@@ -14,8 +14,6 @@ the script can make an exception. Such a *generated* file is read from disk, and
   names this file.
 """
 
-from __future__ import annotations
-
 import importlib
 import io
 import linecache

@@ -1,7 +1,5 @@
 """The messages about code versions, and about the update of a running job to another one."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum
 

@@ -6,8 +6,6 @@ reader skips a line of the index that was cut off. The first entry with a key co
 processes agree on its value. Only the user of the job can open these files.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Compares the code of the ranks at each restore, and keeps the state for an update."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Set
 

@@ -5,8 +5,6 @@ survivor, and would begin another run on a replacement. So an interrupted call e
 next call gets MLflow's own variable for the run that it should resume. The node keeps this id.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ import from outside of the installed packages. The search for them is bounded, b
 lie among millions of files. A file that the search misses is kept from its first import on.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import importlib.metadata

@@ -1,7 +1,5 @@
 """Lets a worker take part in a generation only with the code version of this generation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

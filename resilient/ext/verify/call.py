@@ -1,7 +1,5 @@
 """Adds the checks of `--verify-every` to a call of the train function."""
 
-from __future__ import annotations
-
 from resilient.core.loop.call import TrainCall
 from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.loop.protect import refuse_shards

@@ -1,7 +1,5 @@
 """Compares the replicas and computes a step again, after each `--verify-every` steps."""
 
-from __future__ import annotations
-
 import torch
 from torch import Tensor
 from torch.optim import Optimizer

@@ -5,8 +5,6 @@ each of them. A fault that occurs again is then found in the step that it has da
 compute this step once more, and the result shows which rank was wrong.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

@@ -6,8 +6,6 @@ it in one run of the step. In a later run, the loop of its *partner* gets these 
 its own ones. So the ranks exchange no message within a step, and any loader can take part.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The messages about the comparison of the ranks, and about steps that are computed again."""
 
-from __future__ import annotations
-
 import enum
 
 from resilient.core.protocol.messages import Extra

@@ -19,8 +19,6 @@ no device is blamed. If it has them only on a few ranks, the leader finds this o
 these ranks (ext/nan/policy.py). In both cases, the job goes on without partners.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import suppress

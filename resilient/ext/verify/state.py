@@ -1,7 +1,5 @@
 """Lets only those steps become checkpoints at which the ranks compare their states."""
 
-from __future__ import annotations
-
 from resilient.core.state.extension import StateExtension
 
 

@@ -8,8 +8,6 @@ ext/verify/corruption.py decides which rank is wrong. ext/verify/repetition.py f
 gradients.
 """
 
-from __future__ import annotations
-
 import torch.distributed as dist
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Keeps the results of a step from one call to the next, which computes this step again."""
 
-from __future__ import annotations
-
 import functools
 from typing import TYPE_CHECKING
 

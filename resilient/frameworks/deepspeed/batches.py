@@ -6,8 +6,6 @@ first number of ranks.** Then no size has to divide the global batch. The same h
 that Accelerate and the `Trainer` put into the configuration.
 """
 
-from __future__ import annotations
-
 import functools
 from contextlib import ExitStack, suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Refuses the settings of DeepSpeed that a recovery cannot follow, and names the untested ones."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -9,8 +9,6 @@ result. ZeRO 3 cuts each parameter, and joins the pieces of a rank. The shard re
 the tensors of the engine, so it needs no copy of DeepSpeed's rules for their order and padding.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import product

@@ -4,8 +4,6 @@ DeepSpeed keeps process groups, counters and whole modules in private global var
 process runs it twice, and each generation builds its engine for its own number of ranks.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import deepspeed

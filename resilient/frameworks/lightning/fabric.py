@@ -6,8 +6,6 @@ Fabric sets up the script's own loader as usual. Nothing here imports Fabric, wh
 names.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import sys

@@ -1,7 +1,5 @@
 """The files of Lightning's loggers and of `ModelCheckpoint`; directories.py has the rule."""
 
-from __future__ import annotations
-
 import csv
 import functools
 import os

@@ -1,7 +1,5 @@
 """Finds Lightning's `Trainer`. Only `adapt` imports trainer.py, which imports Lightning."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -11,8 +11,6 @@ The adapter replaces methods of the trainer's loops and of its strategy. It impo
 Lightning, which exists under two names.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

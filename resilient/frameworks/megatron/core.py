@@ -5,8 +5,6 @@ optimizer, it also has the share of this rank in the trained parameters, because
 these without their master weights. A restore gathers the parameters from the shares of all ranks.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain

@@ -9,8 +9,6 @@ step. An evaluation and a checkpoint are sections after that. So a restored step
 `_complete_step` makes up for them before the loop begins.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Iterator

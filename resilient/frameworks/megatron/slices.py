@@ -9,8 +9,6 @@ in an `nn.Sequential`. Different tensors then get the same place, and the export
 because it compares all parameters that claim to be replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

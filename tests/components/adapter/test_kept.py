@@ -1,7 +1,5 @@
 """The kept loader of a framework gives the same batches after a fault at any step."""
 
-from __future__ import annotations
-
 import pytest
 from torch.utils.data import DataLoader
 

@@ -1,7 +1,5 @@
 """An adapter acts only if its framework is imported, and a release that it lacks gets one line."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from types import SimpleNamespace

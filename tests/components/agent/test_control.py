@@ -1,7 +1,5 @@
 """Each call of `resilient drain` has one answer, whichever leader gives it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

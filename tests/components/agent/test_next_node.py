@@ -1,7 +1,5 @@
 """Peer checkpoints use the interface of the training, unless it does not deliver them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 

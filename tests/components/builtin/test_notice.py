@@ -1,7 +1,5 @@
 """The commands for `--notice`: that for Ray, and the example, which gets a server on loopback."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The command line of `resilient doctor --node-test`, and the rows of its table."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

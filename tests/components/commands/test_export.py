@@ -1,7 +1,5 @@
 """`resilient export` writes what `load_state_dict()` of a protected object takes."""
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Real loaders without a job around them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

@@ -3,8 +3,6 @@
 Shard s of epoch e gives parts of items (s, e, number), int64 (n, 3); shards have unlike lengths.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

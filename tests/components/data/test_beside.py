@@ -1,8 +1,6 @@
 """A protected loader that repeats beside another one gives the batches of plain torch, whichever
 step a fault interrupts."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import random

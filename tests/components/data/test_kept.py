@@ -1,7 +1,5 @@
 """A kept loader gives the batches and the random numbers of the plain one, from any position."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Map-style data from any position, also if data workers die or hang. See also test_sampling.py."""
 
-from __future__ import annotations
-
 import gc
 import io
 import logging

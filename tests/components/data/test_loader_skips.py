@@ -1,7 +1,5 @@
 """Each kind of loader names a bad batch, and gives a skipped step a substitute for it."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from typing import Any

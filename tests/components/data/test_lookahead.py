@@ -1,7 +1,5 @@
 """The lists of `lookahead=` are those that a queue makes of torch's batches, after any fault."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections import Counter

@@ -1,7 +1,5 @@
 """The random numbers of data workers and of prefetchers are those of torch, from any position."""
 
-from __future__ import annotations
-
 import queue
 import random
 import threading

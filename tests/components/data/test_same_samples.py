@@ -1,7 +1,5 @@
 """Undivided data is found in spite of the seeds of the ranks, and divided data is left alone."""
 
-from __future__ import annotations
-
 import itertools
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """A loader notices other data of the same length, and nothing else."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

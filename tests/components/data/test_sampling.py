@@ -1,7 +1,5 @@
 """`job.loader` gives the batches of torch's DataLoader, and continues them after a fault."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from collections import Counter

@@ -1,7 +1,5 @@
 """Iterable data: each item of each shard once, from any position, however the shard gets there."""
 
-from __future__ import annotations
-
 import dataclasses
 import gc
 import random

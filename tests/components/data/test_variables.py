@@ -1,7 +1,5 @@
 """What the training changes in its data comes back after a fault, or it is suspected."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import multiprocessing

@@ -1,7 +1,5 @@
 """What runs of mesh_toy.py left, compared with each other."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import NamedTuple

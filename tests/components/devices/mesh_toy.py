@@ -7,8 +7,6 @@ Writes a line for each entry and step, and at the end the whole parameters and o
 its stage has.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

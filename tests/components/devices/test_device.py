@@ -1,7 +1,5 @@
 """What an error has done to the device, from the error and from the device's own word."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch.distributed import DistBackendError

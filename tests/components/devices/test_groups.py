@@ -1,7 +1,5 @@
 """Groups of a generation: what is left of an old one is unusable, and not taken for a new one."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

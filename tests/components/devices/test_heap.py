@@ -1,7 +1,5 @@
 """A step uses the pages of the step before, and a replacement has them before its first step."""
 
-from __future__ import annotations
-
 import os
 import sys
 

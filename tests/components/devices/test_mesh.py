@@ -3,8 +3,6 @@
 The test plays the coordinator: who dies, which mesh follows, on which workers.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import math

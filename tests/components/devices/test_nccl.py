@@ -1,7 +1,5 @@
 """Leaving NCCL's communicators, with stand-ins: what a GPU alone can show is in tests/gpu."""
 
-from __future__ import annotations
-
 import os
 import textwrap
 import threading

@@ -1,7 +1,5 @@
 """Takes the real `Gradients` of one rank through the steps of a schedule, without a job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The reducers for meshes and for `exact=True`, against arithmetic done in one process."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

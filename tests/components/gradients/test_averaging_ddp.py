@@ -1,7 +1,5 @@
 """Torch's own reducer in a job: its buckets, the weights of its gradients, and its end."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext

@@ -4,8 +4,6 @@ Each habit runs in worlds that are smaller and larger than the number of microba
 and short batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

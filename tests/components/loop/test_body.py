@@ -1,7 +1,5 @@
 """A step is finished only when the script has run the whole body of its loop."""
 
-from __future__ import annotations
-
 import os
 from contextlib import nullcontext, suppress
 from pathlib import Path

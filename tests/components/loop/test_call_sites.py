@@ -1,7 +1,5 @@
 """The place of a call in its loop."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext
 

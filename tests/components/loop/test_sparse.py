@@ -1,7 +1,5 @@
 """The choice of the steps that a job with sparse commits only counts."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from types import SimpleNamespace as Parts
 

@@ -3,8 +3,6 @@
 The ranks run real train functions without an agent. So the test decides the order of all events.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress

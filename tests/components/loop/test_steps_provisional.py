@@ -3,8 +3,6 @@
 The test takes the place of the vote and of the device. So it decides when a verdict arrives.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A GradScaler on ranks that have only padding: they scale, skip and step as the others."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

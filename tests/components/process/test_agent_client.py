@@ -1,7 +1,5 @@
 """The connection of a worker to its agent."""
 
-from __future__ import annotations
-
 import os
 import socket
 

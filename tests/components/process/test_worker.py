@@ -1,7 +1,5 @@
 """The generation loop with real processes: what a worker answers, and that the result is exact."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -3,8 +3,6 @@
 It writes to $OUT: a line for each entry of the train function, and the final parameters.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

@@ -13,8 +13,6 @@ only rely on what is promised: terms and incarnations grow but need not be conse
 two leaders the stream may or may not say that there is none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import random

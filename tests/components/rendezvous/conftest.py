@@ -1,7 +1,5 @@
 """No timer of a client or a server runs out, unless a test is about this timer and sets it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Records come back as they were, whatever they are; what is no record is refused."""
 
-from __future__ import annotations
-
 import enum
 import random
 import types

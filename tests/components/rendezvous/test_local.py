@@ -1,7 +1,5 @@
 """The rendezvous of one node: all that each rendezvous promises, and what only this one has."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 Connections that break, servers that freeze or die, and strangers on either side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A module that is given again is as its factory left it, in all but its numbers."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

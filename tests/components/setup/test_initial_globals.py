@@ -4,8 +4,6 @@ Each case is a whole script with `main(build)`. The right result is that of its 
 runs without any help. All cases run in this process, and each leaves its switches as they were.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Code that runs again replaces no file with the newer model."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import ExitStack

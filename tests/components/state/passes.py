@@ -1,7 +1,5 @@
 """Counts how often torch reads, writes and allocates a state of a given size."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from torch import Tensor

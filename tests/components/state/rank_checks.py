@@ -1,7 +1,5 @@
 """What the ranks of test_transfer do; each function is one test's body, on every rank."""
 
-from __future__ import annotations
-
 import os
 import resource
 from itertools import product

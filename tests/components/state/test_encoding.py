@@ -1,7 +1,5 @@
 """What is packed comes back the same, in type and bits; what cannot be is refused by name."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, OrderedDict, defaultdict, deque
 

@@ -1,7 +1,5 @@
 """An extension takes part in the life of the protected state through a few hooks."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

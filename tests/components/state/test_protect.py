@@ -1,7 +1,5 @@
 """One process: what it holds, when, and that it comes back bit by bit in new or old objects."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import ctypes

@@ -4,8 +4,6 @@ A cut is put between two steps of each script, late enough that nothing is watch
 job is young; what the process then says it holds must be the bits of the commit.
 """
 
-from __future__ import annotations
-
 import copy
 
 import pytest

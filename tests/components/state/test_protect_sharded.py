@@ -3,8 +3,6 @@
 Two real ranks, without an agent: the test says who enters which mesh, and from which step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An object of the script declares its tensors, and needs nothing else to follow any layout."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

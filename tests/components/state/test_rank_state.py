@@ -1,7 +1,5 @@
 """Each rank gets its own small state back, in the objects that scripts have."""
 
-from __future__ import annotations
-
 import argparse
 import enum
 import logging

@@ -1,7 +1,5 @@
 """Sharded state goes from one layout to another between real ranks, bit for bit."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

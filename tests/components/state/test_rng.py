@@ -1,7 +1,5 @@
 """Generators come back exactly, in this process and in another."""
 
-from __future__ import annotations
-
 import random
 
 import numpy

@@ -1,7 +1,5 @@
 """Copies to host memory: what is copied, what is waited for; with a device that only records."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

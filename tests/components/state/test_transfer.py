@@ -1,7 +1,5 @@
 """State between real ranks over gloo: bit by bit, in bounded memory, twins afterwards."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest.mock import patch
 

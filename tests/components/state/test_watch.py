@@ -1,7 +1,5 @@
 """The watch shows each write to a tensor, by whatever means, and copies no large tensor."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 

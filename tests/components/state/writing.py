@@ -1,8 +1,6 @@
 """Runs the loop of the writer process in a thread, for tests of the state without an agent. Also
 makes parts, and lists the checkpoints on disk."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Process groups in this process, for the tests of what torch must do."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Each call of the train function may compile as often as the first one."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """What torch must do for resilient/core/torch_private/elastic.py."""
 
-from __future__ import annotations
-
 import inspect
 from dataclasses import fields
 

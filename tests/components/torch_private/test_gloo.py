@@ -4,8 +4,6 @@ The peer that blocks the others is always a stopped process: its sockets stay op
 severing can end the wait (gloo's own timeout here is 30 minutes).
 """
 
-from __future__ import annotations
-
 import gc
 import socket
 import time

@@ -1,7 +1,5 @@
 """The collectives of a large group give the right results, and a rank talks to few other ranks."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 from typing import Any

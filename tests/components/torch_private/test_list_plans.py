@@ -1,7 +1,5 @@
 """A short plan must be the one that torch makes for the whole lists."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 import torch.distributed as dist

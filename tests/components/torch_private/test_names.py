@@ -1,7 +1,5 @@
 """What a job does at its start if torch lacks a private name, or has changed its behaviour."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from concurrent.futures import Future

@@ -1,7 +1,5 @@
 """What torch must do for resilient/core/torch_private/process_groups.py."""
 
-from __future__ import annotations
-
 import threading
 from datetime import timedelta
 from typing import Any

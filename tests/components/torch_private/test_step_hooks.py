@@ -1,7 +1,5 @@
 """The hook that follows all optimizers does not disturb a compiled step."""
 
-from __future__ import annotations
-
 import traceback
 
 import pytest

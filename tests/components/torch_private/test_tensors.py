@@ -1,7 +1,5 @@
 """What torch must do for resilient/core/torch_private/tensors.py."""
 
-from __future__ import annotations
-
 import sys
 import warnings
 

@@ -1,7 +1,5 @@
 """A rank that waits for a slow one reports this wait, in every layout."""
 
-from __future__ import annotations
-
 import mmap
 import threading
 from collections.abc import Callable

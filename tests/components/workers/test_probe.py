@@ -1,7 +1,5 @@
 """The agent learns from the kernel for how long a rank has waited for a processor."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import closing

@@ -6,8 +6,6 @@ has under torchrun at the same step. So must each section and each value of `job
 must have the same samples. A seed repeats the choices, but the moments depend on the machine.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import json

@@ -4,8 +4,6 @@ Each generation has one fault. All ranks draw the same victim. The next rank of 
 the abort at once, and passes garbage on to the third rank, which usually hears of it late.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import random

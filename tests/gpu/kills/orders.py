@@ -1,7 +1,5 @@
 """What the campaign tells the ranks of a job, and the notes with which they answer."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import math

@@ -27,8 +27,6 @@ A usual step never waits for the device. A rank notes its state in the first ste
 in each section, and at the end. torchrun notes its state at the same places.
 """
 
-from __future__ import annotations
-
 import copy
 import itertools
 import json

@@ -1,7 +1,5 @@
 """A kill changes no bit, even if the hosts are ahead of their GPUs. campaign.py has the method."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A job recovers although the driver and NCCL do what users of real GPUs have reported."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -3,8 +3,6 @@
 Each rank writes its final parameters and buffers to a file in the given directory.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import nullcontext

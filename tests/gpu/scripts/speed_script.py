@@ -5,8 +5,6 @@ are drawn on the GPU, and files say when the training ends: before step N if "la
 soon if "enough" exists. Rank 0 appends a line to steps.jsonl before each step.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

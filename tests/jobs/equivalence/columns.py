@@ -5,8 +5,6 @@ defects need only two things to meet, such as a habit and a new process. So `mak
 *pairwise sample*, which has each pair of values that any cell has. The row counts as a column.
 """
 
-from __future__ import annotations
-
 import itertools
 import zlib
 from collections.abc import Iterable

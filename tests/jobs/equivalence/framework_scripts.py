@@ -1,7 +1,5 @@
 """The rows of the table that need the packages of `make test-frameworks`."""
 
-from __future__ import annotations
-
 import random
 import sys
 import tempfile

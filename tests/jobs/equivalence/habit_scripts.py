@@ -1,8 +1,6 @@
 """The rows whose code must run when and as torch runs it, although the job has hooks there. See
 table.py."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 

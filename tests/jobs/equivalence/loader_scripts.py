@@ -1,7 +1,5 @@
 """The rows whose own loader the job keeps. Such a job cannot change its size."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import random

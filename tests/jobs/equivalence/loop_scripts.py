@@ -1,7 +1,5 @@
 """The rows with loops of other forms, and with mistakes that the job refuses. See table.py."""
 
-from __future__ import annotations
-
 import copy
 import math
 import random

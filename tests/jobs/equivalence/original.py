@@ -5,8 +5,6 @@ the agent of torchrun for each number of ranks, and forks the ranks. Each rank f
 each row. The results of a row go to the directory OUT/ROW-LAYOUT.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import gc

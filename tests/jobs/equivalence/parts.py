@@ -3,8 +3,6 @@
 The numbers have 64 bits, so that another order of a sum changes very little.
 """
 
-from __future__ import annotations
-
 import sys
 from types import SimpleNamespace
 from typing import Any

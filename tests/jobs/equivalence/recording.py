@@ -4,8 +4,6 @@ The original and the converted script share this code. The notes go to a file at
 not depend on what a recovery restores.
 """
 
-from __future__ import annotations
-
 import json
 import multiprocessing
 import os

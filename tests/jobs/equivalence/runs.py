@@ -1,7 +1,5 @@
 """Runs the rows of the table, and compares each converted script with its original."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The rows of the table that need only torch. table.py explains what a row is."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import functools

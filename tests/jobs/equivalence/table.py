@@ -9,8 +9,6 @@ The rows are in the modules whose names end with scripts.py. columns.py has the 
 layouts and the modes with which each row runs, and test_table.py says what must be equal.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The sample that runs by day has each pair of values that the whole table has."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 

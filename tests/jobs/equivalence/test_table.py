@@ -4,8 +4,6 @@
 cells. To run the sample of one row, call `pytest tests/jobs/equivalence -m 'not nightly' -k ROW`.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

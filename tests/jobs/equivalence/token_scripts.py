@@ -3,8 +3,6 @@
 Each epoch has 12 steps. The last group is short, so the loader ends before its optimizer step.
 """
 
-from __future__ import annotations
-
 import itertools
 
 import torch.distributed as dist

@@ -4,8 +4,6 @@ Each of them begins with its writes late, in a step in which the job looks for n
 tests/generated tries many more combinations, but without the launcher and its loop.
 """
 
-from __future__ import annotations
-
 import copy
 
 import torch

@@ -3,8 +3,6 @@
 The extension that CONTRIBUTING.md shows works in such a copy, too.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 The job needs a new interpreter, because the warm server has imported the whole product.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from pathlib import Path

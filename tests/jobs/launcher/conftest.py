@@ -1,7 +1,5 @@
 """The fixture `launch(*argv)` starts resilient-run; when a test ends nothing of it may be left."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -7,8 +7,6 @@ it is told. It commits LAST_STEP steps and then goes on without, so that all ran
 one.
 """
 
-from __future__ import annotations
-
 import glob
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs the real `resilient-run`, waits for conditions, and finds processes that a run has left."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -4,8 +4,6 @@ An *unbroken* run is a reference run without faults. The tests share one such ru
 arguments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path

@@ -7,8 +7,6 @@ With `--enter-once`, no process can call the train function twice. With `--sandb
 show what a thread waits for.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import multiprocessing

@@ -6,8 +6,6 @@ writes one line for each batch that it trains on, with the bits of its loss, and
 state.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -1,7 +1,5 @@
 """Runs `resilient-run` with real faults, and compares the result with a run without faults."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

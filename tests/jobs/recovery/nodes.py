@@ -4,8 +4,6 @@ The nodes differ in all but their address (network namespaces, where hosts diffe
 root and are multinode_tests' affair). They meet in a real etcd.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

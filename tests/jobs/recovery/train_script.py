@@ -5,8 +5,6 @@ writes what the checkers need: the sample indexes of every batch it was given, a
 parameters.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -1,7 +1,5 @@
 """The promises about NaN: poison replaces no good state, and the blame goes to its true cause."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

@@ -6,8 +6,6 @@ have really ended. They do not use what an agent or the coordinator believes, un
 so. A broken promise raises `CheckFailed`, which names the check.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from math import inf

@@ -3,8 +3,6 @@
 An outcome tells the truth about the disk, and a job never discards a training by itself.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING

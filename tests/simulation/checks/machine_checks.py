@@ -1,7 +1,5 @@
 """The promises about broken machines, for a job that meets only one fault."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from resilient.core.protocol.model import Outcome, Phase

@@ -1,8 +1,6 @@
 """The checks of what a node decides without the coordinator: whom it expels, when it ends, and what
 it does about its own workers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

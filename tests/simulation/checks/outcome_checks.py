@@ -4,8 +4,6 @@ simulation.
 If a job gives up although it could have continued, it has broken a promise.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The checks of planned events: a signal, a command or a health check first pauses the training."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 No repair ends them, so the job must end by itself.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from random import Random
 

@@ -3,8 +3,6 @@
 A new family leaves the jobs of all other seeds as they are. Its name is an option of the commands.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from tests.simulation.faults.endless import with_endless_fault

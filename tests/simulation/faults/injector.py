@@ -7,8 +7,6 @@ is repaired. Only a full disk and damaged checkpoints stay, because a job meets 
 whenever it reads them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import signal
 from collections.abc import Callable

@@ -7,8 +7,6 @@ a run are drawn before it begins, and they name their targets by index. So a fai
 repeated with fewer faults, and the remaining ones keep their meaning.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from dataclasses import dataclass
 from random import Random

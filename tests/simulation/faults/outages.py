@@ -1,7 +1,5 @@
 """The jobs that meet an outage, or a machine or a process that looks like one."""
 
-from __future__ import annotations
-
 import dataclasses
 from random import Random
 

@@ -5,8 +5,6 @@ in this time, the node has an orphan. The checks treat a reported orphan like a 
 Only the process that reads an orphan finds out whether its checksums are right.
 """
 
-from __future__ import annotations
-
 import signal
 from collections import Counter
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A rank finishes a step with its commit. In a job with open steps, it does so wit
 Its record then goes to the next node. In such a job, the record may also be lost with its node.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from random import Random
 from typing import TYPE_CHECKING

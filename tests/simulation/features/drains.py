@@ -4,8 +4,6 @@ An operator switches a node off when the command has succeeded, and counts on th
 command was refused. So the checks compare each answer with what then happens to the node.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 

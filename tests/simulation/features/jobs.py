@@ -4,8 +4,6 @@ An even seed gives a *calm* job, which meets only the events of its feature. Mor
 such a job. An odd seed adds all other faults, and puts some of them just after these events.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from random import Random
 

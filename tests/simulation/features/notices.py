@@ -1,7 +1,5 @@
 """Preemptions with a notice, and the state that the workers of such nodes give to others."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from resilient.core.protocol import events as ev

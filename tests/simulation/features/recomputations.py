@@ -3,8 +3,6 @@
 A simulated state has no bits. So the settings say whether repeated steps are equal.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

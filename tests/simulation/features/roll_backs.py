@@ -4,8 +4,6 @@ A state says which steps it skips, and the ranks act on this. The checks do not 
 follow the history of a state, and so know on which steps it has really trained.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import reduce
 from math import inf

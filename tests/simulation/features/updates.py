@@ -4,8 +4,6 @@ The name of a code version says what it does on probation. The spare that first 
 not simulated, because no decision hears of it.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from resilient.core.protocol import events as ev

@@ -1,7 +1,5 @@
 """Counts the bytes that Python allocates. Unlike lines of Python, they show a copy inside of C."""
 
-from __future__ import annotations
-
 import sys
 import tracemalloc
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 Nothing else is simulated: the nodes obey each order at once, and the rendezvous stores each record.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -5,8 +5,6 @@ node offer its arena. Each of the other ranks keeps its own shard. Each node has
 checkpoints of its own shards, and of those of the node before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Counts the lines of Python that run. Unlike a time, this measure of work is always the same."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

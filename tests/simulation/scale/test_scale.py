@@ -1,7 +1,5 @@
 """An event costs as much as it is large. These tests count the work at two sizes of a job."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable, Sequence
 from itertools import chain

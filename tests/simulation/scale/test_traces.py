@@ -1,7 +1,5 @@
 """A job on spot machines repeats no step after a notice, and gives up none for a new size."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.spot.simulated import TracedCluster, lost_by_torchrun, settings_for

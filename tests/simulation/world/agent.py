@@ -6,8 +6,6 @@ time of this agent's own clock, and carries out the effects. The real agent does
 same two functions, with sockets instead of a simulated timeline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 

@@ -6,8 +6,6 @@ calls. faults/kinds.py contains the faults, faults/injector.py causes them, and 
 checks the promises.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

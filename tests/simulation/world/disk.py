@@ -3,8 +3,6 @@
 A listing shows damaged checkpoints like intact ones. Only a rank that reads one finds out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from random import Random

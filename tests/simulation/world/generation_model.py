@@ -5,8 +5,6 @@ others. If a rank dies or leaves, the generation is broken for good. If a rank i
 is cut off, the generation waits for it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ arrives late is carried out all the same. The stream of changes is a connection 
 if it is cut, the agent reads on later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 

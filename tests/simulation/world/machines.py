@@ -1,8 +1,6 @@
 """The simulated machines that are broken although their agents live, the bugs of a script that look
 like them, and the node test."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ two nodes are always cut in both. The cuts are counted, so that two faults may c
 connection at the same time. A cut loses requests and answers, but the stream of changes only waits.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

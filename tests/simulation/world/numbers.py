@@ -4,8 +4,6 @@ As in resilient/ext/nan/call.py, nobody looks at an ordinary step. Its NaN poiso
 each state that is made from it. Only a copy or the end of the training shows the poison.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The simulated outage of a job, and the promises about it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ has ended refuses connections, if its machine runs and can be reached. Otherwise
 machine is frozen, pings get no answer.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal
 
 from resilient_run.core.decisions.cluster import log as ch

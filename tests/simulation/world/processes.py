@@ -6,8 +6,6 @@ through `later`. A process that hangs does not do it, a dead process never does 
 host does it only when it continues.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -6,8 +6,6 @@ ranks have the same parameters if and only if their states are the same node of 
 an integer, and `StateLineage` has the tree.
 """
 
-from __future__ import annotations
-
 ROOT = 0
 """The state before the first step, with which every rank begins."""
 

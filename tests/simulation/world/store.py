@@ -5,8 +5,6 @@ object. Requests and answers can only get lost on their way (link.py). While the
 answers no request, and no lease ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from resilient.errors import RendezvousError

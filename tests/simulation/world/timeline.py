@@ -4,8 +4,6 @@ Two actions for the same time happen in the order in which they were added. So a
 its seed.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 

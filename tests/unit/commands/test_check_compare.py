@@ -1,7 +1,5 @@
 """Which differences between two runs count, and which repetition of a step is compared."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """`resilient plan` reproduces a simulation, and the figures that docs/operate/plan.md cites."""
 
-from __future__ import annotations
-
 import heapq
 import json
 import random

@@ -1,7 +1,5 @@
 """`resilient report` and `resilient status`: what they print, and how it ends."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

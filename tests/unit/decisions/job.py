@@ -5,8 +5,6 @@ its writes and opens its stores. The tests are the agents: they say what a node 
 of scenario.py.
 """
 
-from __future__ import annotations
-
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Config, Phase, StateCopy
 from resilient_run.core.decisions.cluster import leader as ld

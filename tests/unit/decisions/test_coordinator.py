@@ -1,7 +1,5 @@
 """The coordinator as a whole: its table is complete, it is pure, and it holds its bounds."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

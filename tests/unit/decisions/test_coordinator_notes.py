@@ -1,7 +1,5 @@
 """Notes that the coordinator takes at once have the same result as one note after the other."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import deepcopy
 from itertools import chain, permutations

@@ -1,7 +1,5 @@
 """Thousands of decisions in plausible lives of a node, each checked; see walk.py."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

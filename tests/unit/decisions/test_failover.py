@@ -1,7 +1,5 @@
 """How a leader takes over: from the last plan, its archive, and what the nodes tell."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import fields, replace
 

@@ -1,7 +1,5 @@
 """Hang detection as tables: what the pages say, second by second, and what is found."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -3,8 +3,6 @@
 tests/components/rendezvous/conformance.py checks the rules that every rendezvous follows.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from resilient.errors import ConfigError, RendezvousError

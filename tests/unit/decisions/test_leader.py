@@ -1,7 +1,5 @@
 """The leader between the stream and the coordinator: what it hears, and what it writes."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

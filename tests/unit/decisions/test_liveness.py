@@ -1,7 +1,5 @@
 """A leader whose peers fall silent expels them, unless it is the one that is cut off."""
 
-from __future__ import annotations
-
 import pytest
 
 from resilient_run.core.decisions.cluster.liveness import (

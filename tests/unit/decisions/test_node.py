@@ -1,7 +1,5 @@
 """The agent's own machine: reports until a plan answers them, the lease, fencing itself."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import pytest

@@ -1,7 +1,5 @@
 """Each node reads a part of each record, which has all that it needs and does not grow."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A job whose train function asks for a mesh: who has a place, who waits, and who gives what."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

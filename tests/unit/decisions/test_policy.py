@@ -1,7 +1,5 @@
 """The coordinator needs no policy, and keeps the state of each one for as long as it should."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The record of a node: what its marks mean together, and that only marked nodes cost anything."""
 
-from __future__ import annotations
-
 from resilient.core.protocol.model import Slot
 from resilient_run.core.decisions.records import Departure, Exclusion, NodeRecords
 from resilient_run.ext.machines.messages import UNHEALTHY

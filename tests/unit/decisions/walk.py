@@ -7,8 +7,6 @@ to come to an end in bounded time. `run(seed)` checks every decision and gives t
     python -m tests.unit.decisions.walk SEED        prints the trace of one seed
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 import sys

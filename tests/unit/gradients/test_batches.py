@@ -1,7 +1,5 @@
 """Each sample of a step has the same weight on any number of ranks."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The meshes of a script's function reach the leader as a few series."""
 
-from __future__ import annotations
-
 import math
 
 import msgspec

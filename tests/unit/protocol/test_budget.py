@@ -1,7 +1,5 @@
 """For what a node uses the memory that its training leaves free."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

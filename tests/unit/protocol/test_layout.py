@@ -1,7 +1,5 @@
 """The mesh of the next generation, and who sits where: examples, then what holds always."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The fields that extensions add to the structs of the kernel."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

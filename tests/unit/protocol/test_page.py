@@ -1,7 +1,5 @@
 """The progress page: what one process writes another reads, and no kill makes it lie."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

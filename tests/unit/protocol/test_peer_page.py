@@ -1,7 +1,5 @@
 """The records of a rank arrive on its peer page, and a step never waits for that."""
 
-from __future__ import annotations
-
 import queue
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Sets of ranks, and what is kept with them: nothing differs from a record for each rank."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

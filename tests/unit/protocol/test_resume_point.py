@@ -1,7 +1,5 @@
 """The cut where the state is sharded: tables, and every interleaving of a small protocol."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

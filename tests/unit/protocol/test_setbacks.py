@@ -1,7 +1,5 @@
 """The interval between memory checkpoints follows from what they cost, and from what they save."""
 
-from __future__ import annotations
-
 import random
 from functools import reduce
 from statistics import fmean

@@ -1,7 +1,5 @@
 """The messages that a worker finds in its environment."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Messages and the journal's events: every one goes out and comes back, nothing else comes in."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any, get_args
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """Journals for the tests: written by hand, event by event, decided by the real coordinator."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -6,8 +6,6 @@ Do that when the coordinator is meant to decide otherwise than it did in the rec
 having looked at each difference (tests/simulation/replay.py shows them).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

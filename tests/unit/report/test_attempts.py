@@ -1,7 +1,5 @@
 """The step from which a restarted script has continued."""
 
-from __future__ import annotations
-
 import pytest
 
 from resilient.core.protocol.events import ScriptStepped

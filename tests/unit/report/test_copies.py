@@ -1,7 +1,5 @@
 """A fault sets the job back to the newest step of which all shards survive it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The journals of the leaders and starts of one training are joined, and no others."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """One cause is one incident, its cost is all that it has lost, and no machine is guessed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reading a journal: found where jobs put it, and safe against a kill of its writer at any byte."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

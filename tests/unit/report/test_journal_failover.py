@@ -1,7 +1,5 @@
 """What a new leader was told goes into its journal and comes back, or is refused."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -9,8 +9,6 @@ Only the name of the node, the paths and the tracebacks were changed.
 * `each_message.jsonl` has an example of each event and each effect.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A journal, decided again: the same by the same core, and told where a core decides otherwise."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The page of a job: its data are those of the journal, however the job is read."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """The values of job.log() are written and read again."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

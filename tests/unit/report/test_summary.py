@@ -1,7 +1,5 @@
 """Numbers from journals: recoveries, phases, causes, time lost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A restart takes the newest checkpoint that is whole, wherever a fault has cut a newer one."""
 
-from __future__ import annotations
-
 import os
 import stat
 

@@ -1,7 +1,5 @@
 """The components of a state and their holders follow from the placements of its tensors."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The times of the steps show what a memory checkpoint costs."""
 
-from __future__ import annotations
-
 import random
 from statistics import fmean
 

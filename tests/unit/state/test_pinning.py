@@ -1,7 +1,5 @@
 """No copy to pinned memory crosses the border between two of its pieces."""
 
-from __future__ import annotations
-
 from math import prod
 from unittest.mock import patch
 

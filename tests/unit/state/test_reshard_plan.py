@@ -1,7 +1,5 @@
 """Plans of all ranks together fill every new chunk, once, from where it is nearest."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Which rank gives which shard to which other rank."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -8,8 +8,6 @@ All jobs of a user share these caches, and an entry shows the structure of its m
 offers only the files that were written or read since its agent has begun.
 """
 
-from __future__ import annotations
-
 import functools
 import getpass
 import hashlib

@@ -1,7 +1,5 @@
 """Lets the exchange of the compiler caches follow the plans, and answer other agents."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 
 from resilient.core.protocol import wire

@@ -11,8 +11,6 @@ files that it lacks. It repeats this while it waits, and once more when it gets 
   signed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import hmac

@@ -7,8 +7,6 @@ process passes signals directly to the agent, and waits for it even if its paren
 program, and has the exit code of the job. So no program merges or uploads a model after a stop.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import functools

@@ -4,8 +4,6 @@ The jobs are numbered in the order in which the program starts them. The first o
 checkpoint directory of the user, and each further one a directory in it.
 """
 
-from __future__ import annotations
-
 import argparse
 import fnmatch
 import hashlib

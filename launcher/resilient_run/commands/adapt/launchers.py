@@ -1,7 +1,5 @@
 """The command lines with which `resilient adapt` and `resilient check` start a job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -5,8 +5,6 @@ later the exit code of this agent. The command closes the connection when the pr
 The agent also writes its `Farewell` into a file of the command, because no exit code can say this.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import os

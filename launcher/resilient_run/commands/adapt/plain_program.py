@@ -3,8 +3,6 @@
 Its arguments are `[-m] SCRIPT [ARGUMENTS]`.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import sys

@@ -4,8 +4,6 @@ All ways to start torchrun end in `torch.distributed.run.run`, which gets the pa
 module is imported before torch, so it must not import torch at its top.
 """
 
-from __future__ import annotations
-
 import argparse
 import functools
 import os

@@ -5,8 +5,6 @@ the bits must be equal. On fewer ranks, dropout and BatchNorm rightly give other
 would hide a mistake of the script. So this comparison uses two runs without them.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -5,8 +5,6 @@ length. It is 0 only for equal bits. Training amplifies rounding errors, so no f
 them from mistakes. But rounding errors begin small and grow step by step, and a mistake is a jump.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections import defaultdict

@@ -5,8 +5,6 @@ their start, such as that of `hash`. So the check calls `close` before each run 
 whether a script depends on these. The next run then gets a new server.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import runpy

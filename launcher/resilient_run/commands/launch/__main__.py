@@ -1,7 +1,5 @@
 """The script of a launched job. It calls the function, and leaves its result or its error."""
 
-from __future__ import annotations
-
 import os
 import pickle
 from contextlib import suppress

@@ -4,8 +4,6 @@ Pickle sends only their names. But a rank has got them by value, so no process o
 them up. A data worker that comes from a fork server would then not get its data set.
 """
 
-from __future__ import annotations
-
 import functools
 import linecache
 import marshal

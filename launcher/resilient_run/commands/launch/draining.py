@@ -4,8 +4,6 @@ Only a process of Ray can read this list, and it takes seconds to start one. So 
 that runs the agent asks, and keeps the answer in a small shell script.
 """
 
-from __future__ import annotations
-
 import shlex
 import tempfile
 import threading

@@ -1,7 +1,5 @@
 """`resilient.launch`, which runs a function as a job on this node."""
 
-from __future__ import annotations
-
 import json
 import linecache
 import marshal

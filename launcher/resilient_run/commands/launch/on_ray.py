@@ -5,8 +5,6 @@ does not disturb a recovery. An actor on the node of the driver serves the rende
 ends with its driver anyway, so any other node may be lost.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -4,8 +4,6 @@ Only the agent imports this module, after it has forked the zygote. The rendezvo
 starts threads, and a process with threads cannot be forked safely.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The parts of the kernel that a service of the agent may use."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ through this socket. The rendezvous does not keep a request, or a later leader c
 that was refused long ago. Instead the agent repeats it while the client waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import operator

@@ -1,7 +1,5 @@
 """The resources that belong to the process of the agent, which may run one job after another."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from typing import cast

@@ -4,8 +4,6 @@ The kernel makes process 1 the new parent of such a process, which stays a zombi
 asks for its exit status. On other machines, the init process does this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

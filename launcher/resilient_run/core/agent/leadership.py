@@ -1,7 +1,5 @@
 """Lets this node lead, one term at a time, and writes what it decides into the journal."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 

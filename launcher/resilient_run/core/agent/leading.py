@@ -11,8 +11,6 @@ A decision about thousands of nodes can take seconds. So a large job decides in 
 event loop renews the lease and answers pings. The events that come meanwhile wait in their order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

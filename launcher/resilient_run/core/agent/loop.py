@@ -13,8 +13,6 @@ rendezvous in memory. Begin to read at `Agent.serve`.
     agent/service.py     the interface of everything else
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

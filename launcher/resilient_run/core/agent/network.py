@@ -3,8 +3,6 @@
 The rendezvous says which nodes exist. A job on one node has it in memory, and opens no port.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple

@@ -6,8 +6,6 @@ of this node only start slowly, and no attempt counts as their death. The first 
 such attempt if it dies in its imports, because these may never work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -6,8 +6,6 @@ this port does not, for example behind a firewall. So if a connection fails or s
 use the network of the agents for a while. Peer pages are small, and always do.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 They carry the pings, the questions of the services, and the state that goes to the next node.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Mapping
 

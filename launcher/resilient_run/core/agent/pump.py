@@ -4,8 +4,6 @@ An effect may cause an event at once. This event is decided only after all effec
 so each decision sees a node on which the earlier ones have been carried out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -9,8 +9,6 @@ The life of a service:
     open -> preparations -> before_join -> start -> (the job) -> stop -> close -> report -> finish
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from typing import Any, NamedTuple
 

@@ -11,8 +11,6 @@ This node counts the duration of its lease from the moment when it sends the req
 the answer. So the node never relies on a lease that has already expired for the other nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine

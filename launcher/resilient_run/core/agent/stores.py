@@ -17,8 +17,6 @@ know these rules:
    the generation fails because its store is full, the next generation has another store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import socket

@@ -7,8 +7,6 @@ is fast in a large world. A single worker is looked up by name, whether it has a
 table with an entry for each node is changed through `own`, so that a decision copies it only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal
 

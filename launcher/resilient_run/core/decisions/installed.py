@@ -4,8 +4,6 @@ An extension defines these subclasses of `Extra` in resilient_run/ext/NAME/messa
 the state in turn. So write `installed.Extras` in an annotation, and do not import the name.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from resilient.core import extensions

@@ -4,8 +4,6 @@ Besides these classes, the coordinator tells the events NodeJoined, NodeLeft, Wo
 and WorkerFailed, but only those that count. A new leader first tells its `FailoverInputs`.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from resilient.core.protocol.events import Event

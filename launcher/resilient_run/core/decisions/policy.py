@@ -13,8 +13,6 @@ A policy takes part in three ways:
 * A hook that gets the state only answers a question. The first answer that is not None counts.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass

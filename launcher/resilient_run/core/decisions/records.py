@@ -8,8 +8,6 @@ The facts that a node reports about itself are not here, because each node has t
 often (`Durable.nodes`, `Durable.in_memory`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from enum import IntEnum
 from functools import cached_property

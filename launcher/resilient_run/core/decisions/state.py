@@ -13,8 +13,6 @@ A policy (policy.py) keeps its own state in the same way. It defines a subclass 
 with the right lifetime, reads it as `state[Class]`, and changes it with `DecisionDraft.update`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, NamedTuple, cast

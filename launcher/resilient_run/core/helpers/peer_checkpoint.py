@@ -16,8 +16,6 @@ checksum. The receiver does not receive into the slot itself, because a connecti
 date could then still write to it.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 import struct

@@ -12,8 +12,6 @@ The process also sends checkpoints to the next node, and receives checkpoints fr
 node; see peer_checkpoint.py.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

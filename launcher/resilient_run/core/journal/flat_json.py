@@ -7,8 +7,6 @@ Both directions change decoded JSON in place. The types tell where a holder can 
 parts of a record, such as the runs of a plan, are not visited.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator
 from typing import Any, NamedTuple, get_args

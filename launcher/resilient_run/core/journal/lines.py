@@ -11,8 +11,6 @@ The journals of earlier releases stay readable. So a new field of an event or an
 default, and no name may change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import BinaryIO
 

@@ -3,8 +3,6 @@
 A node reports each kind once, and the leader keeps the first report of each kind.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

@@ -11,8 +11,6 @@ Lines that do not fit on a full disk stay in memory, and are written before the 
 journal is complete as soon as there is space again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

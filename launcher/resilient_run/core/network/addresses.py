@@ -6,8 +6,6 @@ it sends packets to the rendezvous, since the other nodes can answer to it. This
 up the name of an address.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Mapping, Sequence

@@ -8,8 +8,6 @@ Names only need to be unique within a job. They need not be valid host names, be
 connect to each other by address.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

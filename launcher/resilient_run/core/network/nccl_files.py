@@ -4,8 +4,6 @@ NCCL takes a value from these files only if the variable is not set. So each def
 puts into the environment would silently replace a setting of the cluster.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Interprets the variables with which a user chooses the links of NCCL, and its patience."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 

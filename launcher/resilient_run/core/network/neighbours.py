@@ -1,7 +1,5 @@
 """Keeps the pings of this agent up to date; decisions/cluster/liveness.py says whom it watches."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 

@@ -15,8 +15,6 @@ processes. So does one for a peer page, which the sending agent passes to the ra
 can also `ask` another one a question, whose answer ends the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import socket

@@ -1,7 +1,5 @@
 """Opens listening ports, and raises the limit of open files for their connections."""
 
-from __future__ import annotations
-
 import errno
 import resource
 import socket

@@ -4,8 +4,6 @@ Each connection gets one JSON object with data that the agent has anyway. A clie
 agent. Only the same user and root get an answer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -24,8 +24,6 @@ Every call has a deadline. The class of an error says what the caller should do:
     ConfigError         The user must act: another job has this id, or the credentials are wrong.
 """
 
-from __future__ import annotations
-
 from resilient.errors import RendezvousClosed, RendezvousError
 from resilient_run.core.decisions.cluster.job_store import (
     JobSpec,

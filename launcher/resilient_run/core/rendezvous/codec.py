@@ -7,8 +7,6 @@ pickled.
 The first byte is the format: b"1" for MessagePack, b"2" for MessagePack compressed with zlib.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The keys of `--rdzv-conf` that must be known before a back end is imported."""
 
-from __future__ import annotations
-
 from resilient.errors import ConfigError
 from resilient_run.core.durations import seconds_in
 

@@ -1,7 +1,5 @@
 """The methods of a rendezvous. The package describes their errors."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from typing import Protocol
 

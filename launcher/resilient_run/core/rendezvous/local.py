@@ -4,8 +4,6 @@ Time stands still in this rendezvous, so no lease ends. No other node could take
 of the machine must not end the job.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing

@@ -5,8 +5,6 @@ home directory, which the nodes of most clusters share. A job with etcd keeps a 
 so that the access rules of etcd decide who may join.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import stat

@@ -1,7 +1,5 @@
 """The methods of `Rendezvous` that only pass their arguments to a `JobStore`, wherever it is."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 

@@ -7,8 +7,6 @@ Rank 0 chooses the file, and tells the other ranks through the store. If each no
 itself, its cache of a network file system could let it resume from another step.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

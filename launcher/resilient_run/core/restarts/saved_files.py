@@ -9,8 +9,6 @@ one before it, or of one after which the script went on. One with the mark of un
 only if this comparison shows that each of its files was written to the end, and in this save.
 """
 
-from __future__ import annotations
-
 import glob
 import json
 import math

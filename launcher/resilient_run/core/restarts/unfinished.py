@@ -9,8 +9,6 @@ checkpoints, or that demand an empty directory. A file system without modes keep
 An extended attribute also has the time at which the save began, and says when it is over.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import glob
 import os

@@ -3,8 +3,6 @@
 These functions decide nothing and raise no errors. Information that is not available is left out.
 """
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -1,7 +1,5 @@
 """The environment variables of a worker. They are the same as with torchrun."""
 
-from __future__ import annotations
-
 import os
 
 from resilient.core.protocol import startup

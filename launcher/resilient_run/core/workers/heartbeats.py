@@ -4,8 +4,6 @@ The pages are polled, because a worker that hangs sends nothing. The rules are t
 `Detector`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from typing import Any

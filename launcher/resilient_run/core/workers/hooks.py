@@ -1,7 +1,5 @@
 """The part of `AgentService` that the worker pool calls."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from resilient.core.protocol import events as ev

@@ -14,8 +14,6 @@ it will get. So its output goes to files if that of any local rank does. Once th
 its output is shown in the same way as that of the local rank.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -4,8 +4,6 @@ This is the shared memory with the in-memory checkpoints, the pages of ranks tha
 the pages that the ranks of the previous node send. The ranks use the memory without the agent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ It measures the host and the spares. It tells the leader whether the node has ro
 it tells the user what the node lacks. It also frees the held images that have lost their claims.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from concurrent.futures import Future

@@ -4,8 +4,6 @@ A peer page belongs to a rank, and not to a process. So it stays when the rank m
 node is lost. The records for the memory checkpoints go to the store of this node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -12,8 +12,6 @@ Some effects take a while. For example, the stacks of the workers must be on the
 next effect aborts the generation. Meanwhile, the pool lets the agent hold back all further effects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import time

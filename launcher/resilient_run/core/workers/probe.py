@@ -3,8 +3,6 @@
 A worker does not have to answer for this, because its heartbeat page is shared memory.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping
 

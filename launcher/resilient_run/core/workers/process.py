@@ -7,8 +7,6 @@ the zygote, which is the parent of all workers, reports that a worker has ended.
 does not show it, because a forked data-loader process may still hold the socket open.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -7,8 +7,6 @@ pages for each rank, with the newest page at the end. If the rank moves to anoth
 worker that has had another rank, a worker of this node passes the rank-local state on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from resilient.core.protocol.model import Worker

@@ -8,8 +8,6 @@ A stack does not show every wait. With NCCL, a rank waits at the first line that
 the GPU. So the agent also reads torch's flight recorder on each rank that does not seem to wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

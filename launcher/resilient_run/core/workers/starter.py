@@ -4,8 +4,6 @@ A start is fast if the new process has little to import. So the spares, and the 
 workers, import what the ranks have needed for their first step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ It knows nothing of ranks or generations. A recovery never waits for a timer or 
 the zygote reports the end of a process, and messages arrive through sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -5,8 +5,6 @@ helpers/writer_process.py. The ranks give it work through this memory, without t
 For checkpoints that go to another node, the agent passes authenticated connections to the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import signal

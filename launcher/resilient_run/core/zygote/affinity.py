@@ -4,8 +4,6 @@ As under torchrun, the cores are chosen outside of the workers. The choice initi
 needs all GPUs, while a worker may see only its own, or may not run Python at all.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """The program of a zygote that takes the place of a lost one, in a fresh interpreter."""
 
-from __future__ import annotations
-
 import socket
 import sys
 

@@ -9,8 +9,6 @@ writes the stacks of all threads, a counter of the steps of the optimizer, and a
 exception that ends the script.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import faulthandler

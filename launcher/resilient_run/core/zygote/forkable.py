@@ -10,8 +10,6 @@ which is why torch asks NVML at all. The zygote opens NVML by itself before the 
 can tell this thread from those of a package.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

@@ -14,8 +14,6 @@ memory limit.
 An older kernel, or one without huge pages, refuses the request. Then nothing changes.
 """
 
-from __future__ import annotations
-
 import ctypes
 from contextlib import suppress
 

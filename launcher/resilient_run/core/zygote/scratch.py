@@ -18,8 +18,6 @@ directory of a worker shortly after its end. If both are killed at once, the nex
 user removes the directory.
 """
 
-from __future__ import annotations
-
 import fcntl
 import multiprocessing
 import os

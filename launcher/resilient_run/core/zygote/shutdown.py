@@ -7,8 +7,6 @@ of `multiprocessing` does. It still waits for its threads, runs its exit handler
 of the script, and flushes its files.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """Says where a worker gets the source files of the script. By default, it is the disk."""
 
-from __future__ import annotations
-
 import functools
 import io
 

@@ -5,8 +5,6 @@ a connection for which it gets no file descriptor or no memory, and goes on with
 agent/stores.py starts, replaces and ends the process.
 """
 
-from __future__ import annotations
-
 import resource
 import socket
 from contextlib import suppress

@@ -30,8 +30,6 @@ the requests on to it. Until then, the zygote forks new workers itself, so no wo
 the successor.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

@@ -1,7 +1,5 @@
 """Holds the arenas of this node, and reports those whose owner has died."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -4,8 +4,6 @@ Such a descriptor cannot be opened through /proc, so the workers send and fetch 
 The agent never starts the driver, and so takes no memory on a GPU.
 """
 
-from __future__ import annotations
-
 import array
 import os
 import socket

@@ -1,7 +1,5 @@
 """Stops the job from counting on arenas that may have wrong checksums."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from resilient.core.protocol import events as ev

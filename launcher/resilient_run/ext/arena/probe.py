@@ -8,8 +8,6 @@ The probe prints a word if the memory has survived, and nothing if torch has no 
 Otherwise it fails with the reason.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Gives each rank the faults of `--inject` that are still due, and names those that never came."""
 
-from __future__ import annotations
-
 import time
 
 from resilient.core.protocol import events as ev

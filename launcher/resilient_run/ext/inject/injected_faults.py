@@ -8,8 +8,6 @@ All nodes may have the same options, and a standby node must not break when it t
 So the rank of such a fault only chooses the slot, once, in the first generation.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Reads and checks the values of `--inject`."""
 
-from __future__ import annotations
-
 import re
 from argparse import ArgumentTypeError
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ The checks and the test share the GPUs of a standby node. Ranks come first, then
 nodes, then a long check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import time

@@ -20,8 +20,6 @@ all other nodes get new processes at once, because theirs are probably as old.
 An error of a storage or a connection may pass by itself, so it needs more (outages/origin.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from math import sqrt
 

@@ -5,8 +5,6 @@ itself, or tests something that all nodes share, and no machine is to blame. Eac
 first bad reading, and waits long enough for the others before it acts (health/monitor.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from resilient.ext.machines.messages import DistrustCheck, HealthNoted

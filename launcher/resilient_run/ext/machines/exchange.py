@@ -6,8 +6,6 @@ neither the number of ranks nor their work. trials.py orders it.
 The slots of one node count as different hardware only if each has a device of its own.
 """
 
-from __future__ import annotations
-
 from resilient.core.protocol.model import Harm, Plan, Slot
 from resilient.core.protocol.ranks import describe, from_ranks
 from resilient.ext.machines.messages import Move

@@ -1,7 +1,5 @@
 """What the leader knows about the machines for one generation, one recovery or one decision."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec import Struct

@@ -7,8 +7,6 @@
   gets its first rank only after a test. Such a test has no consequence for the nodes that train.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 

@@ -17,8 +17,6 @@ writes what the job finds out. It writes only changes, because other jobs share 
   when the job has a plan without it. The loss of a rack or of all nodes is no fault of a machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """What a new leader inherits about the machines of the job, and about their open trials."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """The decisions of a node about the results of its own health checks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 

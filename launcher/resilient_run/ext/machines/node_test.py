@@ -7,8 +7,6 @@ neighbour. The idea of two rounds in pairs comes from the node check of DLRover
 (https://github.com/intelligent-machine-learning/dlrover).
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple

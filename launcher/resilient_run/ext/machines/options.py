@@ -1,7 +1,5 @@
 """Checks the options for the health checks, and finds the name and the file of this machine."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

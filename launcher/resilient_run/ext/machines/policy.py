@@ -12,8 +12,6 @@ parts to the coordinator:
     machine_records.py   keeps what was found for later jobs
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from functools import partial
 from typing import ClassVar

@@ -4,8 +4,6 @@ The file is on storage that may hang, and another job may hold its lock. So thre
 the agent waits for them only for a short time. A job goes on without the file.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

@@ -4,8 +4,6 @@ An excluded node stays in the job without workers. It returns if it passes the t
 failed. If the job lacks nodes, it also takes other excluded nodes back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from msgspec.structs import replace

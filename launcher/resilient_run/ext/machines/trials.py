@@ -18,8 +18,6 @@ slow_links.py for slowness, and outages/origin.py for outages. It then climbs th
 acquits the hardware.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -2,8 +2,6 @@
 Begin to read at agent.py.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from resilient.ext.nan.messages import NanConfig

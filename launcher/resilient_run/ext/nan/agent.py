@@ -1,7 +1,5 @@
 """Tells the workers to look for values that are not finite."""
 
-from __future__ import annotations
-
 from resilient.core.protocol.startup import WorkerSettings
 from resilient.ext.nan.messages import NanSettings
 from resilient_run.core.agent.service import AgentService

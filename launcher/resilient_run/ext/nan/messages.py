@@ -1,7 +1,5 @@
 """What a new leader inherits about wrong steps, skipped steps and rollbacks."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from resilient.core.protocol.model import Version

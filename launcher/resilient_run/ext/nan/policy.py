@@ -10,8 +10,6 @@ its machine. If it comes twice, the job runs it on other hardware. Only if it fo
 or if there is no other hardware, does the user's choice apply: the job ends, or skips the step.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import ClassVar
 

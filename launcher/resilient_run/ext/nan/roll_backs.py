@@ -11,8 +11,6 @@ The job also rolls back by itself after an `EmptyPass`, so that the script makes
 the epoch again. It skips nothing then.
 """
 
-from __future__ import annotations
-
 from functools import reduce
 
 from msgspec.structs import replace

@@ -2,8 +2,6 @@
 Begin to read at policy.py.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from resilient.core.transient_errors import transient_cause_in_traceback

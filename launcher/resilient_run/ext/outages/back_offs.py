@@ -1,7 +1,5 @@
 """The length of a back-off and of all attempts, and the words for their reason."""
 
-from __future__ import annotations
-
 from resilient.core.protocol.model import Config, ErrorInfo
 from resilient.ext.outages.messages import OutageInfo
 from resilient.ext.trainings.messages import TrainingConfig

@@ -1,7 +1,5 @@
 """What a new leader inherits about an outage."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from resilient.core.protocol.model import Worker

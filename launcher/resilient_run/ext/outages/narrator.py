@@ -1,7 +1,5 @@
 """Tells the user for the end of which outage the job waits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from resilient.ext.outages.messages import OUTAGE_WAIT

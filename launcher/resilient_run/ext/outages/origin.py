@@ -15,8 +15,6 @@ Where no exchange is possible, standby nodes take over without a proof. The old 
 standby nodes, and nothing is recorded. The error of a service moves no rank.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

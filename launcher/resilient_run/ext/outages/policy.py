@@ -10,8 +10,6 @@ Each plan carries the time that is used up. So a new leader only repeats the bac
 last plan. origin.py finds out whether an old process or one machine only looks like an outage.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from math import inf
 from typing import ClassVar

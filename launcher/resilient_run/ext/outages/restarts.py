@@ -6,8 +6,6 @@ script has passed the place of the error. So this time begins anew only after an
 as progress (job/script.py).
 """
 
-from __future__ import annotations
-
 from resilient.core.protocol.model import Wait
 from resilient.ext.outages.messages import OUTAGE_WAIT
 from resilient_run.core.decisions.draft import DecisionDraft

@@ -2,8 +2,6 @@
 Begin to read at agent.py.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

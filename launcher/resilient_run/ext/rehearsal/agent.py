@@ -4,8 +4,6 @@ A rehearsal begins only while the job trains, so that
 it takes no processor from a recovery. Only a worker of a standby node may use a GPU for it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from resilient.core.protocol import events as ev

@@ -1,7 +1,5 @@
 """Keeps the end of a worker in its rehearsal from counting against anything."""
 
-from __future__ import annotations
-
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Phase
 from resilient.ext.rehearsal.messages import RehearsalExit

@@ -2,8 +2,6 @@
 Begin to read at policy.py.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

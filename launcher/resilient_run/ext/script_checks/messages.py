@@ -1,7 +1,5 @@
 """What a new leader inherits about the steps that the job repeats for a comparison."""
 
-from __future__ import annotations
-
 from resilient.ext.script_checks.messages import Recomputation, RecomputationStage
 from resilient_run.core.decisions.state import DurablePart
 

@@ -17,8 +17,6 @@ A request is no fault. It counts against no slot, node or limit. It cannot come 
 its stages only follow one another, and the generation that repeats the steps counts as an attempt.
 """
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from msgspec.structs import replace

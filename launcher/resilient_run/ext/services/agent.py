@@ -1,7 +1,5 @@
 """Runs the services of `--service`, and reports how the ranks wait for any service."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterable

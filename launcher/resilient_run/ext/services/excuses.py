@@ -6,8 +6,6 @@ takes long, the node asks the leader to *excuse* the ranks of all nodes. The nod
 other, so the answer to the first one usually makes the other requests unnecessary.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 

@@ -7,8 +7,6 @@ All times here are sums of ticks, and not differences of a clock. So a job that 
 suspended does not find its limits used up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import os

@@ -9,8 +9,6 @@ version that it has, and then loads the oldest version that is asked for, for wh
 waits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Keeps the waits for a service, and its errors, from counting against the job's own machines."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from resilient.core.protocol.model import Fault, Phase

@@ -1,7 +1,5 @@
 """Turns the options `--service*` into one description for each instance of a service."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

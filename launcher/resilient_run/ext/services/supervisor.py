@@ -26,8 +26,6 @@ The supervisor has a thread and an event loop of its own, because it outlives th
 training.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

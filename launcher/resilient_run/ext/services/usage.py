@@ -4,8 +4,6 @@ The sums cover the whole life of the agent, and each report has all of them. So 
 new leader loses nothing. A node reports less often in a larger job, and once more at the end.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Mapping

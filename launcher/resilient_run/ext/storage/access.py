@@ -5,8 +5,6 @@ refuses the second job at once, and holds while the first one is suspended. The 
 because NFS does not lock directories between machines. A bucket has no locks.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterator

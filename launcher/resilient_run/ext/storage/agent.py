@@ -1,7 +1,5 @@
 """The agent's care for the checkpoints on disk and in object storage."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import time

@@ -6,8 +6,6 @@ of the job: the leader, which also exists while the job waits for nodes, and the
 which uploads the last checkpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import suppress

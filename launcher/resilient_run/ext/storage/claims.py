@@ -18,8 +18,6 @@ Only a job that knows its own id revokes a claim. New nodes may continue the job
 A job that was only frozen finds its claim revoked, and writes nothing more; see fence.py.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import secrets

@@ -4,8 +4,6 @@ Each transfer runs in a process of its own; see transfer.py. So neither the trai
 event loop of the agent waits for the network, and a transfer can be killed at any moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

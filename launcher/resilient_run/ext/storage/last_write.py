@@ -5,8 +5,6 @@ write fails, the job keeps its state and tries again until its time is over. A j
 or was stopped then ends as NOT_SAVED.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What a new leader inherits about the checkpoints on disk."""
 
-from __future__ import annotations
-
 from resilient_run.core.decisions.state import DurablePart
 
 

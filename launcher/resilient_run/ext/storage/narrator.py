@@ -1,7 +1,5 @@
 """Tells the user why the last checkpoint is not written."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from resilient.core.protocol.events import Effect

@@ -1,8 +1,6 @@
 """The decisions of a node about checkpoints on disk: which step is there, and when a worker that
 writes the last checkpoint is given up."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 

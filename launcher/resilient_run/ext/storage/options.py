@@ -1,7 +1,5 @@
 """Reads and checks the options that name places for checkpoints."""
 
-from __future__ import annotations
-
 import glob
 import re
 from argparse import Namespace

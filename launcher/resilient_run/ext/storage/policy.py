@@ -4,8 +4,6 @@
 older checkpoint only if the newer one is damaged, and never because the storage has failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import ClassVar
 

@@ -4,8 +4,6 @@ Workers report the steps that they have written. If these reports may be incompl
 waiting worker *scans* the checkpoint directory before the job continues from an older step.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Writes the slots that the ranks submit to the checkpoint directory, in the writer process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from resilient.core.protocol.node_memory.images import NodeMemory

@@ -5,8 +5,6 @@ removed by the same rules as a checkpoint that a job writes. copies.py starts th
 reads its lines.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -4,8 +4,6 @@ A worker that has reached the next train function stays alive when the job close
 next job takes it over, and sends it the new settings.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The file `CURRENT` has the number of the training that runs. So a new start, and
 late, begin with this one.
 """
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace

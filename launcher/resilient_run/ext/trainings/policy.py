@@ -13,8 +13,6 @@ Each training is a job; see resilient/ext/trainings/. There are four ways to ano
   *forward*, but call no train function in the next job, which keeps the number of this training.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import ClassVar
 

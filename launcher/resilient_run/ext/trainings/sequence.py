@@ -4,8 +4,6 @@ Each job has its own rendezvous, memory, checkpoints, journal and report. Only t
 passes from one to the next. The leader decides which job follows (ext/trainings/policy.py).
 """
 
-from __future__ import annotations
-
 import copy
 import gc
 import os

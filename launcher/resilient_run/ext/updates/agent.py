@@ -1,7 +1,5 @@
 """Gives each worker of this node its code version, and takes part in updates."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field

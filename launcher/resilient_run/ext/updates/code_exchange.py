@@ -7,8 +7,6 @@ A file or a library that differs counts only if the job has imported it.
 All files are read in threads, so a slow file system never blocks the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import json

@@ -3,8 +3,6 @@
 A worker waits by itself until its version is in the source cache.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The message with which `resilient update` reaches the control socket of an agent."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -1,7 +1,5 @@
 """What the leader knows about the updates of a job, and how an announcement changes this."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.protocol.model import (

@@ -1,7 +1,5 @@
 """What the nodes say about the code of the job, and what a new leader inherits of it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from resilient.core.protocol.messages import Extra

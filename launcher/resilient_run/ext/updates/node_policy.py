@@ -1,7 +1,5 @@
 """The decisions of a node about code versions: which one it reports, and when it obtains one."""
 
-from __future__ import annotations
-
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.messages import Extra
 from resilient.ext.updates.messages import AnnounceUpdate, RunsCode, Update

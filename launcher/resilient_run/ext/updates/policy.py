@@ -1,7 +1,5 @@
 """Chooses the code version of a job, and passes its updates on to switching.py."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import reduce

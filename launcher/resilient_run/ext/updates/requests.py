@@ -6,8 +6,6 @@ on, the command only repeats what the leader announces. So the update goes on wi
 and without its node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """Lets a new worker run the code version that its agent has named."""
 
-from __future__ import annotations
-
 import os
 
 from resilient.core.protocol import startup

@@ -33,8 +33,6 @@ The leader announces each change of the update in the rendezvous. The next leade
 both read it there, so they cannot disagree about the result.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Takes the code version of an update from the folders of this node."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from fnmatch import fnmatch
 

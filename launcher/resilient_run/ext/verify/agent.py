@@ -1,7 +1,5 @@
 """Tells the workers how often to verify a step."""
 
-from __future__ import annotations
-
 from resilient.core.protocol.startup import WorkerSettings
 from resilient.ext.verify.messages import VerifySettings
 from resilient_run.core.agent.service import AgentService

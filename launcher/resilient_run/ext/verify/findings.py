@@ -8,8 +8,6 @@ this symptom follows its rank, the step was right, and only the comparison was u
 on.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev

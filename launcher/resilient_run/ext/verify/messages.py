@@ -1,7 +1,5 @@
 """What a new leader inherits about the checks of `--verify-every`."""
 
-from __future__ import annotations
-
 from resilient.ext.verify.messages import FirstResult, Mismatch, Partners
 from resilient_run.core.decisions.state import DurablePart
 

@@ -3,8 +3,6 @@
 Each leader has this policy, because another node may have the option.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, ClassVar
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The tables of the incidents and of the machines in a report."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from resilient_run.report import features

@@ -4,8 +4,6 @@ The report of a job that has failed ends with at most four lines. They say which
 which step, in which line of the user's code, why the job did not go on, and what to do.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

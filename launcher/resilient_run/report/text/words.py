@@ -1,7 +1,5 @@
 """The phrases for times, faults and updates that the report, the console and the tools share."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Sequence
 

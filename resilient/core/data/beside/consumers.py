@@ -4,8 +4,6 @@ The end of an epoch must be announced before its last step, when no request has 
 the script will begin the loader again. Only the code around the iterator can tell.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import gc

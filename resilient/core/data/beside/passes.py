@@ -19,8 +19,6 @@ A generator creates its iterator only at the first request, so its own age count
 iterator never ends, and repeats the batches itself. A resumed pass loads its earlier ones again.
 """
 
-from __future__ import annotations
-
 import itertools
 import sys
 import weakref

@@ -4,8 +4,6 @@ has their positions.
 Nothing here imports a library that the script does not use. ../variables.py explains the *parts*.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection
 from typing import Any

@@ -11,8 +11,6 @@ would show only later, such as in the next epoch. It corrects such a state, or d
 * **Grain** has the state in its iterator.
 """
 
-from __future__ import annotations
-
 import atexit
 import functools
 import json

@@ -4,8 +4,6 @@ A list of integers takes forty, which is 4 GB on each rank for a hundred million
 index than a plain integer stays the object that its sampler has given.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, batched, chain

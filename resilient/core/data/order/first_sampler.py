@@ -6,8 +6,6 @@ from that of the other branch, so a change within an epoch would skip and repeat
 the loader has all their arguments. So the job can create the sampler of the other branch itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -6,8 +6,6 @@ in the script tells them apart. This is no proof. If it errs, each epoch on one 
 order of all samples, which is what `shuffle=True` asks for there.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import sys

@@ -9,8 +9,6 @@ requests, and none of the new ones. Pickle does the rest: a `_Question` in this 
 a `_WorkerReply` in the worker, and this one into a call of `WorkerGenerators._receive` in the rank.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs code of the script in a fork, so that the training finds its objects as they were."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import select

@@ -14,8 +14,6 @@ nothing to divide. If a rank cannot tell, the data counts as divided. kept.py st
 real batches.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence

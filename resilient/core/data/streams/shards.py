@@ -16,8 +16,6 @@ Random numbers that this process draws while it reads a batch depend only on the
 and the shard.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any, NamedTuple
 

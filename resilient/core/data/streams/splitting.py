@@ -6,8 +6,6 @@ keeps only its own batches. All shards must then see the same order, so the rand
 data set do not depend on the shard. Nothing here imports a library that the script does not use.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import itertools

@@ -21,8 +21,6 @@ sum is a part of the position. So the first step after a fault shows whether all
 with the right batch. If they do not, the shards that have loaded a state read the epoch again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

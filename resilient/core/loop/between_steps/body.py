@@ -6,8 +6,6 @@ the script asks for its next batch, or comes to its next optimizer step. The ran
 it leaves the generation, and its page shows it to the agent; see decisions/job/completion.py.
 """
 
-from __future__ import annotations
-
 import sys
 
 from resilient.core.loop.between_steps.call_sites import (

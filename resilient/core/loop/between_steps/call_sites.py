@@ -5,8 +5,6 @@ follows `job.commit()` in the body, its *tail*, would not run again if the job c
 step. Code that precedes it would.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 from collections.abc import Iterator

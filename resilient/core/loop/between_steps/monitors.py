@@ -3,8 +3,6 @@
 `Monitors.between_steps` shows in one place which collectives run between two steps.
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from resilient.core.devices.generation import GenerationContext

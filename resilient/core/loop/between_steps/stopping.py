@@ -1,7 +1,5 @@
 """Stops the job between two steps, if the script or a signal asks for it."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

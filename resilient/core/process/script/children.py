@@ -13,8 +13,6 @@ They stay in the process group of the worker, which is killed when the worker en
 The module imports no torch, because each of these processes imports it.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import multiprocessing
 import os

@@ -4,8 +4,6 @@ The checks also concern a script without a train function. The job is refused if
 configuration of Accelerate asks for, because its result would differ from the intended one.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -6,8 +6,6 @@ script has resumed, so that the report can count the repeated steps.
 Importing this module imports no torch, because the interpreter of `PYTHON_EXEC` may have none.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

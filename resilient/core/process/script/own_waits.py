@@ -3,8 +3,6 @@
 The watcher finds the waits that do not end, and the clock shows which rank is slow.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

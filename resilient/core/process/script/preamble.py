@@ -19,8 +19,6 @@ thread. Until then, this module tells the agent when `pdb` waits for its user.
 The module imports no torch, because it also runs in the interpreter of an unmodified script.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

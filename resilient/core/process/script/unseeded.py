@@ -5,8 +5,6 @@ other generators must keep the states that they have under torchrun. A generator
 in each case of doubt.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each plan contains all meshes that the script allows. They are therefore stored 
 whose number does not grow with the number of ranks for a usual function.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import prod
 from typing import NamedTuple, TypeAlias

@@ -39,8 +39,6 @@ Nothing is known about the speed of the meshes of `mesh=`, so the one with the m
 3. The stages of a replica are next to each other, in the order of the names of the nodes.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping

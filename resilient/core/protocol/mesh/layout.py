@@ -1,7 +1,5 @@
 """A mesh with the slot of each rank. choice.py chooses it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The leader chooses the mesh of a generation, but it never runs code of the scrip
 the script's function for each number of ranks that the job can have, and sends the results.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from math import prod

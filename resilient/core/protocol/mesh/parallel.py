@@ -5,8 +5,6 @@ says what would be possible. protocol/mesh/choice.py chooses the mesh of a gener
 allowed ones.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace

@@ -8,8 +8,6 @@ Some images are *held*: nothing else has their content, so the node never gives 
 held image gets memory only if no use loses its own for it; see loose.py.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Mapping
 from typing import NamedTuple

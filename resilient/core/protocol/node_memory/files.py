@@ -12,8 +12,6 @@ agent. The first file has all other regions. There are two reasons for a further
   used must begin at the start of a file.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import resource

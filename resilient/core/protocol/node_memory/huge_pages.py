@@ -5,8 +5,6 @@ state as a process needs to copy it. A file gets huge pages, and a mapping uses 
 position in the file and the address have the same remainder.
 """
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

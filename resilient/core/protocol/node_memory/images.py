@@ -20,8 +20,6 @@ The agent never maps a slot. Otherwise the kernel would count the checkpoints as
 when it looks for a process to kill.
 """
 
-from __future__ import annotations
-
 import enum
 import mmap
 import os

@@ -9,8 +9,6 @@ a lock. Whoever has taken memory gives it up again, at a moment when nobody read
 * The agent has the leader end the spares.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 

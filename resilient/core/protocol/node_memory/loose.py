@@ -11,8 +11,6 @@ process with the descriptor, and it ends with the last descriptor or mapping. So
 who needs an image, whichever process is killed. A slot is written and freed only under a claim.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -4,8 +4,6 @@ A job that starts from disk may have new objects, or other hyperparameters; see 
 user is told of each change, and the code that runs again before the first step must not undo it.
 """
 
-from __future__ import annotations
-
 from resilient.core.state.committed_step import settings
 from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.objects.values import load

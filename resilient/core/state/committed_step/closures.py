@@ -6,8 +6,6 @@ LBFGS many times. So the job never calls a closure, but acts each time that it h
 job, what an optimizer has changed before then is like any other write of the script.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

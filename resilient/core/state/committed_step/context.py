@@ -1,7 +1,5 @@
 """The place of this process among the ranks, and the options under which it keeps its state."""
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections.abc import Callable, Sequence

@@ -13,8 +13,6 @@ for each verdict instead. Four signs show them:
 A wrong prediction costs time, but never a bit; see state/committed.py.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import filterfalse
 from typing import Any

@@ -8,8 +8,6 @@ ranks is kept for each rank; see rank_state.py.
 While the host does not know the verdict of a step, the commit before stays, too; see `settle`.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import nullcontext, suppress

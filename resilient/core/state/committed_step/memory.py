@@ -3,8 +3,6 @@
 `MemoryCheckpoints` has the schedule, the slots, and the threads that copy.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial

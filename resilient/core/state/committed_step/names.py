@@ -1,7 +1,5 @@
 """Adds the names to a manifest under which `resilient export` writes the tensors of each module."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from functools import cache, partial
 

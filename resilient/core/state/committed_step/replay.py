@@ -4,8 +4,6 @@ The train function is called again from its top, so the code between `job.protec
 batch runs a second time. The restored step already includes its effects.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from resilient.core.state.committed import NOTHING, PARAMETERS, CommittedState

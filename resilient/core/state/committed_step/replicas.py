@@ -11,8 +11,6 @@ If a restore finds different ones, the state of some rank is lost. The job then 
 memory checkpoint, and compares the digests in each step that it repeats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

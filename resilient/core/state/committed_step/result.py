@@ -5,8 +5,6 @@ example with its best weights. So a job with a checkpoint directory sets the res
 ext/storage/final_weights.py finds the moments for this.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from copy import copy

@@ -4,8 +4,6 @@ This module finds what this rank has of the resume point, in memory or on disk. 
 then moves the state to the ranks that need it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial

@@ -4,8 +4,6 @@ A section changes a step after its commit. Each rank first *prepares* the change
 votes. So if any rank has ended a section, all ranks have prepared it, and can follow after a fault.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

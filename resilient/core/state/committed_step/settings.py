@@ -9,8 +9,6 @@ A *schedule* is the state of a scheduler, or the hyperparameters of an optimizer
 `ProtectedObjects.read_schedules`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

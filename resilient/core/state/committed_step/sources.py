@@ -6,8 +6,6 @@ and a name with a distance in DISTANCES. The source for the memory of the node, 
 copies from the previous node, is `MemoryCheckpoints`. Extensions add further sources.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial

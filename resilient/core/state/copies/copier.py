@@ -5,8 +5,6 @@ has read it back.** A copy that differs is *torn*. After the first torn copy of 
 wait for each copy before the script goes on.
 """
 
-from __future__ import annotations
-
 import mmap
 import threading
 import time

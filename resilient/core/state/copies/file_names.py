@@ -1,7 +1,5 @@
 """The names of the files of a part. Tools without torch need them, too."""
 
-from __future__ import annotations
-
 METADATA = "metadata"
 """The directory with the values that are not tensors. Other tools need not open its files."""
 

@@ -12,8 +12,6 @@ through `.data`, which no version counter shows. So each checkpoint reads these 
 device, for a checksum.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.state.encoding import encode

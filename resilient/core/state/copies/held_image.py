@@ -5,8 +5,6 @@ the node if the budget has room; see protocol/node_memory/loose.py. Otherwise it
 without a name on a disk, whose pages the kernel can take out of memory.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import os

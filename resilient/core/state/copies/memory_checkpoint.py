@@ -11,8 +11,6 @@ The budget of the node may shrink between two commits, as in an evaluation. So a
 while the rank trains, and shares a lock with the methods that use the slots.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ The cost of a copy is the time by which it delays the training. Work on an idle 
 link costs nothing. protocol/setbacks.py weighs this cost against that of a fault.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from statistics import fmean

@@ -19,8 +19,6 @@ The package safetensors cannot write into given memory, or read a file piece by 
 module follows its specification, https://github.com/huggingface/safetensors#format.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache

@@ -6,8 +6,6 @@ meanwhile (TensorRT-LLM issue 17429). Linux 6.11 to 6.13 also refuse more than 2
 between two pieces,** because CUDA refuses it (LMCache pull request 2413).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from math import prod

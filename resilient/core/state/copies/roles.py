@@ -1,7 +1,5 @@
 """Says which rank copies which shard to which slot, and how many faults a checkpoint survives."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias

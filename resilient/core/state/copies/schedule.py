@@ -11,8 +11,6 @@ ranks also report the progress of the last checkpoint to each other. Until all o
 arrived, the ranks keep the previous checkpoint, and begin no new one.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ A slot gets memory only if the budget of its node allows it, and loses it when t
 Large slots take seconds to reserve and to free, so a thread does this while the training goes on.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 import threading

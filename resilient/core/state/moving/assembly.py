@@ -9,8 +9,6 @@ the same bits, as with a step counter. Otherwise a buffer begins again, and any 
 refused.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeAlias

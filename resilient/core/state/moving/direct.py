@@ -12,8 +12,6 @@ The caller sends the other tensors through gloo. These are all of them if the ke
 does with Yama's `ptrace_scope` or under some seccomp profiles.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import secrets

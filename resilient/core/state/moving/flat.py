@@ -10,8 +10,6 @@ A value such as the number of steps belongs to the whole partition. It gets one 
 and moves only if all of its holders agree; see assembly.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from math import prod
 

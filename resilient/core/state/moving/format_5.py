@@ -3,8 +3,6 @@
 resilient/migration.py converts the files, and needs neither torch nor these objects.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -19,8 +19,6 @@ At most one shard of a rank has no replica, so a dead rank leaves at most one or
 All ranks compute the same result from the same arguments.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A compact map from a number to several numbers."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping

@@ -10,8 +10,6 @@ On the same number of ranks, each rank gets its old shard as a whole. spreading.
 to another number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import chain
 from typing import Any, NamedTuple

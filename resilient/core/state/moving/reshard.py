@@ -5,8 +5,6 @@ which boxes of which tensors it sends, receives and copies (state/moving/reshard
 transfer.py carries out this plan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -9,8 +9,6 @@ The ranks before and after the change are numbered independently. A `World` says
 have the data of each old rank. This may be the same process, or others that keep a copy.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence

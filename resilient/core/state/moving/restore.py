@@ -16,8 +16,6 @@ two parts on its device. A further fault during such a change returns the job to
 checkpoint.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

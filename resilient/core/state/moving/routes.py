@@ -3,8 +3,6 @@
 All ranks compute this from the same labels, so they need no further message to agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from itertools import groupby, product
 from operator import itemgetter

@@ -5,8 +5,6 @@ state that the ranks have restored. Each error message says what to do. If ranks
 of them raise the same error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 

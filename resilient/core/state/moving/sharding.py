@@ -8,8 +8,6 @@ Tensors with the same name are pieces or replicas of the same tensor. If the nam
 whole model ("layers.7.weight"), a parameter can move to another pipeline stage.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import pairwise, product
 from math import prod

@@ -5,8 +5,6 @@ had. Usually, only the code of the optimizer knows which rank needs the state of
 all ranks get it, and a rank drops it when the parameter has changed and this state has not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import compress
 from typing import Any, NamedTuple

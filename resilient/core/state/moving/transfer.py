@@ -13,8 +13,6 @@ into the new one, if they are contiguous there. On GPUs, they go from device to 
 Within a node, `copy_parts` lets the receiver read host memory by itself; see direct.py.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ An average of the weights may keep `param.detach()`, or use `param` or `id(param
 of such an *alias* would not follow the model after a restore. So the saved state has its name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import chain
 from operator import is_, methodcaller

@@ -14,8 +14,6 @@ which parts count, and a `Mark` shows each change of them. Three cases lead to a
 * The value is too large for a mark, or the process has died before it could `look`.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 import io

@@ -7,8 +7,6 @@ array. So it sees a change at any depth, and a write through `.data` or through 
 A *glance* reads only a sample. It shows early most of what a mark would show later.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import OrderedDict, deque

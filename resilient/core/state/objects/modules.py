@@ -4,8 +4,6 @@ The tensors are read directly, and not through the module's own `state_dict()`. 
 module runs, FSDP gathers nothing, and a surviving rank copies nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, compress, repeat
 from operator import is_not, methodcaller

@@ -5,8 +5,6 @@ restored and resharded like those of the model, and no step copies them. The sam
 optimizer or a scheduler in an attribute of a module, and for an object there that holds a module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 

@@ -10,8 +10,6 @@ by its path, and a restore writes into it. So other names for it stay valid, and
 What cannot be saved is *left out*, and is suspected if it changes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping

@@ -14,8 +14,6 @@ A saved state names classes, but imports nothing, and calls no constructor that 
 call itself: a tensor is built by `__tensor_unflatten__`, and an object only gets its attributes.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping

@@ -13,8 +13,6 @@ So the views and addresses that the set-up has taken stay valid. For the rest of
 that has survived a fault uses its old tensors. They are copied only if they do not fit.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence

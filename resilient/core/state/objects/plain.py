@@ -6,8 +6,6 @@ the ranks compare, and that continues or begins again as a whole; see rank_state
 fields of modules, callbacks and plain objects are in attributes.py.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The interface with which modules, optimizers, loaders and a script's objects give their state."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import repeat
 from operator import is_

@@ -6,8 +6,6 @@ This module gives each tensor one name, even with tied weights or a module that 
 other objects may differ between the ranks, so `RankState` reads them.
 """
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

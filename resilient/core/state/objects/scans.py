@@ -8,8 +8,6 @@ A scan also reads native objects, as far as they show their state: as a buffer, 
 an iterator or a file, or through the methods with which `copy` copies them.
 """
 
-from __future__ import annotations
-
 import contextvars
 import ctypes
 import functools

@@ -5,8 +5,6 @@ them; see values.py. So a commit notes where the objects of the set-up still are
 get the loaded content, and return to these places.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection
 from operator import setitem

@@ -1,7 +1,5 @@
 """Declares a state that a framework has divided among the ranks in its own way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import ExitStack
 from functools import cache, partial

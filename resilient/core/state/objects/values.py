@@ -11,8 +11,6 @@ objects from the packages of the classes that were passed to `job.protect`, unle
 Python, torch or a framework. Their constructors are not called.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import sys

@@ -11,8 +11,6 @@ object could define, so it cannot load a lazy mapping, for example.
 An object for which these rules are wrong needs `state_dict()`, and no further rule.
 """
 
-from __future__ import annotations
-
 import copy
 import datetime
 import dis

@@ -11,8 +11,6 @@ have not changed it. The host cannot know of a change on a device. So there, the
 has both values, and the reader compares them; see record.py.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress

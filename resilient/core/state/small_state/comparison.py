@@ -5,8 +5,6 @@ ranks compare them from time to time, and after each fault. A value that has dif
 different from then on.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """The interface through which an extension sees when the fields of the objects are captured."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Protocol
 

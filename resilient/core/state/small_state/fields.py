@@ -5,8 +5,6 @@ the name of its object and its path. The small fields go into the record of the 
 are a part of the snapshot, like parameters, because encoding them at each step would take too long.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any

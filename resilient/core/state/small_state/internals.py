@@ -4,8 +4,6 @@ These objects have no bookkeeping of the framework, so their small values are re
 attributes of a callback. The framework's own resume restores none of their other values either.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

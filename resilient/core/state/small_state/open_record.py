@@ -3,8 +3,6 @@
 Such a read waits for the device. A usual step reads neither of them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import mmap
 import threading

@@ -15,8 +15,6 @@ therefore need shards. The buffers of modules are always in the snapshot. Those 
 the ranks are in the record, too.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, NamedTuple

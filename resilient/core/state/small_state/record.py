@@ -10,8 +10,6 @@ whether its writer has waited or not, and also if its writer is dead. A draft wi
 a record at once, which is always so on CPUs. Checkpoints have only such records.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple, cast

@@ -6,8 +6,6 @@ next node. The record for a memory checkpoint goes to the memory of the node.
 newest record for its place, wherever it is.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 

@@ -12,8 +12,6 @@ Only the host can send a record. If it needs the device, a thread sends it as so
 arrived.
 """
 
-from __future__ import annotations
-
 import mmap
 import queue
 import threading

@@ -4,8 +4,6 @@ These are the generators of Python, numpy, torch and the current device. They ar
 although most steps draw nothing from most of them. So a state is encoded only if it has changed.
 """
 
-from __future__ import annotations
-
 import array
 import ctypes
 import hashlib

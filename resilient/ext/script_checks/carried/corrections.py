@@ -1,7 +1,5 @@
 """Words the refusal of a loop that carries variables without protection."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Sequence
 from typing import NamedTuple

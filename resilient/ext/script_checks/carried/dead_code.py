@@ -4,8 +4,6 @@ A script has code for many options, as under `if args.early_stopping:`. What suc
 is no reason to refuse a job that does not run it.
 """
 
-from __future__ import annotations
-
 import ast
 import operator
 import re

@@ -3,8 +3,6 @@
 It runs no code of the script, so it reads neither a property nor an item of an own container.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

@@ -5,8 +5,6 @@ with and without such a value, so they are no evidence. This look runs only in a
 compares the last parts of names, and in a doubt it takes a value for one that the steps read.
 """
 
-from __future__ import annotations
-
 import ast
 import itertools
 import re

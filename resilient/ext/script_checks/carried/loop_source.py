@@ -1,7 +1,5 @@
 """Reads from the source of a loop whether a fault would reset its variables."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterable, Iterator, Sequence

@@ -5,8 +5,6 @@ them begins again, and so does an iterable that is not protected. A job that con
 also lacks the changes that the loop has made after the `job.commit()` of this step.
 """
 
-from __future__ import annotations
-
 import ast
 import gc
 import re

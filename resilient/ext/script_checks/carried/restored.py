@@ -1,7 +1,5 @@
 """Finds the objects that a restore changes, under whatever name the loop knows them."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect
 from collections.abc import Iterator, Sequence

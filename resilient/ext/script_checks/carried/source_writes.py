@@ -1,7 +1,5 @@
 """Reads from the source what a function writes into objects, and which writes are harmless."""
 
-from __future__ import annotations
-
 import ast
 import copy
 import re

@@ -5,8 +5,6 @@ recovery that repeats the step runs the tail again, so a suspicion is enough for
 the source does not show.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -16,8 +16,6 @@ lose nothing. Neither does code that the settings turn off. The script can also 
 handled.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import itertools

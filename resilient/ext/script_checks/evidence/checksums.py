@@ -6,8 +6,6 @@ objects of the runtime and the random number generators are left out: if they di
 matters, the model does so, too.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any

@@ -8,8 +8,6 @@ directory.
 Each file belongs to one code version, because another version may protect these values.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Steps that other code, other arguments or another number of ranks have made woul
 case. A comparison with them would blame a value that is harmless.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import time

@@ -1,7 +1,5 @@
 """Filters and words lists of suspicions. The launcher uses this too, so it imports no torch."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from resilient.core.checks.suspicions import is_covered

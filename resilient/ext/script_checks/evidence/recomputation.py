@@ -23,8 +23,6 @@ its process** (`Protected.may_publish`), so they cannot replace a good copy. The
 A job that starts from step 0 again has lost nothing. So a difference never ends it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -6,8 +6,6 @@ is carried if no backward pass finds it cleared before its optimizer steps, or, 
 optimizer, before the next commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import ExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """Lists the hooks of the script on its modules, their parameters and the optimizers."""
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ A survey follows walk.py through code, small containers and plain objects, and g
 to a `ValueScan`. It keeps no object alive, and it compares content: an equal copy is no change.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import inspect

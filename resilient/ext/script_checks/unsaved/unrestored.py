@@ -21,8 +21,6 @@ a change has four sources:
 The state of a library or a framework is not watched, because its own resume loses it, too.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections import defaultdict

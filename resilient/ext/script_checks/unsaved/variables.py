@@ -5,8 +5,6 @@ this function begins with their first values. The set-up makes its changes again
 not repeat its steps, so its changes are lost.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import random

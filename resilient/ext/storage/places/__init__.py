@@ -1,8 +1,6 @@
 """The places that hold checkpoints: a directory of a file system, or a prefix in an object storage.
 Begin to read at place.py."""
 
-from __future__ import annotations
-
 import os
 
 from resilient.ext.storage.places.disk import DiskPlace

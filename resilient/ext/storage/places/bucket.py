@@ -4,8 +4,6 @@ Each request takes tens of milliseconds. So the sizes of many files come from on
 requests for many files, or for the parts of a large one, run concurrently; see parts.py.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import itertools

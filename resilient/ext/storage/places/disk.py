@@ -7,8 +7,6 @@ and some cannot rename a file either.
 Anybody may have written the directory, so only regular files are opened.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import os

@@ -7,8 +7,6 @@ write, because they may wake up before their agent does.
 This module does not import torch.
 """
 
-from __future__ import annotations
-
 from resilient.errors import ConfigError
 from resilient.ext.storage.places import Location, place_of
 

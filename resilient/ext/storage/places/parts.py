@@ -5,8 +5,6 @@ the notice of a spot machine. Only `MAX_REQUESTS` parts are under way, which bou
 parts have equal sizes, because some storages demand this, such as Cloudflare R2.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Callable, Iterable, Iterator

@@ -7,8 +7,6 @@ Each method raises OSError if the storage fails, and FileNotFoundError only if a
 No method answers from a cache, because other nodes change the place, too.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

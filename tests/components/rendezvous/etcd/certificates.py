@@ -1,7 +1,5 @@
 """Certificates for tests: an authority, and what it has signed, as PEM files."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 from pathlib import Path

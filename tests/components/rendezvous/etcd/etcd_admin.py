@@ -1,7 +1,5 @@
 """A client of etcd with the further calls that tests need to set up and to disturb a server."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from resilient_run.core.rendezvous.etcd import messages

@@ -1,7 +1,5 @@
 """A job in etcd for tests: as many agents as a test asks for, and clients that lose answers."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

@@ -9,8 +9,6 @@ away in the middle of a read (etcd-io/etcd 13494, 12845), and one such end is no
 whatever would have used the server later. `EtcdCluster.crashes` tells.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The rendezvous in etcd, with real servers: what every rendezvous promises, and what etcd adds."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """The rendezvous in etcd while etcd itself is killed, stopped, restarted, emptied or set back."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import signal

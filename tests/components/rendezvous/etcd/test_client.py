@@ -1,7 +1,5 @@
 """The client of etcd's API, with real servers of every version that is found."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

@@ -1,7 +1,5 @@
 """etcd's keys and events as changes, without an etcd: their order, and what is not told."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

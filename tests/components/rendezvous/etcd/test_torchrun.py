@@ -1,7 +1,5 @@
 """`torchrun --rdzv-backend etcd3` with a real etcd."""
 
-from __future__ import annotations
-
 import os
 import pickle
 import signal

@@ -1,7 +1,5 @@
 """Frozen parameters go to each place once, and every checkpoint is still complete and current."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,8 +1,6 @@
 """The records, the results and the states for new processes share the store and the budget of their
 node. Each stays for exactly as long as somebody needs it."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -1,7 +1,5 @@
 """Checkpoints in the memory of a node are complete or absent, whenever their writer dies."""
 
-from __future__ import annotations
-
 import math
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Plain torch reads a checkpoint as a whole, and a slot has the same bytes as its files."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 from pathlib import Path

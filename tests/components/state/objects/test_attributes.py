@@ -1,7 +1,5 @@
 """Each attribute of a module, a callback or a plain object is restored, or is suspected."""
 
-from __future__ import annotations
-
 import enum
 import http
 import sys

@@ -1,7 +1,5 @@
 """Optimizers that keep their state in unusual ways compute what they compute in plain torch."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """A restore names the derived parameters to which a `Shard` cannot give their old bits."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """The small values that a script writes into the objects of a framework are restored."""
 
-from __future__ import annotations
-
 import types
 import weakref
 

@@ -1,7 +1,5 @@
 """A part outlives a real process, is used only if it is whole, and leaves no memory behind."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import resource

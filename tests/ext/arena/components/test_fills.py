@@ -1,7 +1,5 @@
 """A fill that is put off changes no bit, and one of a restored parameter never runs."""
 
-from __future__ import annotations
-
 import copy
 import io
 import warnings

@@ -4,8 +4,6 @@ directory and some words that choose a variant.
 Each call adds a line to `calls.jsonl`, and each rank writes a checksum of its final parameters.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import sys

@@ -1,7 +1,5 @@
 """After a fault, no rank initialises the weights that are restored, and no bit changes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -5,8 +5,6 @@ saves the moments with which a generation begins to OUT/restored-RANK.json, and 
 to OUT/final-RANK.pt.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import json

@@ -1,7 +1,5 @@
 """DiLoCo trains what its paper and torchft train, also after any fault."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Gradients of exact=True: the same bits at any world size; what cannot have them is refused."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """What exact=True looks at before anybody relies on it."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from collections.abc import Callable

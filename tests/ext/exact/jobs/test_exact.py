@@ -1,7 +1,5 @@
 """exact=True: whatever happens to the world, the bits are those of an unbroken run."""
 
-from __future__ import annotations
-
 import random
 import signal
 from collections import Counter

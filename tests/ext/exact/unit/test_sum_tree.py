@@ -1,7 +1,5 @@
 """The parts' gradients are added in one order, however the parts are dealt."""
 
-from __future__ import annotations
-
 import math
 
 from hypothesis import given

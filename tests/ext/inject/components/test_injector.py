@@ -1,7 +1,5 @@
 """Fault injection: every text is understood or refused, and each kind strikes as it says."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """An injected fault of a machine stays with its node or slot, and does not follow the rank."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The records of `resilient check` are small, and still show a change of one bit."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from types import SimpleNamespace

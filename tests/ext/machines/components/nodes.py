@@ -1,7 +1,5 @@
 """Runs a node test between processes of this machine, each of which may have a fault."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

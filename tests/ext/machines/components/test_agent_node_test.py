@@ -1,7 +1,5 @@
 """The agent answers an order for a node test in time, and leaves no process of the test behind."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

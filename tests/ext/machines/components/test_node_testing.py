@@ -1,7 +1,5 @@
 """The node test finds faults of real processes, and blames no machine for its own failures."""
 
-from __future__ import annotations
-
 import multiprocessing
 from collections.abc import Callable
 from functools import partial

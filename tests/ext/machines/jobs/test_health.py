@@ -1,7 +1,5 @@
 """Checks of a node while a real job runs on it: nothing is lost by what follows from them."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """What readings mean, from recorded ones; and how many of them it takes."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from pathlib import Path

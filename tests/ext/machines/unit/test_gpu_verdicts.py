@@ -1,7 +1,5 @@
 """What readings of GPUs mean, from recorded ones; error codes; which device a rank has."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The machine file: what jobs and people write to it, and what they read."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The rounds of the node test, and the nodes that its results accuse."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Slow ranks as tables: how long each rank works in each step, and who is reported when."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

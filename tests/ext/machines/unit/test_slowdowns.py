@@ -1,7 +1,5 @@
 """Slowdowns as tables: how the ranks spend each step, and what the leader concludes from it."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A scan finds each NaN and each infinity, and only new ones keep a copy from counting."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """The ranks take back a state that has trained on a step which the job skips."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

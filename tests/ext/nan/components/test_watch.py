@@ -1,7 +1,5 @@
 """A watched step finds where a NaN begins."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import torch

@@ -4,8 +4,6 @@ With --plain, it runs under torchrun, uses nothing of the runtime, and leaves ou
 --leave-out by hand. Each rank writes its final state.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

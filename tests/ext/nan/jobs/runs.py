@@ -1,7 +1,5 @@
 """Runs anomaly_script.py, and compares its result with that of plain torch."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import torch

@@ -1,7 +1,5 @@
 """A framework saves no poisoned model, and skips a step as it would without the runtime."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A job with NaN keeps its good checkpoints, finds the cause, and has the bits of plain torch."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.ext.nan.jobs.runs import (

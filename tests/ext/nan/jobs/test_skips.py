@@ -1,7 +1,5 @@
 """A skipped step and a batch that the script leaves out work with the habits of other scripts."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.ext.nan.jobs.runs import assert_as_plain_torch, run_job

@@ -1,7 +1,5 @@
 """After a roll-back, a job has the bits of plain torch without the batches that it has skipped."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The ranks on which a NaN began are told from those that have only received it."""
 
-from __future__ import annotations
-
 from resilient.ext.nan.origin import Sighting, find_origin
 
 RECEIVED = Sighting(in_state="weight")

@@ -1,7 +1,5 @@
 """The decisions of a roll-back, also if the leader changes in the middle of it."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A job outlasts the errors of a storage, wherever they come, and keeps the bits of plain torch."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.forms import slow

@@ -1,7 +1,5 @@
 """A worker that gets another place than it has rehearsed gives up what does not fit there."""
 
-from __future__ import annotations
-
 import torch
 
 from resilient.core.protocol import wire

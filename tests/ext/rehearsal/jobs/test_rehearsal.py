@@ -1,7 +1,5 @@
 """With `--rehearse`, a replacement compiles nothing, and the bits stay the same."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A loop that carries variables from step to step without protection is refused."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -3,8 +3,6 @@
 A script gets a stand-in for the job, which only calls the check between its steps.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import heapq

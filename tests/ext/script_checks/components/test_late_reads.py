@@ -1,7 +1,5 @@
 """Equal repeated steps do not clear a value that only the code after the batches reads."""
 
-from __future__ import annotations
-
 import sys
 import time
 from types import FunctionType, SimpleNamespace

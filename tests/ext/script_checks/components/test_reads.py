@@ -1,7 +1,5 @@
 """Each use of the data that a recovery would not repeat is refused or suspected, and no other."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from typing import Any

@@ -1,7 +1,5 @@
 """Mistakes in ordinary training scripts. Each one ends the script with a line that helps."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 import sys

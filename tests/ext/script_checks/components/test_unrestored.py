@@ -1,7 +1,5 @@
 """A recovery restores or suspects each value that has changed, and suspects no usual script."""
 
-from __future__ import annotations
-
 import argparse
 import collections
 import copy

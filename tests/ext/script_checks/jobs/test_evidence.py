@@ -1,7 +1,5 @@
 """A recovery that may have lost a value repeats steps, and goes on only if they are equal."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A value beside the protected objects returns after a kill, or ends the job if it matters."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,8 +1,6 @@
 """An answer counts only if its process had the ordered version. The desk and the engine are
 real."""
 
-from __future__ import annotations
-
 import functools
 import os
 import signal

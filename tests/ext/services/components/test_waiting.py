@@ -1,7 +1,5 @@
 """`job.wait` in a process without an agent."""
 
-from __future__ import annotations
-
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 
 import pytest

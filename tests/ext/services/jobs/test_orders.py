@@ -1,7 +1,5 @@
 """Reinforcement learning with engines in other processes has the bits of plain torch."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

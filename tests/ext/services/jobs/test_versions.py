@@ -1,7 +1,5 @@
 """The files of a version have the weights of its step, in the layout that other libraries read."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A job waits for a real server, which fails and freezes, and keeps the bits of plain torch."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socketserver

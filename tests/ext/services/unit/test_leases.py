@@ -1,7 +1,5 @@
 """The weights of an instance never change under an order, and every order gets its turn."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

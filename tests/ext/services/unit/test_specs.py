@@ -1,7 +1,5 @@
 """The options of the services give each instance its own port and GPUs, or one clear line."""
 
-from __future__ import annotations
-
 import socket
 from argparse import Namespace
 

@@ -1,7 +1,5 @@
 """The sums of `job.wait`, from the progress pages to the report."""
 
-from __future__ import annotations
-
 from resilient.core.protocol.model import (
     Config,
     Phase,

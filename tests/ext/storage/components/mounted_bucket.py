@@ -1,8 +1,6 @@
 """Imitates Mountpoint for S3 in each directory that is called "mount": nothing can be renamed or
 linked there. Importing it with the variable MOUNTED_BUCKET turns it on, which is for --preload."""
 
-from __future__ import annotations
-
 import errno
 import os
 

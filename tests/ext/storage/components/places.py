@@ -1,7 +1,5 @@
 """Each kind of place, and checkpoints in it."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

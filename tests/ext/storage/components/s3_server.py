@@ -4,8 +4,6 @@ Each list has pages of three names, so that a client which reads only the first 
 "expired" is refused.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

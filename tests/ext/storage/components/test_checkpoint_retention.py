@@ -1,8 +1,6 @@
 """In each kind of place, a checkpoint counts only when it is whole, and goes only when it is
 proved to be superseded."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """Checkpoints on disk: whole or invisible, readable by DCP, and no file in them can run code."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """In each kind of place, one living job has the claim, and one that has lost it changes nothing."""
 
-from __future__ import annotations
-
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor

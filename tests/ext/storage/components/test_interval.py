@@ -1,7 +1,5 @@
 """The interval between checkpoints on disk follows from what they cost, within bounds."""
 
-from __future__ import annotations
-
 import pytest
 
 from resilient.core.protocol.setbacks import CopyInterval, Setbacks

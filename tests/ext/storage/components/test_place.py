@@ -1,7 +1,5 @@
 """Each place keeps the promises of the interface, and the trial finds one that does not."""
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -1,7 +1,5 @@
 """Jobs whose checkpoint directory is a URL or a mounted bucket."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

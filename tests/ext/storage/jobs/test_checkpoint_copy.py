@@ -1,7 +1,5 @@
 """Copies of checkpoints in object storage: complete after each kill, enough to continue from."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import mmap

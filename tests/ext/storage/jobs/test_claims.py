@@ -1,7 +1,5 @@
 """Two jobs get the same checkpoint location. One ends with the cause, and the other is unharmed."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

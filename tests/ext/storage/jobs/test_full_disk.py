@@ -1,7 +1,5 @@
 """A full disk costs messages, journal lines and checkpoints. It never costs the training state."""
 
-from __future__ import annotations
-
 import ctypes
 import io
 import itertools

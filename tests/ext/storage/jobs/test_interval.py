@@ -1,7 +1,5 @@
 """A job with a directory writes checkpoints by time. A step of the script takes one minute."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

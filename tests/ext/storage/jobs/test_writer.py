@@ -1,7 +1,5 @@
 """The writer process completes checkpoints without the ranks, and no kill damages a checkpoint."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """A training whose steps take minutes on the clock that decides about the checkpoints on disk."""
 
-from __future__ import annotations
-
 import argparse
 import time
 from pathlib import Path

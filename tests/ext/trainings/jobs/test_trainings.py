@@ -1,7 +1,5 @@
 """A script with several trainings has the results of plain torch, and trains no step twice."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

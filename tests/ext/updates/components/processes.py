@@ -1,7 +1,5 @@
 """The source cache and the files of one node, and processes without torch that import from them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The part of an agent in an update."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import Mock
 

@@ -1,8 +1,6 @@
 """`resilient update` on real jobs. Plain torchrun gives the right bits, with the same changes of
 the code at the same steps."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

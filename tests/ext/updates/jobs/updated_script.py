@@ -1,8 +1,6 @@
 """A training that tests copy and edit. It makes the steps that they allow, until the file `last`
 names its end. With --plain, it makes the same training without `resilient`."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -1,7 +1,5 @@
 """A partner gets the batches and the random numbers of their owner, bit for bit."""
 
-from __future__ import annotations
-
 import random
 from collections import UserDict, namedtuple
 

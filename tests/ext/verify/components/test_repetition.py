@@ -1,7 +1,5 @@
 """A repeated step finds a wrong gradient."""
 
-from __future__ import annotations
-
 import itertools
 from functools import partial
 from unittest.mock import patch

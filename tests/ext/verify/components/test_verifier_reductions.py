@@ -1,7 +1,5 @@
 """In a large group, `--verify-every` gathers from all ranks only to explain a difference."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """--verify-every finds a flipped bit, and the job ends with the bits of an unbroken run."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

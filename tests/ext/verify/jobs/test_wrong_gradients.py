@@ -1,7 +1,5 @@
 """--verify-every computes a step again, and finds a wrong gradient that all ranks would apply."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

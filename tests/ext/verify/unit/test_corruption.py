@@ -1,7 +1,5 @@
 """The checksums of the ranks show which rank has a wrong state."""
 
-from __future__ import annotations
-
 import pytest
 
 from resilient.ext.verify.corruption import MAX_SUSPECTS, find_mismatch, is_caused_by_script

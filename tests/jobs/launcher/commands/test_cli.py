@@ -1,7 +1,5 @@
 """Bad input is one line and exit code 2; torchrun's options are all there and mean the same."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

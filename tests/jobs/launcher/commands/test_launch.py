@@ -1,7 +1,5 @@
 """`resilient.launch`, called by programs that have no source file, as in a notebook."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The table of options is complete, and the help follows from it."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

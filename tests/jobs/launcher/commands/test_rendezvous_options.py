@@ -1,7 +1,5 @@
 """Options about other nodes: what they give, and the one line where they cannot be right."""
 
-from __future__ import annotations
-
 import os
 from argparse import Namespace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What `resilient-srun` asks of Slurm. multinode_tests/test_slurm.py has a real one."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The same command under torchrun and under `resilient-run`: the ranks must see the same."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

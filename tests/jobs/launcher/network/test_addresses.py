@@ -1,7 +1,5 @@
 """Which address a node has. Networks that differ are namespaces, which end with their process."""
 
-from __future__ import annotations
-
 import functools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What the leader of a large job writes to its journal and to the rendezvous grows linearly."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

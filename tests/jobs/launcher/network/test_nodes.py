@@ -1,7 +1,5 @@
 """Jobs on several nodes: agents of this host that meet without etcd."""
 
-from __future__ import annotations
-
 import json
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Agents that watch each other: who is dead is known at once, and nobody else is taken for it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

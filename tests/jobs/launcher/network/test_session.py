@@ -1,7 +1,5 @@
 """The session of a node continues after it has missed changes of the rendezvous."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator

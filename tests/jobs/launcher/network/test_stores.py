@@ -1,8 +1,6 @@
 """The stores of generations: on the node's own address alone, gone with their generation, and
 usable after a stranger has filled them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """`resilient-run`, for which a wait is long after a fraction of a second."""
 
-from __future__ import annotations
-
 from resilient_run.commands import run
 from resilient_run.core import waits
 

@@ -1,7 +1,5 @@
 """`resilient-run`, whose page stays after the end of the job until the file `read` exists."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """The progress line is for terminals only; lines of what happened are for everybody."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The last lines of a failed job say which rank failed, at which step, where, and what to do."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The Grafana dashboard of the examples works with a real Prometheus."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """The log files of the workers of one node."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each long wait of the agent gets a line. Only a helper process that is stuck is given up."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

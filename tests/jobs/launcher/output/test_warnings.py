@@ -1,7 +1,5 @@
 """A job gives each kind of warning once, through `logging`, and keeps it for the report."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

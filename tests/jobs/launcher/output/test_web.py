@@ -1,7 +1,5 @@
 """`--dashboard` and `--metrics`: what is served, and to whom."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Which devices a worker sees, as the real command has it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.jobs.launcher.harness import Launcher

@@ -1,7 +1,5 @@
 """Data workers that come from a fork server, as they do by default."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.jobs.launcher.harness import Launcher

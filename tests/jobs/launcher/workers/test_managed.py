@@ -1,7 +1,5 @@
 """The agent with decorated scripts, against a worker that only speaks the wire (fake_worker.py)."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """As process 1 of a container the agent leaves no zombies, and obeys SIGTERM."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """An unmodified script continues from its own checkpoints after each kind of fault."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Whoever is killed leaves no file behind: not in the temporary directory, not in shared memory."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """What the output of faulthandler says about a hang. The files are from real jobs."""
 
-from __future__ import annotations
-
 import sysconfig
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Unmodified scripts run as under torchrun: environment, streams, exit codes, logs, restarts."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ With the argument "last", the last rank has the module. The ranks of the first g
 step 7 if the argument "hold" is given.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -6,8 +6,6 @@ writes its node and its pid to the file `held-GENERATION-RANK`, and crashes if t
 replicas.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

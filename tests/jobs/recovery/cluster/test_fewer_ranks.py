@@ -1,7 +1,5 @@
 """A job trains on fewer ranks only with permission, and the script can know how it began."""
 
-from __future__ import annotations
-
 import pytest
 
 SCRIPT = """

@@ -1,7 +1,5 @@
 """A job that fits into the limits of its host is not killed for its copies and its spare."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The table in tests/jobs/equivalence has the kills and the stops on one node.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A node with a notice leaves alone, even from a job of a fixed size, and no step is lost."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """A replaced node changes no bit, because the next node has the small state of its ranks."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

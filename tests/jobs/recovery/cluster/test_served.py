@@ -1,7 +1,5 @@
 """Several nodes without etcd, where the agent that serves the others is gone."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """A stranger at the ports of a job neither ends an agent nor passes for one."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

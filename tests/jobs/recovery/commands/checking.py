@@ -1,7 +1,5 @@
 """Runs `resilient check` with launchers that are forked from the warm server."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Collection

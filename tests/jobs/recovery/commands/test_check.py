@@ -1,7 +1,5 @@
 """`resilient check` accepts right scripts, and names the first difference of wrong ones."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

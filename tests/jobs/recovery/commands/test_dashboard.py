@@ -1,7 +1,5 @@
 """A real browser shows the page of a job while a rank is killed, and the page of the report."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

@@ -1,7 +1,5 @@
 """`resilient export` writes the directory from which transformers and PEFT load a model."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A journal that was just written: a replay decides the same again, but not with broken code."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The report on real jobs: the launcher's own journals, read back by the command a user types."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

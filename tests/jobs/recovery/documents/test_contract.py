@@ -1,7 +1,5 @@
 """The loop of the README computes what one process computes with plain torch, whatever happens."""
 
-from __future__ import annotations
-
 import json
 import signal
 

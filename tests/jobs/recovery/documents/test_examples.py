@@ -1,8 +1,6 @@
 """The examples run as they stand, alone and under the launcher, and so does what each page of the
 documentation begins with."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The recipes of docs/guide/script.md are taken from the page, and run in jobs with faults."""
 
-from __future__ import annotations
-
 import re
 import struct
 import textwrap

@@ -5,8 +5,6 @@ exactly 1 to a protected sum. Every rank checks both whenever the state counts a
 describes a wrong one in the file `wrong`. The control thread of rank 0 hears late of each abort.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -5,8 +5,6 @@ A fault is "rank:step:moment:kind". It strikes once, whoever has the rank by the
 Each rank writes a line for each batch and the bits of its loss, and at the end its state.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

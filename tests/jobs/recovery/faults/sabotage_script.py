@@ -1,7 +1,5 @@
 """Runs another script of the tests, and causes a fault that only a GPU can have."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import runpy

@@ -4,8 +4,6 @@ It has dropout, buffers, a sum for each rank, a task and a section. Without `--p
 `resilient-run`. With it, it is the original for torchrun.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import os

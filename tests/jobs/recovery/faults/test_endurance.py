@@ -4,8 +4,6 @@
 the other signals and targets.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

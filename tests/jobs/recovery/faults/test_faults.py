@@ -4,8 +4,6 @@ At an unchanged world size "equal" is bitwise: parameters, BatchNorm's buffers, 
 every rank, with dropout on each rank's own random numbers.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,8 +4,6 @@ Real processes, SIGKILL, SIGSTOP and exceptions; each variant of the script is r
 faults, and what is compared is every batch with the bits of its loss, and the state at the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 from pathlib import Path

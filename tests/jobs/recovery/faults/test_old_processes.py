@@ -1,7 +1,5 @@
 """What earlier steps and earlier calls have left in a process ends no job."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.forms import slow

@@ -1,8 +1,6 @@
 """A fault that the script causes ends the job, and no slot is blamed for it. A script that stops by
 itself loses no batch."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

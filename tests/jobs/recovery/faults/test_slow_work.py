@@ -1,7 +1,5 @@
 """Work is not ended sooner than torch would end it, unless it is certainly stuck."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

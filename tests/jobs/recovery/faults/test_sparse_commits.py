@@ -1,8 +1,6 @@
 """With sparse commits, a fault repeats the steps since the newest copy, and changes no bit. A stop
 repeats none. The mode "sparse" of tests/jobs/equivalence has further kinds of scripts."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Describes the stored forms of this release, as they are declared and as they are written."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 from collections.abc import Iterator

@@ -8,8 +8,6 @@ forms.txt. `--venv` names the environment of another release, as which the jobs 
 e51145ab has written format 5 in this way, and commit 1ac2c34e format 6.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

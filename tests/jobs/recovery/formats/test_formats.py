@@ -1,7 +1,5 @@
 """What an earlier release has stored continues, exports and verifies; see stored.py."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs the script of any framework, and compares it with the framework alone in one process."""
 
-from __future__ import annotations
-
 import importlib.util
 import json
 import signal

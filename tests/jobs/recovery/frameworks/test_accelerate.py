@@ -1,7 +1,5 @@
 """A loop with Accelerate goes on after a fault as if nothing had happened."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.jobs.recovery.frameworks.runs import (

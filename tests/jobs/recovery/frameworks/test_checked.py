@@ -1,7 +1,5 @@
 """`resilient check` compares the examples for the frameworks with the untouched frameworks."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.jobs.recovery.commands.checking import check_fixture  # noqa: F401

@@ -3,8 +3,6 @@
 If a new release of a framework fails here, the test names the part of the adapter to change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import importlib

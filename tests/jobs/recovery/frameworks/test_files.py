@@ -1,8 +1,6 @@
 """A training keeps its directories, its best models and the numbers of its saves. The expected
 files and bits come from the framework alone under torchrun."""
 
-from __future__ import annotations
-
 import csv
 import re
 from pathlib import Path

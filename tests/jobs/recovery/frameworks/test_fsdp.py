@@ -3,8 +3,6 @@
 Accelerate, and therefore the Trainer, shards a model only on GPUs.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.jobs.recovery.frameworks.runs import (

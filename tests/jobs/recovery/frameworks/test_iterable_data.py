@@ -4,8 +4,6 @@ The data has 203 samples. With global batches of 16, the last step of an epoch h
 rank gets padding there.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.jobs.recovery.frameworks.runs import (

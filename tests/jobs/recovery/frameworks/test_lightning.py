@@ -1,7 +1,5 @@
 """Lightning's Trainer goes on after a fault as if nothing had happened."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

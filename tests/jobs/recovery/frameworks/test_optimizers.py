@@ -1,7 +1,5 @@
 """The optimizers of other packages compute what they compute under torchrun."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The program at the top of each framework's page is the example, and it loses a rank."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """GRPO and RLOO train what plain TRL trains, also with a fault, and generate nothing twice."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,8 +1,6 @@
 """A job with a framework is stopped or finished, and started again. The expected states come from
 the framework alone under torchrun."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from pathlib import Path

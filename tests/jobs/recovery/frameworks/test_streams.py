@@ -1,7 +1,5 @@
 """Streams of `datasets` and WebDataset train the model that they train under torchrun."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The job knows the timeout with which a framework would have created the process group."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS

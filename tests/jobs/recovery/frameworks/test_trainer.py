@@ -1,7 +1,5 @@
 """Hugging Face's Trainer goes on after a fault as if nothing had happened."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -3,8 +3,6 @@
 The server causes most faults. It finds the step in OUT/step, and the ranks in OUT/pid-RANK.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

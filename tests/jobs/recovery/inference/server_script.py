@@ -9,8 +9,6 @@ The file OUT/faults.json maps "MOMENT@STEP" to a fault. Each fault happens once,
 OUT/happened-MOMENT@STEP. Each process appends what it does to OUT/server.txt.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

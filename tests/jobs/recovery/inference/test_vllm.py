@@ -3,8 +3,6 @@
 server_script.py says which parts of the server are stand-ins, and how it causes the faults.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

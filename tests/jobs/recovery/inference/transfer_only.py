@@ -4,8 +4,6 @@ The store, the communicator and the packed broadcast are vLLM's own code. The en
 platform need CUDA kernels and Triton, so they become modules with only a few names.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import sys

@@ -1,7 +1,5 @@
 """Lets a script note its results, in the same way with and without the job."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

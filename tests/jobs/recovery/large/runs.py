@@ -1,7 +1,5 @@
 """Runs the scripts of this folder, and compares their notes with those under plain torchrun."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """DeepSpeed recovers from memory, with the bits that it has under plain torchrun."""
 
-from __future__ import annotations
-
 from functools import partial
 from importlib.util import find_spec
 

@@ -1,7 +1,5 @@
 """Megatron-Core and the loop of Megatron-LM recover, with the bits of plain torchrun."""
 
-from __future__ import annotations
-
 import shutil
 from ast import literal_eval
 from functools import partial

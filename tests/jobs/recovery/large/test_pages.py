@@ -1,7 +1,5 @@
 """The commands of the pages run, `resilient check` passes, and a restart imports nothing again."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """torchtitan recovers from memory, with the bits that it has under plain torchrun."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import shutil

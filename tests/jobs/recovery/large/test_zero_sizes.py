@@ -1,7 +1,5 @@
 """DeepSpeed shrinks and grows. Its own universal checkpoint says which bits must arrive."""
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import partial

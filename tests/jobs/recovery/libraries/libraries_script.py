@@ -3,8 +3,6 @@
 Each data worker of Grain runs this file again. So torch is imported only at its end.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

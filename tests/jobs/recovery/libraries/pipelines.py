@@ -3,8 +3,6 @@
 A data worker of Grain is a new interpreter that imports this module. So torch is imported late.
 """
 
-from __future__ import annotations
-
 import functools
 import importlib
 import itertools

@@ -3,8 +3,6 @@
 The arguments are the name of a function, a directory, and the further arguments of this function.
 """
 
-from __future__ import annotations
-
 import gc
 import itertools
 import multiprocessing

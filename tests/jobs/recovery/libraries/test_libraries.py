@@ -3,8 +3,6 @@
 An epoch of the jobs has 24 steps.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import tempfile

@@ -5,8 +5,6 @@ A line for each local batch that is not padding: step, generation, rank, world s
 of a map-style data set is its index; one of a stream is shard:epoch:number.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

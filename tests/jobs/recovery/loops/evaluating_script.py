@@ -1,7 +1,5 @@
 """A script that evaluates after every fourth step, and writes down each evaluation."""
 
-from __future__ import annotations
-
 import argparse
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the ranks of a job were given, batch by batch, and whether they should have got it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Trains on a kept loader without a length, whose state is incomplete on rank 1."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

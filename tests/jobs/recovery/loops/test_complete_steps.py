@@ -1,8 +1,6 @@
 """A step counts only when every rank has run the whole body of the loop, and code that runs again
 leaves the files of the script as they would be without a fault."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -4,8 +4,6 @@ Real ranks and nodes, real faults; what each rank was given is written down batc
 is what was drawn at random for it (see `given`).
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An ordinary DistributedDataParallel script goes on after a fault as if nothing had happened."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

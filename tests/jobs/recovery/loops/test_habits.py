@@ -3,8 +3,6 @@
 A habit that only has to keep its bits, or to be refused, is a row of tests/jobs/equivalence.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

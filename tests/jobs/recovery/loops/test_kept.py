@@ -1,7 +1,5 @@
 """What a kept loader asks of the leader: a fixed size, a longer way, and an older checkpoint."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

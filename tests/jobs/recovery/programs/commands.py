@@ -1,7 +1,5 @@
 """The commands of the programs, as their users write them. Each trains for `NUM_STEPS` steps."""
 
-from __future__ import annotations
-
 import json
 import sys
 from dataclasses import dataclass

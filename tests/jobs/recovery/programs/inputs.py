@@ -1,7 +1,5 @@
 """Writes a tiny language model with random weights, its tokenizer, and data for each program."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -4,8 +4,6 @@ The program here is as rude as the real ones. It dies at SIGTERM, kills its chil
 turns each exit code into a traceback. Its script has a train function, so it needs no framework.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Training programs from their releases have the bits of their plain runs after faults."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """With `--adapt`, a script with a known trainer needs no change, and any other one is told so."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

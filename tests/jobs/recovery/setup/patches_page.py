@@ -1,7 +1,5 @@
 """Reads docs/internals/patches.md, and finds the attributes that this process has replaced."""
 
-from __future__ import annotations
-
 import functools
 import re
 import sys

@@ -1,7 +1,5 @@
 """A standby node with an empty cache compiles nothing when it takes over."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A rank on the CPU uses its freed memory again. Other processes keep the usual `malloc`."""
 
-from __future__ import annotations
-
 import json
 import platform
 

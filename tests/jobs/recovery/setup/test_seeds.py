@@ -1,8 +1,6 @@
 """The set-up draws the same numbers in each process that gets a rank, and in a later start. The
 job notices if the set-up gives the loader other data nevertheless."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 

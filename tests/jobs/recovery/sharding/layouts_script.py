@@ -4,8 +4,6 @@ The last batch of an epoch has three samples, so some replicas get none. The gra
 which is only right if they are averaged before. Each stage writes its parameters at the end.
 """
 
-from __future__ import annotations
-
 import argparse
 from collections.abc import Iterator
 from pathlib import Path

@@ -16,8 +16,6 @@ late       the script stops averaging its gradients in step 5
 forgetful  the script does not average its gradients
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

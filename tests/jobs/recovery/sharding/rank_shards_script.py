@@ -3,8 +3,6 @@
 `expected` computes the same training in one process, with plain torch.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import os

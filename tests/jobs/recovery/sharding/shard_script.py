@@ -3,8 +3,6 @@
 Each --fault says what goes wrong, where, on which rank and in which step.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import resource

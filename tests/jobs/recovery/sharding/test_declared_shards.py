@@ -1,7 +1,5 @@
 """A `Shard` and new processes, with the tiny framework of docs/frameworks/adapters.md."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

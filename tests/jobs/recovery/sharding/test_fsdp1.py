@@ -1,7 +1,5 @@
 """FSDP1 recovers on a fixed number of ranks, with the bits that it has under plain torchrun."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

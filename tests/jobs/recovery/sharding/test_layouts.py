@@ -1,7 +1,5 @@
 """`job.loader` trains the same model on every layout as one process of plain torch does."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ What comes out is that of an unbroken run. In each job a rank is struck once mor
 on its way.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

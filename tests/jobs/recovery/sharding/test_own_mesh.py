@@ -1,7 +1,5 @@
 """Expert and context parallelism on the meshes of `mesh=` compute what they do under torchrun."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

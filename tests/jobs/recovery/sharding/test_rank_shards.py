@@ -3,8 +3,6 @@
 The right values come from one process with plain torch; see rank_shards_script.py.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

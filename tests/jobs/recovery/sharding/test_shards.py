@@ -4,8 +4,6 @@ Before the optimizer step, a process that lives keeps its shard, and one that di
 arena. Within this step, the job needs a memory checkpoint. test_mesh.py has further deaths.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path

@@ -4,8 +4,6 @@ The test writes a number to the file `hold` in the directory that CHECKPOINT_GAT
 skips so many calls, renames the file to `held`, and waits until the test has removed it.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from contextlib import suppress

@@ -8,8 +8,6 @@ The test reads only what the script writes, the checkpoints, exit codes and /pro
 line with which the job excludes a node.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

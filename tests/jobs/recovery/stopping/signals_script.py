@@ -4,8 +4,6 @@ Each rank appends "STEP RANK LOSS SAMPLES" to the file `steps` in each step. At 
 its own part of the state.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 from pathlib import Path

@@ -4,8 +4,6 @@
 Plain torch then makes all these starts, and continues each from a state dict in the ordinary way.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import itertools

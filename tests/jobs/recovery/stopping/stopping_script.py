@@ -4,8 +4,6 @@ With `--gate`, the ranks wait in step 5 until the test has created the file `go`
 file `saved` when it reacts to the signal. `--hold` is a gate before step 5 that an abort opens.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import subprocess

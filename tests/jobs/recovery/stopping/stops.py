@@ -5,8 +5,6 @@ fraction of the next steps, which sends the signal. So the signal can come at an
 evaluation. A few steps later, a gate keeps the job from running ahead on a busy machine.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """A training that has stopped early has the result of plain torch, also at each further start."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 Equal bits at the end would hide a loss, so these tests compare the steps.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

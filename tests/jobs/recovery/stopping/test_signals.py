@@ -3,8 +3,6 @@
 signals.py causes the faults. `RESILIENT_SEED=N` repeats their order, and a failure lists them.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

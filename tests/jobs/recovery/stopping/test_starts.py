@@ -1,8 +1,6 @@
 """A job can be stopped, changed and continued. It never loses a training, and never claims one that
 it has not saved. The expected states come from plain torch under torchrun."""
 
-from __future__ import annotations
-
 import json
 import random
 import shutil

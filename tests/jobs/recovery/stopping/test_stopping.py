@@ -1,7 +1,5 @@
 """A script takes part in a stop, and the next start continues where it has stopped."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

@@ -5,8 +5,6 @@ there until they have heard of it. With "unheard", rank 0 waits before its optim
 its vote. With "script", rank 0 calls `job.stop()`, and rank 1 is late for its commit.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

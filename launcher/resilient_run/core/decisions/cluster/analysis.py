@@ -4,8 +4,6 @@ Measurements would fill the journal, so the coordinator never gets them. An `Ana
 instead, and tells the coordinator only its conclusions. It is pure, and it ends with the term.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The other nodes that one agent knows, and those of them that it pings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from resilient_run.core.decisions.cluster import log as ch

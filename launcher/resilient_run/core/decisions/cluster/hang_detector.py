@@ -41,8 +41,6 @@ this limit. For example, rank 0 saves a checkpoint in a section, and the others 
 next step.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -9,8 +9,6 @@ Each method is a transaction. It tells the watchers its changes before it return
 clock, so a lease ends only when the caller passes the current time to `expire`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple

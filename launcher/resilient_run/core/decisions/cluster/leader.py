@@ -21,8 +21,6 @@ equal ones of ranks are merged, and the coordinator takes all notes at once. Wor
 for each rank is done once for each plan, or on a timer.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

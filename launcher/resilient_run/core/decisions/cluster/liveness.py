@@ -14,8 +14,6 @@ leader never judges one peer alone. If it did, it would expel them one after the
 that are left would always seem to be the majority.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 from collections.abc import Collection, Container, Iterable, Mapping

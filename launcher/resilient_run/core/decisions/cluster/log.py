@@ -8,8 +8,6 @@ new leader is complete.
 The other nodes read only their own parts of this stream; see parts.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from resilient.core.protocol import installed

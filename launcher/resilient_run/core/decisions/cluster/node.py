@@ -12,8 +12,6 @@ The events and the effects are in node_messages.py, and the state is in node_sta
 adds handlers and rules with a `NodePolicy`.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ An event tells `node.step` what has happened, and an effect tells the agent what
 that needs an answer names the events that give it. These messages never leave the process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -4,8 +4,6 @@ A `NodePolicy` is as pure as node.py. It keeps its state in an `Extra[NodeState]
 `create_node_policy(config)` of its extension returns it, or None if the extension is off.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, TypeAlias

@@ -9,8 +9,6 @@ The other parts last as long as the agent, because its workers outlive both leas
 rules that change the state are in node.py. All times are in seconds of this node's monotonic clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple

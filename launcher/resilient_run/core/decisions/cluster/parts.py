@@ -10,8 +10,6 @@ So the promise of log.py holds for it, too. It does not have the arrivals of all
 part brings the addresses of the few nodes that its reader needs, which are its *contacts*.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

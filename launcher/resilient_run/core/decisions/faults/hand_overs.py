@@ -1,7 +1,5 @@
 """The end of donors, and the hand-overs that fail. members/donors.py has the rule."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from resilient.core.protocol.model import FaultKind, Phase, Worker

@@ -5,8 +5,6 @@ not wait. If every rank waits, and not at the same place, the script calls other
 ranks, or its train function has returned too early there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 

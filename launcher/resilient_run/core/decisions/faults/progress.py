@@ -11,8 +11,6 @@ If all nodes are lost at once, only the next resume point shows whether the job 
 *total losses* have a count of their own. It has a higher limit, because preemptions come in bursts.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.protocol.model import FaultKind, ResumeKind, ResumePoint

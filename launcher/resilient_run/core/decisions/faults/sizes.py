@@ -9,8 +9,6 @@ On fewer ranks, each one needs more memory, and Linux answers a lack of host mem
 such kills count as a failure of the size, too, once they would cost a slot or end the job.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.protocol.model import SIGKILL_STATUS, FaultKind, Outcome

@@ -6,8 +6,6 @@ for 10 s. No rank was left that could have ended them. So a report needs no with
 report or a new leader only delays the conclusion.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev

@@ -9,8 +9,6 @@ with a new process or with other hardware. The job always repeats the code that 
 (job/completion.py), so both failures have the same step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ has finished a step, so the next generation looks for these *records*. If one is
 with its own random number generators.
 """
 
-from __future__ import annotations
-
 from resilient.core.protocol.model import LostRecords, ResumeKind, ResumePoint, Version
 from resilient.core.protocol.ranks import Ranks, Spans, full, spans
 from resilient_run.core.decisions.draft import DecisionDraft

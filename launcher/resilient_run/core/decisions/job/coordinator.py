@@ -84,8 +84,6 @@ The decisions keep the following promises, and the simulator checks their conseq
 Each policy states its further promises at the top of its module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
 from typing import Any

@@ -14,8 +14,6 @@ None of this has a wait of its own, except that a plan waits for the heirs. The 
 here only in a recovery that has `signalled` nodes or lacks nodes, so most jobs never import this.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence, Set
 from itertools import chain, cycle, zip_longest

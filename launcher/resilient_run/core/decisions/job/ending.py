@@ -5,8 +5,6 @@ of its workers, for example to write it to disk. At last, `close` enters CLOSED,
 finishes when no process is left.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 

@@ -8,8 +8,6 @@ during a recovery, it begins this recovery again. This is harmless, because a se
 same generation has no effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A job that continued after one of them is broken would hang, or train with the w
 checks run in real jobs too. They use only sets of ranks, which keeps them fast in a large world.
 """
 
-from __future__ import annotations
-
 from resilient.core.protocol.model import Phase, WaitKind
 from resilient.core.protocol.ranks import full
 from resilient_run.core.decisions.policy import (

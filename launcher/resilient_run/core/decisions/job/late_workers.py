@@ -9,8 +9,6 @@ job. So without a limit of the user, the start gives up late workers only if sta
 their ranks. A worker in a debugger is never late.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev

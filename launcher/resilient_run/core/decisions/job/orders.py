@@ -1,7 +1,5 @@
 """Orders to the workers that several phases need: to start, to leave, and to end."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from math import inf

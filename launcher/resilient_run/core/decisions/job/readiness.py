@@ -1,7 +1,5 @@
 """Tells people whether the nodes without a rank could take over."""
 
-from __future__ import annotations
-
 from resilient_run.core.decisions.members.standby import Standby, standby_nodes
 from resilient_run.core.decisions.policy import first_answer, policies
 from resilient_run.core.decisions.state import JobState

@@ -18,8 +18,6 @@ The waits for workers share one time limit, after which the job continues withou
 whole time again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -12,8 +12,6 @@ If two faults in a row begin on one node, a standby node takes its place. The jo
 at which it could compare the nodes, so it excludes none. The avoided node stands by instead.
 """
 
-from __future__ import annotations
-
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Fault, FaultKind, Outcome, Phase, Wait, WaitKind
 from resilient.core.protocol.ranks import count, from_ranks

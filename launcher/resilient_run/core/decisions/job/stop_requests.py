@@ -22,8 +22,6 @@ node. If a fault makes this so before the third step, the node stays. A command 
 even if a repeat of its request comes later, or reaches another leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 from math import inf
 

@@ -6,8 +6,6 @@ time limit has passed. The handlers of single events (handlers/) only record wha
 and react if the reaction does not depend on other ranks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 

@@ -10,8 +10,6 @@ Such hardware is often broken, so the job must not depend on it. After two faile
 continues from an older step if it has one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

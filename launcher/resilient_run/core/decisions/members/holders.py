@@ -1,7 +1,5 @@
 """The copies that the waiting workers have or can read, whether or not they get a rank again."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from resilient.core.protocol.model import Copies, Group, Status, Worker

@@ -4,8 +4,6 @@ These are pure functions over the state of the coordinator. Until the members ar
 is a rank of the last plan. A worker that stays keeps its rank.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

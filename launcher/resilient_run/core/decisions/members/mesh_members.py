@@ -3,8 +3,6 @@
 placement.py has the questions that come before this choice, which each job asks.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

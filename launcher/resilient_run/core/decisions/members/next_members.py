@@ -4,8 +4,6 @@ These are questions about the state, and change nothing. So they also tell what 
 a node.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable
 from typing import NamedTuple

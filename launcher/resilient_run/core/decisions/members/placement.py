@@ -12,8 +12,6 @@ coordinator sees such a copy, the job gets the meshes of `FULLY_SHARDED`.
 These are pure functions over the state of the coordinator.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Iterable, Iterator

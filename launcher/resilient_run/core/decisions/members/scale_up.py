@@ -9,8 +9,6 @@ A node that was lost before may be lost again soon. It waits for `grow_delay`, w
 each loss. With a mesh, the job scales up only if the new mesh is faster.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf, sqrt
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A standby node has a ready worker in each of its slots, so that it can take the 
 at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 These are questions about the state. Each returns the wait that is due, and changes nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from resilient.core.protocol.model import Outcome, Wait, WaitKind

@@ -13,8 +13,6 @@ transactions.py has the writes, and stream.py turns events into changes. mail.py
 for the parts of the records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Sequence

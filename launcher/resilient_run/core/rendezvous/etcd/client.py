@@ -18,8 +18,6 @@ The client is synchronous and thread-safe. The class of an error says what the c
     EtcdError         etcd has refused the request for another reason, which the message says.
 """
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Creates the client of etcd, or says which packages it lacks."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from resilient.errors import ConfigError

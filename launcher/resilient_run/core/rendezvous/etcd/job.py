@@ -9,8 +9,6 @@ A node that has not registered yet, and has no watch, belongs to whichever job i
 it stays with this job.
 """
 
-from __future__ import annotations
-
 import secrets
 import threading
 import time

@@ -30,8 +30,6 @@ With `--rdzv-conf remember`, the key `{prefix}/{run_id}` says that the job is do
 of the other keys, and has a lease of its own.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from resilient.core.protocol.wire import WireError

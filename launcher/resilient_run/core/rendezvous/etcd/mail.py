@@ -7,8 +7,6 @@ still happens at one revision, for all nodes or for none. If the parts are small
 them, and nobody needs to read any more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable

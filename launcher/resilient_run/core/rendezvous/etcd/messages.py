@@ -7,8 +7,6 @@ classes at run time. The numbers and types of the fields are those of etcd's rpc
 which have not changed since etcd 3.2. Protobuf skips the fields that are not listed here.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory

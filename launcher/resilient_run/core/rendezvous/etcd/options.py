@@ -16,8 +16,6 @@ All mistakes are found before a connection is opened, so this module does not im
 `resilient-run` and the backend for torchrun use it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

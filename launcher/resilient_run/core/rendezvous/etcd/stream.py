@@ -7,8 +7,6 @@ A value that is invalid or does not fit its key is ignored with a warning. So a 
 to these keys by mistake does not end the job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

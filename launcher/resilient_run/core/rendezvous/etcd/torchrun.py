@@ -4,8 +4,6 @@ torch loads it in each process that imports its rendezvous. So it imports the ba
 job asks for it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

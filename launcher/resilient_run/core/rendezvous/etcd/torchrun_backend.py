@@ -19,8 +19,6 @@ stores the state as JSON of a fixed shape. Otherwise, whoever can write to etcd 
 every node.
 """
 
-from __future__ import annotations
-
 import pickle
 import time
 from collections.abc import Iterator

@@ -10,8 +10,6 @@ arguments.
 The methods block, and can be called from any thread. Deadlines are times of `time.monotonic()`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -7,8 +7,6 @@ continues after the last change that was read. If several pings in a row get no 
 connection counts as broken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

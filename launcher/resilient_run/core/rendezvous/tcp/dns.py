@@ -5,8 +5,6 @@ time. There is only one lookup at a time: a later call gets the result of the on
 running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket

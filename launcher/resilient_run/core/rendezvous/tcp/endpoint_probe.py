@@ -5,8 +5,6 @@ port, waiting would never end, so the agent must say so at once. The most likely
 of torchrun, which this module recognises by its protocol.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

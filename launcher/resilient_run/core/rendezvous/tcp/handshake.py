@@ -11,8 +11,6 @@ out, unless they can read the network traffic.
 The handshake protects the beginning of a connection. What follows is neither encrypted nor signed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import resource

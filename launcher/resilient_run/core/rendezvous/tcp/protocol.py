@@ -10,8 +10,6 @@ of codec.py. Data that does not fit raises `WireError`, which ends the connectio
 unpickled.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal

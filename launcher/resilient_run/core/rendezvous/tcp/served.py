@@ -11,8 +11,6 @@ of any node.
 Agents prove to each other that they know the id and the secret of the job. See handshake.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import ipaddress

@@ -15,8 +15,6 @@ Only agents that pass the handshake (handshake.py) are clients. The server never
 client sends, and invalid data ends the connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import secrets

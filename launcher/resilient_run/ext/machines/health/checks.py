@@ -4,8 +4,6 @@ A check is a reading with a verdict. The other modules here read the devices. Th
 functions here decide from the readings alone, so that a recorded decision can be repeated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 

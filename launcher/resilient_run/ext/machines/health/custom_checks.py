@@ -16,8 +16,6 @@ error, because the user relies on a check that would never exclude anything.
 A *long check* has the same forms, but may take minutes, and may use the GPUs.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pkgutil

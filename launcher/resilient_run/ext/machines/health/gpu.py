@@ -5,8 +5,6 @@ A call into NVML that hangs cannot be interrupted. So another process makes thes
 unless its ranks keep the driver busy. The process then stays until the driver releases it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import importlib.util

@@ -5,8 +5,6 @@ field that is None is not supported by the device, and nothing follows from it. 
 consumer devices have no ECC, and virtual devices have no NVLinks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 

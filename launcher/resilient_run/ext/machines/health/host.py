@@ -5,8 +5,6 @@ hang, for example because a file system does not answer. So each reader has a th
 that is not there in time is missing in the result.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Reads a list of machines as people and Slurm write it: `a1,a2`, `a1 a2` or `a[01-04,9]`."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -5,8 +5,6 @@ field that is None could not be read, and its check says that it is unknown. The
 processes that it has killed for lack of memory. Only the increase since the last reading counts.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from resilient_run.health.checks import Check, HealthVerdict

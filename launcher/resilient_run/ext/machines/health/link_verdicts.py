@@ -10,8 +10,6 @@ The functions here decide from the readings alone, and health/links.py reads the
 variables are described at https://docs.nvidia.com/deeplearning/nccl/user-guide/docs/env.html.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from math import inf

@@ -3,8 +3,6 @@
 health/link_verdicts.py says which links count, and what follows from their state.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping

@@ -12,8 +12,6 @@ ext/machines/machine_records.py decides what is recorded.
 A writer locks the file, reads it, and renames a new file over it. So a reader needs no lock.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import os

@@ -15,8 +15,6 @@ while nothing else needs the GPUs: before the start, and on a standby node. Thei
 count in each round.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence

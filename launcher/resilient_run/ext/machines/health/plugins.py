@@ -1,7 +1,5 @@
 """Finds the health checks that installed packages offer, without importing what runs them."""
 
-from __future__ import annotations
-
 import importlib.metadata
 
 GROUP = "resilient.health"

@@ -10,8 +10,6 @@ Xid Catalog", for Ampere and newer devices. The advice is ours, and is one of th
 If the driver itself says what a device needs (`RECOVERIES` in gpu_verdicts.py), this also counts.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from resilient_run.health.checks import HealthVerdict

@@ -5,8 +5,6 @@ The process sends its whole `NodeResult` after each round, so the agent has an a
 The socket closes when all processes of the test have ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 import msgspec

@@ -16,8 +16,6 @@ Each round has an equal share of the timeout, and also gets the time that earlie
 The nodes must meet before the second half of the share, which belongs to the collective.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import re

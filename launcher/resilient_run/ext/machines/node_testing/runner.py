@@ -5,8 +5,6 @@ the agent. The process sends its result after each round. The agent answers with
 when the process has ended, or when the time is over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

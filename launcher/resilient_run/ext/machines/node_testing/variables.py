@@ -1,7 +1,5 @@
 """The environment with which a test or a check chooses the same links as a rank."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ Both use only small integers. So their results are exact with each precision and
 the additions, and any difference is a fault.
 """
 
-from __future__ import annotations
-
 import time
 from typing import NamedTuple
 

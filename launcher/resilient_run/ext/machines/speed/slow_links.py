@@ -10,8 +10,6 @@ If no node stands out, the whole network is congested, and nobody is blamed. A s
 suspect (trials.py). It returns if the job is no faster without it.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

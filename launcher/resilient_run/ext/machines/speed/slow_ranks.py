@@ -18,8 +18,6 @@ A rank first gets a new process, then another node. If it is slow there, too, it
 Without a standby node, the slot of a very slow rank is excluded.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Container, Iterable, Mapping, Sequence

@@ -8,8 +8,6 @@ A slow node becomes a suspect (trials.py), and is excluded when the job has made
 It returns if its ranks turn out to be slow on the new node, too.
 """
 
-from __future__ import annotations
-
 from resilient.core.protocol.model import Fault, FaultKind
 from resilient.ext.machines.messages import Finding, Ground, Remedy, WorkerSlow
 from resilient_run.core.decisions.draft import DecisionDraft

@@ -22,8 +22,6 @@ lost as much time as the test takes. This is the rule for renting skis, as FALCO
 al., arXiv:2410.12588). slow_links.py carries the test out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import inf
 from statistics import median, median_low

@@ -1,7 +1,5 @@
 """Looks for slow ranks and for slowdowns of the whole job, while this node leads."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Measures how long the ranks of this node work in each step, so that slow ones are found."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """NVML as a test says, since this machine may not have it: `nvml(DEVICE, ...)`."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Checks of the user's own: what they may say, and whatever else they do."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The reader against recorded answers of NVML, which this machine may not have."""
 
-from __future__ import annotations
-
 import math
 import os
 import queue

@@ -1,7 +1,5 @@
 """The readers on this machine, and whatever hangs in them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

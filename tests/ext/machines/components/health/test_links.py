@@ -1,7 +1,5 @@
 """Only a link that the training uses is judged, and only a lasting fault counts."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from math import inf

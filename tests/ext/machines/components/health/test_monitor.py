@@ -1,7 +1,5 @@
 """Round after round, from what is read to what the coordinator is told."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

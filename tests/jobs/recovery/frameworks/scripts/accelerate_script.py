@@ -3,8 +3,6 @@
 With `--die RANK@EPOCH`, that rank is killed once in the evaluation after the epoch.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

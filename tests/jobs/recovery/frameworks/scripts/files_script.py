@@ -4,8 +4,6 @@ The working directory is `--out`. `--die RANKS@STEP` kills these ranks once befo
 `RANK@-STEP`, the rank dies in the save after this step. `--stop-at` stops the job after a step.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -4,8 +4,6 @@ With `--die RANK@PLACE`, that rank is killed once at this place: `validation`, `
 or `finished` (a test after the training). `--options` are further arguments of `Trainer`, as JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import json

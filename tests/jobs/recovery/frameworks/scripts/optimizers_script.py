@@ -1,8 +1,6 @@
 """Trains one model with each of several optimizers of other packages, under `resilient-run` or with
 `--plain` under torchrun."""
 
-from __future__ import annotations
-
 import argparse
 import importlib
 import runpy

@@ -5,8 +5,6 @@ the job, the step, the prompts and the completions. Each backward pass appends i
 OUT/trained-PID.txt in the same way.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

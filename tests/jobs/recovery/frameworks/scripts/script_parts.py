@@ -1,7 +1,5 @@
 """What the scripts of this folder have in common."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import types

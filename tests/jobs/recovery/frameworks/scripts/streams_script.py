@@ -3,8 +3,6 @@
 The weight of each sample in `uses` counts how often the sample has trained the model.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import tarfile

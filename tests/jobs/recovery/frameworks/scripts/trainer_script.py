@@ -5,8 +5,6 @@ the first epoch) or `finished` (an evaluation after the training). `--options` a
 of `TrainingArguments`, as JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -3,8 +3,6 @@
 The first argument of the script is the kind of training: `sft` or `dpo`.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 from pathlib import Path

@@ -15,8 +15,6 @@ a lease, a node enters no generation.
 If the job has only one node, its lease has no end, because no other node could take over.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev

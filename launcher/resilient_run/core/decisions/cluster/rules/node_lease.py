@@ -2,8 +2,6 @@
 leases of other nodes.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev

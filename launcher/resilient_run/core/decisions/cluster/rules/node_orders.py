@@ -1,7 +1,5 @@
 """The rules by which a node follows the plans and the orders of the leader."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev

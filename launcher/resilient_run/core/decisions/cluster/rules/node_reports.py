@@ -7,8 +7,6 @@ runs, and which copies of the state they have. The inventory is complete, becaus
 leader comes after all orders of the old leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

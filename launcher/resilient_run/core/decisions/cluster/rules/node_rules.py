@@ -1,7 +1,5 @@
 """The questions and the small changes that the rules of a node share."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev

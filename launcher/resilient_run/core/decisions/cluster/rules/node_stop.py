@@ -1,7 +1,5 @@
 """The rules by which a node obeys a request to stop, and ends when no leader decides this."""
 
-from __future__ import annotations
-
 import math
 
 from resilient.core.protocol import events as ev

@@ -1,7 +1,5 @@
 """Handles the ranks that have failed, and the processes that have ended."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Handles the workers that make no progress."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from resilient.core.protocol import events as ev

@@ -1,7 +1,5 @@
 """Handles the nodes that come and go, and what their agents report."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from resilient.core.protocol import events as ev

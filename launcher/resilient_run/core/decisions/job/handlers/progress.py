@@ -1,7 +1,5 @@
 """Handles the reports of workers that are well."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from resilient.core.protocol import events as ev

@@ -1,7 +1,5 @@
 """Turns the reports of one rank or of many ranks into a set, and notes which ones have left."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 

@@ -8,8 +8,6 @@ JSON that has the state of all devices. It ends when its input ends. It does not
 and leaves out what a device does not support.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Sequence

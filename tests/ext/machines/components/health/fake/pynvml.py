@@ -5,8 +5,6 @@ $FAKE_NVML: a file of JSON, read again at each call: {"devices": [{"uuid": "GPU-
 call), "refuses": ["text", 9] (the first call raises), "broken": true (later ones do)}.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import time
