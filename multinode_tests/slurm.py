@@ -5,8 +5,6 @@ foreground, so they end with their hosts. The hosts share the cgroups of the mac
 none. Each node has one GPU, which is only a device file that Slurm counts.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -91,7 +89,6 @@ class Slurm(Scheduler):
         (root / "munge.key").write_bytes(os.urandom(128))
         self.env = {"PATH": PATH, "SLURM_CONF": str(root / "slurm.conf"), "HOME": str(self.work)}
         self.env |= {"OUT": str(self.work), "TMPDIR": str(root / "ctl/tmp")}
-        self.env["PET_COMMITS"] = os.environ["PET_COMMITS"]
         self.env["LD_LIBRARY_PATH"] = f"{LIBRARIES}:{LIBRARIES}/slurm-wlm"
         files = [f"--{kind}-file={root}/munge.{kind}" for kind in ("key", "pid", "seed")]
         self._start("ctl", "munged", "-F", "--force", f"--socket={root}/munge.socket", *files)

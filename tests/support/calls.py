@@ -1,7 +1,5 @@
 """Limits a call that blocks. Its own timeout would run on the wall clock, and not on clock.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent import futures
 

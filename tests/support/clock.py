@@ -6,8 +6,6 @@ machine. A job that stands still uses it up as fast as on the wall clock, and a 
 it up with its processor time. Waiting for a disk still counts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

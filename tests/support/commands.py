@@ -1,7 +1,5 @@
 """Runs a command to its end, with a limit on the clock of the tests."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """Sets the options of a job by their names, whether the kernel or an extension defines them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

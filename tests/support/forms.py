@@ -4,8 +4,6 @@
 `make test-all`. The long runs have the marker `nightly`, and run only in `make test-nightly`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any

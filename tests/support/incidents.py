@@ -1,7 +1,5 @@
 """Reads the table of incidents in the text of a report."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Small optimizers that keep their state in the ways in which those of other packages do."""
 
-from __future__ import annotations
-
 import enum
 import random
 from collections import OrderedDict, defaultdict

@@ -5,10 +5,9 @@ process behind. If a descendant of pytest is still alive at the end, pytest fail
 a test starts also inherits a mark in its environment, which identifies orphaned processes.
 """
 
-from __future__ import annotations
-
 import fcntl
 import gc
+import json
 import os
 import shutil
 import signal
@@ -26,7 +25,7 @@ import psutil
 import pytest
 import pytest_timeout
 
-from tests.support import warm
+from tests.support import reach, warm
 from tests.support.clock import SAMPLE_S, Deadline
 from tests.support.references import References
 from tests.support.seeds import IS_FIXED, SEED
@@ -59,6 +58,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="N",
         help="show the N tests and the N files that took the most processor time",
     )
+    parser.addoption(
+        "--reach",
+        type=Path,
+        metavar="DIR",
+        help="add the cost of each test and the branches that it reaches to this directory",
+    )
 
 
 def pytest_report_header() -> str:
@@ -76,8 +81,6 @@ def pytest_configure(config: pytest.Config) -> None:
     for name in [name for name in os.environ if name.startswith("SLURM_")]:
         del os.environ[name]  # the tests may run under srun, but their jobs are no steps of it
     os.environ.pop("RESILIENT_RDZV_SECRET", None)
-    # By default, measured times decide from which step a job continues. A test must know this step.
-    os.environ.setdefault("PET_COMMITS", "all")
     os.environ[MARK] = uuid.uuid4().hex
     # A background job of a shell ignores SIGINT, and its children would inherit this setting.
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -88,6 +91,12 @@ def pytest_configure(config: pytest.Config) -> None:
         # Killed jobs leave temporary files behind, so use a directory that is removed at the end.
         os.environ["TMPDIR"] = tempfile.mkdtemp(prefix="rt-")
         os.environ["HOME"] = str(_new_home(Path(os.environ["TMPDIR"], "home")))
+    if directory := config.getoption("reach"):
+        directory.mkdir(parents=True, exist_ok=True)
+        os.environ[reach.VARIABLE] = f"{os.environ['TMPDIR']}/reach-{os.getpid()}"
+        reach.watch_product()
+        reach.record_in(os.environ[reach.VARIABLE])
+    if not hasattr(config, "workerinput"):
         config.warm_server = start_server()  # type: ignore[attr-defined]
 
 
@@ -229,7 +238,13 @@ def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     try:
         return (yield)
     finally:
-        item.user_properties.append((COST, round(_processor_s() - item.stash[_started_s], 2)))
+        cost_s = round(_processor_s() - item.stash[_started_s], 2)
+        item.user_properties.append((COST, cost_s))
+        if directory := item.config.getoption("reach"):
+            with open(
+                item.config.invocation_params.dir / directory / f"{os.getpid()}", "a"
+            ) as file:
+                print(json.dumps([item.nodeid, cost_s, reach.take()]), file=file)
 
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:

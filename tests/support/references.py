@@ -1,7 +1,5 @@
 """The one cache of reference runs, which all processes of a run of pytest share."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import shutil

@@ -4,8 +4,6 @@ It is fixed, so that chance does not decide about a merge. `make test-nightly` s
 to a new one, and the header of each run of pytest names it. The same variable repeats the choices.
 """
 
-from __future__ import annotations
-
 import os
 
 SEED = int(os.environ.get("RESILIENT_SEED", "1"))

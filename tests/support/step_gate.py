@@ -4,8 +4,6 @@ The script calls `wait_for_step` in each step. The job then needs no pauses, and
 steps is enough on every machine.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

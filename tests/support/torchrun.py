@@ -5,8 +5,6 @@ torch. The server has also imported modules of `resilient`, but these imports ch
 torch. tests/jobs/equivalence does not rely on this, and uses an interpreter without them.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import signal

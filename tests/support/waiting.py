@@ -1,7 +1,5 @@
 """Waits for conditions, in tests and in their training scripts. clock.py measures all limits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

@@ -4,8 +4,6 @@ Importing torch takes 5 s of processor time, but a fork takes almost none. `test
 starts the server. The server imports torch when the first test connects to it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json
@@ -21,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.support import clock
+from tests.support import clock, reach
 from tests.support.waiting import WAIT_S, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -99,6 +97,7 @@ class WarmServer:
             "arguments": arguments,
             "cwd": str(cwd),
             "mark": os.getpid() << 32 | next(_numbers),
+            "reach": os.environ.get(reach.VARIABLE),
             "env": {**emulator_settings, **(env or {})},
         }
         socket.send_fds(self._channel, [json.dumps(request).encode()], fds)

@@ -5,8 +5,6 @@ of the new process. The server answers with the pid, and later with the exit sta
 calls the requested function after `serve` has returned, so that its call stack is shallow.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc
@@ -32,6 +30,7 @@ from resilient.ext.updates import version
 from resilient_run.core.zygote import forkable
 from resilient_run.core.zygote.hugepages import collapse_heap
 from resilient_run.core.zygote.zygote import die_with_parent
+from tests.support import reach
 from tests.support.warm import MARK_LIMIT
 
 PRELOADED_MODULES = (
@@ -187,6 +186,8 @@ def _set_up_child(request: dict[str, Any], fds: list[int]) -> Call:
     for name in [its for its in request["env"] if its.startswith("RLIMIT_")]:  # as `ulimit -S` does
         kind = getattr(resource, name)
         resource.setrlimit(kind, (int(request["env"][name]), resource.getrlimit(kind)[1]))
+    if request["reach"]:
+        reach.record_in(request["reach"])
     os.chdir(request["cwd"])
     os.environ.update(request["env"])
     tempfile.tempdir = None  # the import of torch has cached the server's temporary directory
@@ -211,6 +212,8 @@ if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     listener = socket.socket(fileno=int(sys.argv[1]))
     select.select([listener], [], [])  # do not import torch unless a test needs the server
+    if reach.VARIABLE in os.environ:
+        reach.watch_product()
     import_once()
     call = serve(listener)
     module, _, name = call.function.partition(":")

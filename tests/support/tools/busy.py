@@ -1,7 +1,5 @@
 """Runs a command beside busy loops: `python -m tests.support.tools.busy NUM_LOOPS COMMAND...`."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -4,8 +4,6 @@ If pip cannot reach an index, or if another package has an upper bound, pip keep
 and reports success. The contract tests would then pass, and say nothing about the new release.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess
