@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 import torch
@@ -16,7 +17,7 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol import installed
 from resilient.core.protocol.model import Copies, Plan
 from resilient.core.protocol.ranks import from_spans, iterate
-from resilient.core.protocol.resume_point import copies_of
+from resilient.core.protocol.resume_point import alone, copies_of, newest_step
 from resilient_run.core.journal import flat_json
 from tests.jobs.launcher.harness import Launcher, event_of, wait_while_written
 from tests.jobs.launcher.harness import Run as Agent
@@ -33,6 +34,11 @@ def read_journal(directory: Path) -> list[dict]:
     for each training."""
     paths = sorted(directory.glob("logs/*/journal.jsonl"), key=os.path.getmtime)
     return [json.loads(line) for path in paths for line in path.read_bytes().split(b"\n")[:-1]]
+
+
+def _plan_of(effect: dict) -> Plan:
+    line = msgspec.json.encode(effect["plan"])
+    return msgspec.json.decode(flat_json.nested(line, Plan), type=Plan)
 
 
 @dataclass
@@ -77,8 +83,7 @@ class Run:
         return [e for line in self.journal for e in line.get("effects", ()) if e["type"] == kind]
 
     def plans(self) -> list[Plan]:
-        lines = (msgspec.json.encode(effect["plan"]) for effect in self.effects("PublishPlan"))
-        return [msgspec.json.decode(flat_json.nested(line, Plan), type=Plan) for line in lines]
+        return [_plan_of(effect) for effect in self.effects("PublishPlan")]
 
     @property
     def generations(self) -> int:
@@ -212,6 +217,60 @@ def launched(
     return run
 
 
+class Recovery(NamedTuple):
+    """The beginning of a generation after the first one.
+
+    Attributes:
+        step: the step from which it continues.
+        in_memory: the newest step of which its nodes had reported a whole checkpoint, or -1.
+        was_sparse: the generation before it had changed to sparse commits.
+    """
+
+    step: int
+    in_memory: int
+    was_sparse: bool
+
+
+def recoveries_of(run: Run) -> list[Recovery]:
+    sparse = {event["generation"] for event in run.events("CommitsChosen")}
+    found: dict[int, Recovery] = {}
+    in_memory: dict[str, Copies] = {}  # by node
+    for line in run.journal:
+        event = event_of(line)
+        if key := {"CheckpointsInMemory": "state_copies", "NodeJoined": "in_memory"}.get(
+            event["type"]
+        ):
+            in_memory[event["node"]] = msgspec.convert(event.get(key, ()), Copies)
+        for plan in (_plan_of(e) for e in line.get("effects", ()) if e["type"] == "PublishPlan"):
+            newest = newest_step(alone(0, in_memory.get(node, ())) for node in plan.nodes)
+            recovery = Recovery(plan.resume_point.step, newest, plan.generation - 1 in sparse)
+            found.setdefault(plan.generation, recovery)
+    return [found[generation] for generation in sorted(found) if generation]
+
+
+def assert_few_steps_repeated(run: Run, *fault_steps: int, at_most: int | None = None) -> None:
+    """Check that no recovery has gone back behind the newest memory checkpoint.
+
+    Measured times decide whether a job has sparse commits, and how often it makes a copy. So a test
+    cannot know from which step the job continues after a fault.
+
+    Args:
+        fault_steps: for each recovery, the steps that the job had made before its fault. A job that
+            was committing each step must continue from there. Leave them out if a fault returns to
+            a copy in any mode, as one between the optimizer step and the commit does.
+        at_most: the number of steps that each of these faults may repeat, if the test has passed
+            `--memory-checkpoint-every`.
+    """
+    recoveries = recoveries_of(run)
+    seen = f"{recoveries}\n{run.text()}"
+    assert recoveries and all(one.step >= one.in_memory for one in recoveries), seen
+    if fault_steps or at_most is not None:
+        assert len(recoveries) == len(fault_steps), seen
+    for one, step in zip(recoveries, fault_steps, strict=False):
+        assert one.step == step or (one.was_sparse and one.step < step), seen
+        assert at_most is None or step - one.step <= at_most, seen
+
+
 def final_state(out: Path, rank: int = 0) -> dict:
     return torch.load(out / f"final-{rank}.pt", map_location="cpu", weights_only=True)
 
@@ -231,7 +290,9 @@ def flatten(state: object, name: str = "") -> dict[str, object]:
     return {k: v for key, value in items for k, v in flatten(value, f"{name}.{key}").items()}
 
 
-def assert_same_state(run: Run, unbroken: Run, *, tolerance: float | None = None) -> None:
+def assert_same_state(
+    run: Run, unbroken: Run, *, tolerance: float | None = None, ignored: Sequence[str] = ()
+) -> None:
     """Check that both runs end with the same parameters, buffers and optimizer state.
 
     Each rank of the last generation must have written its state. A state that a rank of an earlier
@@ -248,7 +309,7 @@ def assert_same_state(run: Run, unbroken: Run, *, tolerance: float | None = None
         assert got.keys() == expected.keys()
         assert any(isinstance(value, torch.Tensor) for value in expected.values())
         for name, value in expected.items():
-            if name == ".rank":
+            if name in (".rank", *ignored):
                 continue
             if not isinstance(value, torch.Tensor):
                 assert got[name] == value, (rank, name, got[name], value)
@@ -256,6 +317,34 @@ def assert_same_state(run: Run, unbroken: Run, *, tolerance: float | None = None
                 assert torch.equal(got[name], value), f"rank {rank}: {name} differs"
             else:
                 torch.testing.assert_close(got[name], value, rtol=tolerance, atol=tolerance)
+
+
+NOISE = "--noise"
+"""With this argument of train_script.py, no two backward passes give the same bits, as on a GPU."""
+NOISE_TOLERANCE = 1e-5
+"""A step that is lost or made twice moves a weight by about the learning rate of 3e-3."""
+_FOLLOW_THE_NOISE = ".net.0.bias", ".net.1.running_mean"
+"""BatchNorm cancels this bias. So its gradient is only rounding, which AdamW scales up."""
+
+
+def assert_same_but_for_noise(run: Run, unbroken: Run) -> None:
+    """Compare a run of train_script.py that has NOISE with an unbroken run that has none.
+
+    The samples, the learning rate and the counters must be equal, and the replicas bitwise equal to
+    each other. The job must not take the noise for a mistake.
+    """
+    assert run.code == 0 and not run.warnings, run.text()
+    assert_same_samples(run, unbroken)
+    assert_same_state(run, unbroken, tolerance=NOISE_TOLERANCE, ignored=_FOLLOW_THE_NOISE)
+
+    def replicated(out: Path, rank: int) -> dict[str, torch.Tensor]:
+        items = flatten(final_state(out, rank)).items()  # each rank has its own running statistics
+        return {k: v for k, v in items if isinstance(v, torch.Tensor) and ".running_" not in k}
+
+    first, quiet = replicated(run.out, 0), replicated(unbroken.out, 0)
+    for rank in range(1, run.world_size):
+        torch.testing.assert_close(replicated(run.out, rank), first, rtol=0, atol=0)
+    assert not all(torch.equal(first[name], quiet[name]) for name in first), "there was no noise"
 
 
 def samples_by_step(out: Path) -> dict[int, list[int]]:

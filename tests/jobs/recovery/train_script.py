@@ -59,6 +59,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--pause-s", type=float, default=0.0, help="in each step")
     parser.add_argument("--no-dropout", action="store_true")
     parser.add_argument("--no-batch-norm", action="store_true")
+    parser.add_argument("--noise", action="store_true", help="in the last bits of the gradients")
     parser.add_argument("--compile", action="store_true", help="with torch.compile")
     parser.add_argument("--graph", action="store_true", help="forward and backward as CUDA graphs")
     parser.add_argument("--talks", action="store_true", help="much, in each step")
@@ -70,6 +71,14 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--flip-rank", type=int, default=-1, help="there alone")
     parser.add_argument("--default-replicas", action="store_true", help="of 16 samples each")
     return parser.parse_args()
+
+
+def with_noise(gradient: torch.Tensor) -> torch.Tensor:
+    """Change the last bit of each element at random, as the atomic additions of a GPU do. The bits
+    come from no generator, so a repeated step gets other ones."""
+    drawn = torch.frombuffer(bytearray(os.urandom(gradient.numel())), dtype=torch.uint8)
+    flips = (drawn & 1).view(gradient.shape).to(gradient.device, torch.int32)
+    return (gradient.view(torch.int32) ^ flips).view(gradient.dtype)
 
 
 def note_entry(job: resilient.Job) -> None:
@@ -135,7 +144,10 @@ def main(job: resilient.Job) -> None:
             used.write(f"{step} {job.generation} {job.rank} {numbers}\n")
             if step == ARGS.gate:
                 wait_at_gate((ARGS.out / "go").exists)
-            loss = functional.cross_entropy(model(inputs.to(job.device)), targets.to(job.device))
+            logits = model(inputs.to(job.device))
+            if ARGS.noise:
+                logits.register_hook(with_noise)
+            loss = functional.cross_entropy(logits, targets.to(job.device))
             loss.backward()
             if ARGS.talks:
                 print(step, "." * 200_000, flush=True)

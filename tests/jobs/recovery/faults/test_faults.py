@@ -1,7 +1,8 @@
 """Every kind of fault on one machine, with real processes, compared with an unbroken run.
 
 At an unchanged world size "equal" is bitwise: parameters, BatchNorm's buffers, AdamW's moments, on
-every rank, with dropout on each rank's own random numbers.
+every rank, with dropout on each rank's own random numbers. Some jobs have NOISE instead, if another
+job compares the bits after the same kind of fault.
 """
 
 import os
@@ -21,6 +22,9 @@ from tests.jobs.launcher.harness import (
 )
 from tests.jobs.recovery.harness import (
     GATE,
+    NOISE,
+    assert_few_steps_repeated,
+    assert_same_but_for_noise,
     assert_same_samples,
     assert_same_state,
     at_gate,
@@ -47,7 +51,8 @@ def recovered(
     """Run with the options, and assert that the job ended as if nothing had happened.
 
     Args:
-        neutral: further arguments of the script, which do not change what it computes.
+        neutral: further arguments of the script, which do not change what it computes, except
+            for NOISE.
     """
     expected = unbroken(*arguments, num_ranks=num_ranks)
     job = launch(*options, arguments=(*arguments, *neutral), num_ranks=num_ranks)
@@ -58,8 +63,12 @@ def recovered(
     else:
         allowed = generations if isinstance(generations, tuple) else (generations,)
         assert run.generations in allowed, run.text()
-    assert_same_state(run, expected, tolerance=tolerance)
-    assert_same_samples(run, expected)
+    if NOISE in neutral:
+        assert_same_but_for_noise(run, expected)
+    else:
+        assert_same_state(run, expected, tolerance=tolerance)
+        assert_same_samples(run, expected)
+    assert_few_steps_repeated(run)
     job.assert_nothing_left()
     return run
 
@@ -92,7 +101,8 @@ def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
         injections.append(f"--inject={kind}:{where}" + (f",{extra}" if extra else ""))
     hung = [str((first_rank + kinds.index(kind)) % 4) for kind in kinds if kind in HANGS]
     options = (HANG, *injections) if hung else injections
-    run = recovered(launch, unbroken, *options, generations=1 + len(kinds))
+    neutral = (NOISE,) * (first_rank == 2)
+    run = recovered(launch, unbroken, *options, neutral=neutral, generations=1 + len(kinds))
     # A rank that hangs is asked to leave the generation before it is killed.
     num_asked = [4 if fault.startswith("hang") else 3 for fault in kinds]
     aborts = run.effects("AbortGeneration")
@@ -111,7 +121,8 @@ def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
 @pytest.mark.parametrize(("first", "last"), [gpu_sample("kill", "raise"), slow("raise", "kill")])
 def test_faults_in_the_first_step_and_in_the_last(launch, unbroken, first, last):
     injections = f"--inject={first}:rank=1,step=0", f"--inject={last}:rank=1,step=11"
-    recovered_briefly(launch, unbroken, *injections, num_ranks=3, generations=3)
+    neutral = (NOISE,) * (first == "raise")
+    recovered_briefly(launch, unbroken, *injections, neutral=neutral, num_ranks=3, generations=3)
 
 
 def test_killed_inside_and_after_the_optimizer_step(launch, unbroken):
@@ -120,7 +131,7 @@ def test_killed_inside_and_after_the_optimizer_step(launch, unbroken):
         f"--inject=kill:rank={rank},step={4 + 4 * number},at={at}"
         for number, (rank, at) in enumerate(places)
     ]
-    recovered(launch, unbroken, *injections, generations=5)
+    recovered(launch, unbroken, *injections, neutral=(NOISE,), generations=5)
 
 
 @pytest.mark.slow
@@ -134,8 +145,9 @@ def test_killed_in_a_logged_loss_after_the_optimizer_step(launch, unbroken):
 
 @pytest.mark.slow
 def test_sections_commit_before_their_collectives(launch, unbroken):
-    neutral = ("--section-every", "5")
-    recovered_briefly(launch, unbroken, "--inject=kill:rank=1,step=6", neutral=neutral)
+    neutral = ("--section-every", "5", NOISE)
+    run = recovered_briefly(launch, unbroken, "--inject=kill:rank=1,step=6", neutral=neutral)
+    assert_few_steps_repeated(run, 6)
 
 
 @pytest.mark.slow
@@ -195,7 +207,8 @@ def test_several_ranks_at_once(launch, unbroken, ranks):
 
 @pytest.mark.slow
 def test_no_spare(launch, unbroken):
-    recovered_briefly(launch, unbroken, "--spares=0", "--inject=kill:rank=1,step=6")
+    options = "--spares=0", "--inject=kill:rank=1,step=6"
+    assert_few_steps_repeated(recovered_briefly(launch, unbroken, *options, neutral=(NOISE,)), 6)
 
 
 @pytest.mark.slow  # each process imports torch
@@ -214,6 +227,7 @@ def test_a_survivor_dies_while_the_generation_ends(launch, unbroken, rank):
         f"--inject=kill:rank={rank},generation=0,at=stopping",
         "--inject=kill:rank=1,step=8",
         f"--inject=kill:rank={rank},generation=1,at=waiting",
+        neutral=(NOISE,) * (rank == 3),
         num_ranks=4,
         # The waiting rank may be gone before the plan that counts on it, or just after.
         generations=(3, 4),
@@ -256,7 +270,10 @@ def test_second_faults_while_the_next_generation_begins(launch, unbroken, name):
     for number, (kind, rank, at) in enumerate(faults):
         options.append(f"--inject=kill:rank={REPLACEMENT},step={1 + 3 * number}")
         options.append(f"--inject={kind}:rank={rank},generation={1 + 2 * number},at={at}")
-    recovered_briefly(launch, unbroken, *options, num_ranks=3, generations=1 + 2 * len(faults))
+    neutral, generations = (NOISE,) * name.startswith("replacement"), 1 + 2 * len(faults)
+    recovered_briefly(
+        launch, unbroken, *options, neutral=neutral, num_ranks=3, generations=generations
+    )
 
 
 @pytest.mark.parametrize("rank", [0, slow(2)])
@@ -378,12 +395,14 @@ def test_below_the_minimum_the_job_stops(launch):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["raise", "stop", gpu_sample("kill"), "hang-in-python"])
 def test_world_of_one(launch, unbroken, kind):
-    """A lone rank that raises goes on with its own state. After every other fault, it has only the
-    checkpoint in the memory of the node, because it has no arena here."""
+    """A lone rank that raises goes on with its own state, if it has committed the step. After every
+    other fault, it has only the checkpoint in the memory of the node, because it has no arena."""
     options = (f"--inject={kind}:rank=0,step=15", *([HANG] if kind in HANGS else []))
     run = recovered(launch, unbroken, *options, "--arena=no", num_ranks=1)
-    steps = {plan.resume_point.step for plan in run.plans()}
-    assert steps & ({15} if kind == "raise" else {9, 12}), run.text()
+    if kind == "raise":
+        assert_few_steps_repeated(run, 15)
+    else:  # the job makes a copy before step 10, which is the last one of its epoch
+        assert 9 <= run.plans()[-1].resume_point.step < 15, run.text()
 
 
 @pytest.mark.slow
