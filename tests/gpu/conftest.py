@@ -26,9 +26,6 @@ IS_NEW = not HAS_OLD or os.environ.get("TORCH_DIST_USE_NCCL2", str(int(IS_NEW_BY
 IS_PREVIEW = IS_NEW and not IS_NEW_BY_DEFAULT
 """Whether it is that of torch 2.14, which cannot be revoked and has no flight recorder."""
 
-DEFAULT_OPTIONS = {"PET_COMMITS": "auto"}
-"""The variables of a job that has the options of a user."""
-
 only_emulated = pytest.mark.skipif(not IS_EMULATED, reason="needs the emulator")
 only_hardware = pytest.mark.skipif(IS_EMULATED, reason="needs a real GPU")
 

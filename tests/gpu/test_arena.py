@@ -1,6 +1,7 @@
 """With `--arena yes`, the state on a GPU outlives its process.
 
-The emulator assumes that exported memory survives. So only real GPUs can show this.
+The emulator assumes that exported memory survives. So only real GPUs can show this. An arena has
+only a committed step, so the jobs that recover from one commit each step.
 """
 
 import pytest
@@ -16,6 +17,7 @@ __all__ = ["whole"]  # the fixture
 
 pytestmark = pytest.mark.gpu
 ON = "--arena=yes"
+ALL_COMMITS = {"PET_COMMITS": "all"}
 
 SET_UP = """
         from resilient.errors import CheckpointError, CheckpointMissing
@@ -38,7 +40,7 @@ SET_UP = """
 @needs_gpus(2)
 def test_a_shard_survives_a_kill_a_sticky_error_and_the_death_of_all_ranks(launch, whole):
     faults = ("next-kill:before:1:3", "next-assert:before:0:6", "next-kill:batch:all:9")
-    run = shards.broken(launch, whole, 2, *faults, more=(LARGE,), copies=NO_COPIES)
+    run = shards.broken(launch, whole, 2, *faults, more=(LARGE,), copies=NO_COPIES, env=ALL_COMMITS)
     assert [point["step"] for point in shards.resume_points_of(run)] == [3, 6, 9]
     assert shards.large_bytes_copied(run) == [0] * 4
 
@@ -49,7 +51,7 @@ def test_an_arena_is_given_up_if_its_gpu_is_full_or_fails_a_check(launch, launch
     faults = "next-kill:batch:1:7", "full:set-up:1:7", "next-gated-kill:batch:1:12"
     arguments, probe = (LARGE, *(f"--fault={its}" for its in faults)), Probe(launcher, "probe")
     options = ON, "--memory-checkpoint-every=5", "--hang-timeout=off", *probe.options
-    job = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2)
+    job = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2, env=ALL_COMMITS)
     job.wait_until((job.out / "at-gate").exists, "step 12 is sealed")
     probe.say(("exclude", 1))
     job.wait_until(lambda: job.process.events("HealthCheckFailed"), "the check fails")

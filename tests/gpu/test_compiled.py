@@ -11,7 +11,7 @@ import pytest
 
 from bench.workloads.notes import read_notes
 from tests.gpu import IS_EMULATED, emulator
-from tests.gpu.conftest import DEFAULT_OPTIONS, only_hardware
+from tests.gpu.conftest import only_hardware
 from tests.support.forms import slow
 from tests.support.seeds import SEED
 from tests.support.torchrun import torchrun
@@ -25,7 +25,7 @@ LLAMA = FULL_QUEUE.with_name("llama_script.py")
 def struck(launch, tmp_path, *cases: str):
     """Return a run that has the weights of torchrun, and the number of its processes."""
     arguments = str(tmp_path), *cases
-    run = launch(script=FULL_QUEUE, arguments=arguments, num_ranks=3, env=DEFAULT_OPTIONS).wait(150)
+    run = launch(script=FULL_QUEUE, arguments=arguments, num_ranks=3).wait(150)
     assert run.code == 0 and run.generations == 1 + len(cases), run.text()
     assert "killing rank" not in run.stderr, run.text()
     right = re.findall("weights .*", torchrun(FULL_QUEUE, "torchrun", *cases, num_ranks=3))
@@ -84,7 +84,7 @@ def test_a_compiled_llama_trains_through_twelve_faults(launch, tmp_path, figure,
         return [note for note in read_notes(tmp_path / name) if note.point == point]
 
     torchrun(LLAMA, *arguments("torchrun"), "--torchrun", num_ranks=3, timeout_s=1800)
-    job = launch(script=LLAMA, arguments=arguments("ours"), num_ranks=3, env=DEFAULT_OPTIONS)
+    job = launch(script=LLAMA, arguments=arguments("ours"), num_ranks=3)
     draw, victims = random.Random(SEED), set()
     for number, fault in enumerate(draw.sample(FAULTS, len(FAULTS)), 1):
 

@@ -5,8 +5,6 @@ import re
 
 import pytest
 
-from tests.gpu.conftest import DEFAULT_OPTIONS
-
 pytestmark = pytest.mark.gpu
 KILL = "--inject=kill:rank=1,step=3"
 
@@ -56,8 +54,7 @@ main()
 
 def trained(launch, launcher, argument: str, *faults: str):
     """Return what the ranks have found, and the number of their processes."""
-    job = {"script": launcher.script(SCRIPT), "arguments": (argument,), "env": DEFAULT_OPTIONS}
-    run = launch(*faults, **job, num_ranks=2).wait()
+    run = launch(*faults, script=launcher.script(SCRIPT), arguments=(argument,), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 1 + len(faults), run.text()
     assert "killing rank" not in run.stderr and "UserWarning" not in run.stderr, run.text()
     found = list(map(json.loads, run.stdout.splitlines()))

@@ -8,7 +8,7 @@ import pytest
 
 from tests.components.devices.mesh_results import compare
 from tests.gpu import emulator
-from tests.gpu.conftest import DEFAULT_OPTIONS, IS_NEW, IS_PREVIEW, needs_gpus, only_emulated
+from tests.gpu.conftest import IS_NEW, IS_PREVIEW, needs_gpus, only_emulated
 from tests.jobs.recovery.faults.test_faults import recovered
 from tests.jobs.recovery.harness import SCRIPT, Run, assert_same_state, entries_of
 from tests.jobs.recovery.sharding.test_mesh import TOY
@@ -39,10 +39,8 @@ def num_deaths(run: Run) -> int:
 
 @pytest.mark.gpu_core
 def test_shards_survive_a_kill_and_move_to_fewer_ranks(launch, unbroken):
-    arguments = ("--set=PARALLEL=shard_data=True", str(TOY))
-    job = {"script": SABOTAGE, "arguments": arguments, "env": DEFAULT_OPTIONS}
-    run = launch("--replace=no", KILL, **job, num_ranks=3).wait()
-    assert (run.code, run.generations, run.world_size, num_deaths(run)) == (0, 2, 2, 1), run.text()
+    run = on_mesh(launch, "shard_data=True", 3, "--replace=no", KILL)
+    assert (run.generations, run.world_size, num_deaths(run)) == (2, 2, 1), run.text()
     compare(run.out, unbroken_on_mesh(unbroken, "shard_data=True", 3).out, num_untold=1)
 
 

@@ -206,7 +206,9 @@ def check_variant(name: str, first: StepStart, last: StepStart, facts: dict[str,
     env, has_votes = VARIANTS[name]
     num_steps = last.step - first.step
     assert num_steps >= NUM_STEPS
-    assert last.num_votes - first.num_votes == 2 * num_steps * has_votes * (NUM_RANKS > 1)
+    # A commit has a second vote. Only a job with memory checkpoints can leave out commits.
+    most = 2 * num_steps * has_votes * (NUM_RANKS > 1)
+    assert (most // 2 if name == DEFAULTS else most) <= last.num_votes - first.num_votes <= most
     assert last.num_gpu_waits == first.num_gpu_waits
     assert (last.num_checkpoints > first.num_checkpoints) == (name == DEFAULTS)
     for variable, ours in OUR_SETTINGS.items():
@@ -279,7 +281,8 @@ def test_a_healthy_step_and_a_recovery(launcher, figure, size, monkeypatch, tmp_
 @needs_gpus(2)
 @pytest.mark.parametrize("kind", ["DDP", "FSDP2"])
 def test_a_usual_step_waits_only_for_a_verdict(launcher, tmp_path, kind):
-    options = ["--memory-checkpoint-every=28"]
+    """It counts the waits of a committed step, so it commits each one."""
+    options = ["--commits=all", "--memory-checkpoint-every=28"]
     options += ["--arena=yes"] if kind == "FSDP2" else []
     script, arguments = SCRIPT.with_name("counting_script.py"), (kind, str(tmp_path))
     run = Launch(launcher, *options, script=script, arguments=arguments, num_ranks=2).wait()

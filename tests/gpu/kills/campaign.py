@@ -119,7 +119,10 @@ def _run_with_faults(order: KillOrder, out: Path) -> tuple[str, int]:
     options += [f"--memory-checkpoint-every={COPY_EVERY}"]
     options += [f"--arena={'yes' if order.has('arena') else 'no'}", "--slow-ranks=off"]
     options += ["--hang-timeout=off"]  # the test's clock finds a hang
-    options += [f"--commits={'sparse' if order.has('sparse') else 'all'}"]
+    if order.has("sparse"):
+        options += ["--commits=sparse"]
+    elif order.windows:  # they are moments of a provisional commit, which a counted step lacks
+        options += ["--commits=all"]
     options += ["--replace=no"] if order.has("shrink") else []
     with closing(WarmServer()) as warm:
         launcher = Launcher(warm, out)
