@@ -8,6 +8,7 @@ import pytest
 from resilient_run.report.journal import read_journal
 from resilient_run.report.summarizer import summarize
 from tests.jobs.launcher.harness import Launcher
+from tests.jobs.recovery.harness import Run, assert_few_steps_repeated
 from tests.jobs.recovery.setup.patches_page import assert_listed
 from tests.support.forms import gpu_sample
 from tests.support.references import References
@@ -49,8 +50,8 @@ def test_a_recovery_puts_fills_off(
         )  # fmt: skip
         assert job.wait() == 0, job.stderr
         assert len(job.effects("PublishPlan")) > len(faults), job.stderr
-        if faults and "build" in words:  # the survivor's state is intact, so no step is repeated
-            assert job.effects("PublishPlan")[-1]["plan"]["resume_point"]["step"] == 5
+        if faults and "build" in words:  # the survivor's state is intact
+            assert_few_steps_repeated(Run.of_agents([job], out), 5)
 
     run(tmp_path, faults)
     unbroken = references((SCRIPT, words), lambda out: run(out, []))

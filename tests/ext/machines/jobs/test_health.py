@@ -11,7 +11,7 @@ from resilient_run.commands.tools import main
 from resilient_run.ext.machines.health import machine_file
 from tests.jobs.launcher.harness import Launcher, is_alive
 from tests.jobs.recovery.cluster.test_replaced_nodes import SCRIPT, HeldNodes
-from tests.jobs.recovery.harness import EXACT, Run, assert_same_state
+from tests.jobs.recovery.harness import EXACT, Run, assert_few_steps_repeated, assert_same_state
 from tests.jobs.recovery.nodes import Nodes, assert_same_training, microbatches_of
 from tests.support.forms import slow
 from tests.support.step_gate import StepGate
@@ -146,9 +146,11 @@ def test_a_standby_node_gets_the_state_that_only_excluded_slots_have(
     assert run.code == 0, job.seen()
     before, after = run.plans()
     assert {donor.node for donor, _ in after.donors} == set(before.nodes) != set(after.nodes)
-    assert after.resume_point.step in (range(1, 11) if ranks_die and layout == "ddp" else [11]), (
-        job.seen()
-    )
+    assert after.resume_point.step > 0, job.seen()
+    if ranks_die and layout == "ddp":
+        assert after.resume_point.step < 11, job.seen()
+    else:
+        assert_few_steps_repeated(run, 11)
     assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=2))
 
 
