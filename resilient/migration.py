@@ -15,7 +15,7 @@ Nothing here touches a file or imports torch. CONTRIBUTING.md says how to change
 
 import re
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -26,7 +26,8 @@ from msgspec.structs import asdict
 from resilient.errors import UnsupportedFormat
 
 FORMAT_VERSION = 10
-OLDEST_VERSION = 5
+VERSIONS = 5, 6, 10
+"""The formats that this release reads. No release has written formats 7 to 9."""
 
 _DICT = 2  # the tag of a dict in a node; see state/encoding.py
 
@@ -47,25 +48,24 @@ def version_in(data: bytes) -> int:
     return version
 
 
-def check_version(
-    version: int, oldest: int = OLDEST_VERSION, newest: int = FORMAT_VERSION, what: str = "it"
-) -> None:
+def check_version(version: int, known: Sequence[int] = VERSIONS, what: str = "it") -> None:
     """Raise UnsupportedFormat if this release cannot read a format version.
 
     Args:
-        oldest, newest: the versions that it reads, for a file outside of a checkpoint directory.
+        known: the versions that it reads, for a file outside of a checkpoint directory.
         what: the name of the file in the message.
     """
-    if oldest <= version <= newest:
+    if version in known:
         return
-    known = f"version {newest}" if oldest == newest else f"versions {oldest} to {newest}"
+    *older, newest = known
+    reads = f"versions {', '.join(map(str, older))} and {newest}" if older else f"version {newest}"
     way_out = (
         "upgrade resilient to the release that wrote it, or to a later one"
         if version > newest
         else "use the release of resilient that wrote it"
     )
     raise UnsupportedFormat(
-        f"{what} has format version {version}, and this release reads {known}: {way_out}"
+        f"{what} has format version {version}, and this release reads {reads}: {way_out}"
     )
 
 
@@ -84,14 +84,14 @@ def is_set_aside(names: list[str]) -> bool:
 
 
 def manifest(data: bytes, version: int) -> bytes:
-    """Migrate the JSON of a `Manifest`. Ranges and models came with format 8, and slices with 9."""
-    if version >= 9:
+    """Migrate the JSON of a `Manifest`. Its ranges, slices and models came with format 10."""
+    if version >= 10:
         return data
     value = msgspec.json.decode(data)
     placement = value["placement"]
     if version < 6:
         placement["components"] = [{key: placement.pop(key) for key in ("division", "num_shards")}]
-    if placement["components"][0]["division"] == "fixed" and not value.get("ranges"):
+    if placement["components"][0]["division"] == "fixed":
         value["state_dicts"] = {}  # they had the keys of one rank, which no export may take
     return msgspec.json.encode(value)
 
@@ -103,8 +103,6 @@ def metadata(data: bytes, version: int) -> bytes:
     value = decode(data)
     if version < 6:
         _metadata_to_6(value)
-    if version < 7:
-        _metadata_to_7(value)
     _metadata_to_10(value)
     value["record"] = value["record"] and record(value["record"], version)
     return encode(value)
@@ -116,7 +114,7 @@ def record(data: bytes, version: int, read_metadata: Callable[[], bytes] = bytes
     Args:
         read_metadata: returns the stored `Metadata` of shard 0 of the same checkpoint.
     """
-    if version >= 7:
+    if version >= 10:
         return data
     value = decode(data)
     if not value[4]:
@@ -138,7 +136,7 @@ def result(data: bytes, name: str) -> bytes:
 
 
 def request(data: bytes, name: str) -> bytes:
-    """Migrate the JSON of a request for a roll-back. Before format 7, it had no version.
+    """Migrate the JSON of a request for a roll-back. Up to format 6, it had no version.
 
     Raises:
         UnsupportedFormat: this release cannot read the file with this name.
@@ -194,27 +192,17 @@ def has_built_loader(node: Any) -> bool:
     return {"num_taken", "global_batch_size", "accumulate"} <= items_in(node).keys()
 
 
-# ---------------------------------------------------------------- from format 9 to 10
+# ---------------------------------------------------------------- from format 6 to 10
 
 
 def _metadata_to_10(value: dict[str, Any]) -> None:
-    """Note that no sampler is known to be torch's usual one, so that the job creates none itself.
-
-    The log of a kept loader has only got further kinds of entries.
-    """
     objects = value["objects"]
     for name, node in list(objects.items()):
         if has_built_loader(node) and (sampler := items_in(node).get("sampler")):
+            # No sampler is known to be torch's usual one, so the job must not create one itself.
             attributes, *rest = decode(sampler)
             marked = encode([attributes | {"variant": b"other"}, *rest])
             objects[name] = _with_items(node, sampler=marked)
-
-
-# ---------------------------------------------------------------- from format 6 to 7
-
-
-def _metadata_to_7(value: dict[str, Any]) -> None:
-    objects = value["objects"]
     if "job.epochs" in objects:
         objects["job.epochs"] = _with_items(objects["job.epochs"], is_over=False)
     if "job.first_call" in objects:  # no code has this digest, so these steps are never repeated

@@ -1,10 +1,30 @@
-"""The forms of older formats that no stored checkpoint of the tests has."""
+"""Which formats a release reads, and the old forms that no stored checkpoint of the tests has."""
 
 import zlib
 
+import pytest
+
+import resilient
 from resilient import migration
 from resilient.core.state.encoding import encode
 from resilient.core.state.small_state.record import record_of
+from resilient.errors import UnsupportedFormat
+
+RELEASES = {"0.1.0": (5, 6), "0.2.0": (10,), "0.3.0": (10,)}
+"""The formats that each release has written. Only the entry of the coming release may change."""
+
+
+def test_a_release_reads_all_earlier_formats_and_adds_at_most_one():
+    earlier = {v for name, its in RELEASES.items() if name != resilient.__version__ for v in its}
+    assert RELEASES[resilient.__version__] == (migration.FORMAT_VERSION,)
+    assert migration.FORMAT_VERSION - max(earlier) in (0, 1)
+    assert list(migration.VERSIONS) == sorted(earlier | {migration.FORMAT_VERSION})
+
+
+@pytest.mark.parametrize("version", [4, 7, 8, 9])
+def test_a_format_of_no_release_is_unsupported(version):
+    with pytest.raises(UnsupportedFormat, match=f"version {version},"):
+        migration.version_in(b'{"version": %d}' % version)
 
 
 def record_of_6(rank: int, values: dict, earlier: dict, *, is_complete: bool, lost=()) -> bytes:

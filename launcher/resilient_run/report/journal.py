@@ -160,7 +160,7 @@ def parse_header(line: bytes, path: str) -> Header:
     try:
         version = msgspec.json.decode(line, type=_HeaderVersion).version
         if version != VERSION:
-            migration.check_version(version, VERSION, VERSION, f"the journal {path!r}")
+            migration.check_version(version, [VERSION], f"the journal {path!r}")
         return msgspec.json.decode(flat_json.nested(line, Header), type=Header)
     except UnsupportedFormat:
         raise

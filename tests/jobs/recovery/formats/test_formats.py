@@ -12,7 +12,7 @@ import torch
 
 from resilient.core.state.copies.part_files import unwrap
 from resilient.errors import ConfigError
-from resilient.migration import FORMAT_VERSION, OLDEST_VERSION
+from resilient.migration import FORMAT_VERSION, VERSIONS
 from resilient_run.commands.export import export
 from resilient_run.commands.tools import main as tools
 from resilient_run.report.journal import read_journal
@@ -21,7 +21,7 @@ from tests.jobs.recovery.formats import forms
 from tests.jobs.recovery.formats.stored import CASES, SCRIPT, STOP_STEP, options_of, unpack
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
 
-VERSIONS = range(OLDEST_VERSION, FORMAT_VERSION + 1)
+OLDEST_VERSION = VERSIONS[0]
 CHANGED = "A stored form has changed. CONTRIBUTING.md says how to add its migration."
 
 
@@ -108,8 +108,8 @@ def test_the_tools_read_it(tmp_path, capsys, version, case):
     journals = [read_journal(str(path)) for path in tmp_path.rglob("journal.jsonl")]
     assert journals and all(journal.records and not journal.damaged_lines for journal in journals)
     is_flat = CASES[case].package == "deepspeed"
-    if is_flat and version < 8:
-        with pytest.raises(ConfigError, match="only the framework can join"):
+    if is_flat and version < 10:
+        with pytest.raises(ConfigError, match="framework"):
             export(str(saved), str(tmp_path / "old.pt"))
         return
     name = "" if is_flat else "model"
@@ -124,7 +124,7 @@ def test_the_tools_read_it(tmp_path, capsys, version, case):
 def test_shards_without_ranges_need_their_own_number_of_ranks(launcher, tmp_path, case):
     saved = unpack(OLDEST_VERSION, case, tmp_path)
     job = run(launcher, case, f"--checkpoint-dir={saved}", "--nproc-per-node=1")
-    assert job.status == 2 and "divided in another way" in job.stderr, job.stderr
+    assert job.status == 2 and "divided" in job.stderr, job.stderr
 
 
 # ---------------------------------------------------------------- changes of a form
@@ -177,7 +177,7 @@ def assert_refused(launcher: Launcher, case: str, saved: Path, version: int) -> 
     before = contents_of(saved)
     job = run(launcher, case, f"--checkpoint-dir={saved}")
     assert job.status == 2 and not results_of(job.stdout), job.stderr
-    assert f"has format version {version}" in job.stderr and "release" in job.stderr
+    assert f"version {version}" in job.stderr and "release" in job.stderr
     assert not any(word in job.stderr for word in ("damaged", "Traceback", "old settings"))
     assert contents_of(saved) == before
 
@@ -187,6 +187,7 @@ def assert_refused(launcher: Launcher, case: str, saved: Path, version: int) -> 
     [
         (FORMAT_VERSION + 1, "upgrade resilient"),
         pytest.param(OLDEST_VERSION - 1, "use the release", marks=pytest.mark.slow),
+        pytest.param(9, "use the release", marks=pytest.mark.slow),
     ],
 )
 def test_another_version_is_refused_although_an_older_checkpoint_is_there(

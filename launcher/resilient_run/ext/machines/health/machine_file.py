@@ -192,7 +192,7 @@ def _parse(text: str) -> tuple[Records, dict[int, str]]:
     # A byte order mark is also in the middle of a file after `cat`, or after a write of 0.1.0.
     for number, line in enumerate(map(str.strip, text.replace("\ufeff", "").splitlines()), 1):
         if version := _VERSION.fullmatch(line):
-            migration.check_version(int(version[1]), VERSION, VERSION, "the machine file")
+            migration.check_version(int(version[1]), [VERSION], "the machine file")
             continue
         found = _RECORD.fullmatch(line)
         try:
