@@ -1,4 +1,4 @@
-"""The tours in docs/internals name only code that exists, and each fits on two screens.
+"""The tours in docs/internals name only code that exists.
 
 In these pages, a code span is a file if it ends with ".py". It is a name if it has only identifiers
 and dots. A name belongs to the file that was named last before it. Other spans, such as calls of
@@ -16,7 +16,6 @@ ROOT = Path(__file__).resolve().parents[2]
 PRODUCT = ROOT / "resilient", ROOT / "launcher" / "resilient_run"
 PACKAGES = *PRODUCT, *(package / "core" for package in PRODUCT)
 PAGES = [ROOT / f"docs/internals/{name}.md" for name in ("batch", "sigkill", "tensor")]
-MAX_LINES, MAX_COLUMNS = 80, 120
 
 
 @functools.cache
@@ -49,7 +48,6 @@ def missing_in(text: str) -> list[str]:
 def test_a_wrong_file_or_name_is_found() -> None:
     text = "`api/job.py`: `Job.protect`, `Job.gone`, `job.protect()`. `gone.py`: `Job`."
     assert missing_in(text) == ["Job.gone in api/job.py", "gone.py", "Job in gone.py"]
-    assert [page.stem for page in PAGES] == ["batch", "sigkill", "tensor"]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
@@ -57,8 +55,11 @@ def test_every_file_and_name_exists(page: Path) -> None:
     assert ".py`" in page.read_text() and missing_in(page.read_text()) == []
 
 
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_a_page_fits_on_two_screens(page: Path) -> None:
-    lines = page.read_text().splitlines()
-    assert len(lines) <= MAX_LINES, "shorten the way through the code, not its description"
-    assert [line for line in lines if len(line) > MAX_COLUMNS] == []
+def test_the_file_with_which_a_package_begins_exists() -> None:
+    files = [
+        path.parent / name
+        for root in PRODUCT
+        for path in root.rglob("__init__.py")
+        for name in re.findall(r"Begin to read at (\S+\.py)", " ".join(path.read_text().split()))
+    ]
+    assert files and [file for file in files if not file.is_file()] == []

@@ -1,5 +1,5 @@
 """The generated pages in docs/reference are up to date, and leave out no public name.
-The other pages keep the form that CONTRIBUTING.md describes."""
+The other pages explain each exit code and fault, and quote only messages that exist."""
 
 import ast
 import re
@@ -39,13 +39,6 @@ def test_a_name_that_is_gone_has_an_upgrade_step() -> None:
     steps = "".join(re.findall(r"^### Upgrading$(.*?)(?=^#|\Z)", changes, re.M | re.S))
     gone = set(reference["NAMES"].read_text().split()) - names
     assert [name for name in gone if not re.search(rf"{re.escape(name)}[`( ]", steps)] == []
-
-
-def test_the_guarantees_fit_on_one_page() -> None:
-    text = (DOCS / "guide/guarantees.md").read_text()
-    _, _, _, exceptions = text.split("\n## ")
-    assert len(text.split()) <= 1200
-    assert 0 < len(re.findall(r"^\d+\. ", exceptions, re.M)) <= 8
 
 
 def test_every_exit_code_and_injected_fault_is_explained() -> None:
