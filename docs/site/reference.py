@@ -152,8 +152,14 @@ def blocks(prose: str, entries: list[tuple[str, str]]) -> Iterator[str]:
         yield "\n".join(wrap(f"{label}: {text}", "* ") for label, text in entries)
 
 
+def type_in(annotation: ast.expr | None) -> str:
+    if isinstance(annotation, ast.Constant):
+        return str(annotation.value)  # without its quotes
+    return ast.unparse(annotation) if annotation else "Any"
+
+
 def parameter(name: str, annotation: ast.expr | None, default: ast.expr | None) -> str:
-    kind = ast.unparse(annotation) if annotation else "Any"
+    kind = type_in(annotation)
     if kind == "Any":
         return f"{name}={ast.unparse(default)}" if default else name
     return f"{name}: {kind} = {ast.unparse(default)}" if default else f"{name}: {kind}"
@@ -171,7 +177,7 @@ def signature(name: str, node: ast.FunctionDef) -> str:
     parts += [parameter(arg.arg, arg.annotation, value) for arg, value in pairs]
     if args.kwarg:
         parts.append(f"**{args.kwarg.arg}")
-    result = ast.unparse(node.returns) if node.returns else "Any"
+    result = type_in(node.returns)
     return f"`{name}({', '.join(parts)})" + ("`" if result in ("Any", "None") else f" -> {result}`")
 
 

@@ -30,7 +30,7 @@ class CallPlace(NamedTuple):
     device: torch.device
     rank: int
     step: int
-    loop: Loop | None = None
+    loop: "Loop | None" = None
 
 
 class Program(NamedTuple):
@@ -125,7 +125,7 @@ class Adapter:
         """Return the object of torch in a wrapper of the framework, and all else as it is."""
         return value
 
-    def own_objects(self, loop: Loop) -> dict[str, Any]:
+    def own_objects(self, loop: "Loop") -> dict[str, Any]:
         """Return objects that `job.protect` must add to those of the script. Collective."""
         return {}
 
@@ -139,7 +139,7 @@ class Adapter:
         """
         return {}
 
-    def add_loader(self, loader: JobLoader, hooks: Hooks) -> None:
+    def add_loader(self, loader: "JobLoader", hooks: Hooks) -> None:
         """Prepare the framework for a loader that `job.loader` has built."""
 
     def accept_kept_loaders(self) -> None:
@@ -156,7 +156,7 @@ class Adapter:
         """Return whether `job.adapt(trainer)` is meant for this adapter."""
         return False
 
-    def adapt(self, loop: Loop, trainer: Any) -> None:
+    def adapt(self, loop: "Loop", trainer: Any) -> None:
         """Make a trainer protect its state, commit its steps, and continue at `loop.step`."""
         raise NotImplementedError
 

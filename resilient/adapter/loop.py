@@ -96,17 +96,19 @@ class Loop(Protocol):
             is_same: the adapter knows that it can give a rebuilt loader the same batches.
         """
 
-    def keep_loader(self, loader: Any, *, accumulate: int, is_divided: bool) -> KeptFrameworkLoader:
+    def keep_loader(
+        self, loader: Any, *, accumulate: int, is_divided: bool
+    ) -> "KeptFrameworkLoader":
         """Return the object that keeps the position in any iterable of the framework.
 
         Args:
             is_divided: the framework has divided the data, so equal batches are no mistake.
         """
 
-    def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> FrameworkLoader:
+    def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> "FrameworkLoader":
         """Return the loader that takes the place of the framework's; see `Job.loader`."""
 
-    def skip_to(self, loader: AnyFrameworkLoader, epoch: int, num_steps: int) -> None:
+    def skip_to(self, loader: "AnyFrameworkLoader", epoch: int, num_steps: int) -> None:
         """Continue from a checkpoint of the framework, after so many steps of this epoch."""
 
     def use_checkpoints(self, newest_step: int, load: Callable[[], int]) -> None:
@@ -209,7 +211,7 @@ class Loop(Protocol):
     def end_batches(self) -> None:
         """Begin the work after the batches of an epoch. It runs again if a fault interrupts it."""
 
-    def end_epoch(self, loader: AnyFrameworkLoader, *, is_cut_short: bool) -> None:
+    def end_epoch(self, loader: "AnyFrameworkLoader", *, is_cut_short: bool) -> None:
         """Wait for all ranks, and add the changes of this work to the last step.
 
         Args:

@@ -103,7 +103,9 @@ class FrameworkLoop:
             return True
         return is_same or is_standard(loader, self._call.generation_context.replica)
 
-    def keep_loader(self, loader: Any, *, accumulate: int, is_divided: bool) -> KeptFrameworkLoader:
+    def keep_loader(
+        self, loader: Any, *, accumulate: int, is_divided: bool
+    ) -> "KeptFrameworkLoader":
         from resilient.adapter.kept import KeptFrameworkLoader
 
         num_replicas = 1 if is_divided or self._rebuild is False else None
@@ -111,7 +113,7 @@ class FrameworkLoop:
             KeptFrameworkLoader, loader, accumulate=accumulate, num_replicas=num_replicas
         )
 
-    def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> FrameworkLoader:
+    def make_loader(self, plain: DataLoader, *, accumulate: int, seed: int) -> "FrameworkLoader":
         from resilient.core.data.loader import FrameworkLoader
 
         if getattr(plain, "batch_sampler", None) is None:
@@ -120,7 +122,7 @@ class FrameworkLoop:
             )
         return self._call.loader(FrameworkLoader, plain, None, accumulate=accumulate, seed=seed)
 
-    def skip_to(self, loader: AnyFrameworkLoader, epoch: int, num_steps: int) -> None:
+    def skip_to(self, loader: "AnyFrameworkLoader", epoch: int, num_steps: int) -> None:
         self._call.epochs.num_ended = epoch
         loader.skip_to(num_steps)
 
@@ -195,7 +197,7 @@ class FrameworkLoop:
     def end_batches(self) -> None:
         self._steps.end_batches()
 
-    def end_epoch(self, loader: AnyFrameworkLoader, *, is_cut_short: bool) -> None:
+    def end_epoch(self, loader: "AnyFrameworkLoader", *, is_cut_short: bool) -> None:
         epochs = self._call.epochs
 
         def advance(_: bool) -> None:

@@ -157,7 +157,7 @@ class Job:
         seed: int = 0,
         state_every: int = 100,
         **options: Any,
-    ) -> AnyLoader:
+    ) -> "AnyLoader":
         """Return a loader that resumes after a fault without skipping or repeating a sample.
 
         Pass the loader to `protect`, and train on it once in each epoch of `epochs`. Any other
@@ -269,8 +269,8 @@ class Job:
         schedule: Callable[..., Any],
         stage: Any,
         loss_fn: Callable[[Any, Any], Tensor],
-        loader: AnyLoader,
-    ) -> Pipeline:
+        loader: "AnyLoader",
+    ) -> "Pipeline":
         """Return an object that runs a pipeline schedule of torch on the batches of a loader.
 
         Write `loss = pipeline.step(x, target=y)` in place of the forward and the backward pass.
@@ -298,7 +298,7 @@ class Job:
         every: int = 1,
         dtype: torch.dtype | None = None,
         directory: str | os.PathLike[str] | None = None,
-    ) -> Versions:
+    ) -> "Versions":
         """Publish the weights of a model as files, for programs such as an inference engine.
 
         `versions[step]` has the weights after that many steps. The job writes only committed and
@@ -332,10 +332,10 @@ class Job:
         self,
         name: str,
         *,
-        load: Callable[[str, WeightVersion], object] | None = None,
+        load: "Callable[[str, WeightVersion], object] | None" = None,
         loaded: Callable[[str], str | None] | None = None,
         timeout_s: float | None = None,
-    ) -> Service:
+    ) -> "Service":
         """Return the instances of `resilient-run --service NAME=...`, to which a rank gives orders.
 
         The job calls both functions in other threads, with an address such as

@@ -55,7 +55,7 @@ def train[R, **P](
     parallel: Parallel | None = None,
     mesh: MeshFunction | None = None,
     data_axes: Sequence[str] | None = None,
-    diloco: DiLoCo | None = None,
+    diloco: "DiLoCo | None" = None,
     init_process_group: bool = True,
 ) -> Callable[[Callable[Concatenate[Job, P], R]], Callable[P, R]]: ...
 
@@ -67,7 +67,7 @@ def train(
     parallel: Parallel | None = None,
     mesh: MeshFunction | None = None,
     data_axes: Sequence[str] | None = None,
-    diloco: DiLoCo | None = None,
+    diloco: "DiLoCo | None" = None,
     init_process_group: bool = True,
 ) -> Any:
     """Decorate the train function of a script, so that the training continues after a fault.

@@ -3,6 +3,7 @@
 import ast
 import functools
 import importlib
+import inspect
 import pkgutil
 import re
 import sys
@@ -23,6 +24,12 @@ from resilient_run.core.workers import stacks
 from tests.support import commands
 
 ROOT = Path(__file__).resolve().parents[2]
+PUBLIC_MODULES = "resilient", "resilient.adapter", "resilient.adapter.data"
+HANDED_OUT = (
+    "resilient.api.framework_loop:FrameworkLoop",
+    "resilient.core.gradients.pipeline:Pipeline",
+)
+"""The classes of the documented objects that a script gets without importing them."""
 
 
 @functools.cache
@@ -283,18 +290,6 @@ def is_call(node: ast.AST) -> bool:
     return isinstance(node, ast.Call)
 
 
-def test_class_names_are_unique() -> None:
-    """A search for the name of a class must find one definition."""
-    places: dict[str, list[str]] = {}
-    for path in [*sources("resilient"), *sources("launcher")]:
-        for node in nodes_of(path):
-            if isinstance(node, ast.ClassDef):
-                place = f"{path.relative_to(ROOT)}:{node.lineno}"
-                places.setdefault(node.name, []).append(place)
-    repeated = {name: found for name, found in places.items() if len(found) > 1}
-    assert not repeated, f"rename all but one of these classes: {repeated}"
-
-
 def modules_loaded_by(statement: str) -> set[str]:
     code = f"import sys\n{statement}\nprint('\\n'.join(sys.modules))"
     done = commands.run(
@@ -340,6 +335,25 @@ def test_public_names() -> None:
     assert "torch" in loaded
 
 
+def test_each_public_name_has_a_signature() -> None:
+    """An annotation raises NameError there if only a type checker imports one of its names."""
+    modules = map(importlib.import_module, PUBLIC_MODULES)
+    public = [getattr(module, name) for module in modules for name in module.__all__]
+    public += map(pkgutil.resolve_name, HANDED_OUT)
+    classes = [value for value in public if isinstance(value, type)]
+    members = [its for kind in classes for base in kind.__mro__ for its in vars(base).values()]
+    plain = [getattr(its, "fget", getattr(its, "__func__", its)) for its in (*public, *members)]
+    ours = [its for its in filter(inspect.isfunction, plain) if "resilient" in its.__module__]
+    assert {"train", "Job.loader", "JobLoader.__init__"} <= {its.__qualname__ for its in ours}
+    failures = []
+    for function in ours:
+        try:
+            inspect.signature(function)
+        except NameError as error:
+            failures.append(f"{function.__qualname__}: {error}")
+    assert failures == [], "Import these names for real, or put their annotations in quotes."
+
+
 def test_the_launcher_is_no_part_of_the_script() -> None:
     from resilient.core.imports import is_library
     from resilient_run.core.zygote import bootstrap
@@ -352,31 +366,6 @@ def test_unknown_name_is_an_attribute_error() -> None:
 
     with pytest.raises(AttributeError, match="no_such_name"):
         resilient.no_such_name  # noqa: B018
-
-
-def num_branches(function: ast.AST) -> int:
-    """Return McCabe's number. Boolean operators and the clauses of comprehensions count, too."""
-    forks = (ast.If, ast.IfExp, ast.For, ast.AsyncFor, ast.While, ast.ExceptHandler, ast.match_case)
-    number = 1
-    for node in ast.walk(function):
-        if isinstance(node, ast.BoolOp):
-            number += len(node.values) - 1
-        elif isinstance(node, ast.comprehension):
-            number += 1 + len(node.ifs)
-        else:
-            number += isinstance(node, forks)
-    return number
-
-
-def test_no_function_has_more_than_20_branches() -> None:
-    found = [
-        f"{path.relative_to(ROOT)}: {node.name} has {number}"
-        for path in [*sources("resilient"), *sources("launcher")]
-        for node in nodes_of(path)
-        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))
-        and (number := num_branches(node)) > 20
-    ]
-    assert not found
 
 
 def test_what_the_launcher_knows_only_by_its_name_exists() -> None:

@@ -277,7 +277,7 @@ class Indexed:
         settings: DataLoader,
         division: Division,
         hooks: Hooks,
-        prefetcher: Prefetcher | None,
+        prefetcher: "Prefetcher | None",
         place: Callable[[Any], Any],
     ) -> None:
         self.base_seed: int | None = None
@@ -718,8 +718,8 @@ class Indexed:
         return batches
 
     def _read_ahead(
-        self, prefetcher: Prefetcher, current: _Pass, first: int, *, is_filled: bool = False
-    ) -> ReadAhead[WorkerRandom | None]:
+        self, prefetcher: "Prefetcher", current: _Pass, first: int, *, is_filled: bool = False
+    ) -> "ReadAhead[WorkerRandom | None]":
         """Return the pass through the prefetcher that continues with the request of this number.
 
         Args:

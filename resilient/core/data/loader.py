@@ -419,7 +419,7 @@ class JobLoader(WithPrefetcher, DataLoader, BaseLoader):
             self._hooks.begin_step(batch)
             yield position, batch
 
-    def _follow_worker_init_fn(self, source: Indexed) -> None:
+    def _follow_worker_init_fn(self, source: "Indexed") -> None:
         if self._given is not None and self._given.worker_init_fn is not self._given_init_fn:
             self.worker_init_fn = self._given_init_fn = self._given.worker_init_fn
         source.use_worker_init_fn(self.worker_init_fn)

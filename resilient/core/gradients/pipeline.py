@@ -10,18 +10,16 @@ All replicas run the same number of microbatches, because FSDP2 has collectives 
 
 from collections.abc import Callable
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from resilient.core.data.base import BaseLoader
+from resilient.core.gradients.averaging import Gradients
 from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.core.torch_private.tensors import tree_leaves, tree_map
 from resilient.errors import ConfigError
-
-if TYPE_CHECKING:
-    from resilient.core.data.base import BaseLoader
-    from resilient.core.gradients.averaging import Gradients
 
 
 class Pipeline:

@@ -86,7 +86,7 @@ class Loaders:
         hooks.trains = not self.protected
         own_shards: Shards | None = {} if self._epochs.loaders else None  # they end with the epoch
 
-        def claim_shards() -> Shards:
+        def claim_shards() -> "Shards":
             return context.streams.claim(hooks.name) if own_shards is None else own_shards
 
         of_job = LoaderContext(

@@ -153,7 +153,7 @@ class Versions(Protectable):
             raise ConfigError("job.versions() needs at least one tensor, and nothing but tensors")
         return found
 
-    def _refuse_copies(self, registry: ProtectedObjects | None) -> None:
+    def _refuse_copies(self, registry: "ProtectedObjects | None") -> None:
         """Raise a ConfigError if a given dict has a tensor that would keep old values."""
         if not isinstance(self._model, Mapping) or registry is None:
             return
@@ -204,7 +204,7 @@ class Versions(Protectable):
         self._steps[index] = step
         self._cached_names.pop(step, None)
 
-    def attach(self, name: str, context: ProcessContext, steps: Steps, writer: Any) -> None:
+    def attach(self, name: str, context: "ProcessContext", steps: "Steps", writer: Any) -> None:
         """Add the versions to the steps, after the state was restored. Collective.
 
         Args:
@@ -231,7 +231,7 @@ class Versions(Protectable):
         self._cache.adopt({step: self._cached_names.get(step, "") for step in self._steps})
         self.publish()
 
-    def take_if_due(self, context: ProcessContext, steps: Steps) -> None:
+    def take_if_due(self, context: "ProcessContext", steps: "Steps") -> None:
         """Copy the weights of the step that is made, if it gets a version."""
         if (context.step + 1) % self._every == 0:
             self._refuse_copies(context.protected.registry)
