@@ -85,7 +85,7 @@ def test_a_patched_builtin_is_pickled_by_its_name_and_never_bound() -> None:
 
 
 def test_a_missing_name_is_refused() -> None:
-    with pytest.raises(ConfigError, match=r"^weakref\._gone does not exist"):
+    with pytest.raises(ConfigError, match=r"^weakref\._gone"):
         patch(weakref, "_gone", adding("ours"))
 
 

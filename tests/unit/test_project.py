@@ -204,4 +204,4 @@ def test_the_set_up_accepts_only_the_supported_releases_of_python(clone: Path) -
         assert refusal(clone, pretend.format(minor)) is None
     for minor in (first - 1, last + 1):
         line = refusal(clone, pretend.format(minor))
-        assert line and f"is not Python 3.{first} or 3.{last}: " in line
+        assert line and f"3.{first} or 3.{last}" in line

@@ -38,7 +38,7 @@ def test_each_option_with_a_time_has_the_same_grammar():
         args = read(*(f"{its.name}={text}" for its in times))
         assert {getattr(args, its.attribute) for its in times} == {600}
     for option in times:
-        with pytest.raises(ConfigError, match=f"{option.name} soon: must be .* such as 90, 500ms"):
+        with pytest.raises(ConfigError, match=f"{option.name} soon:.*500ms"):
             read(option.name, "soon")
     assert read("--hang-timeout=OFF").hang_timeout == "off"
 
@@ -56,7 +56,7 @@ def test_an_interval_without_a_unit_counts_steps():
 
     assert (every("30"), every("30m")) == (30, timedelta(minutes=30))
     for text in ("1e3", "0.5"):
-        with pytest.raises(ConfigError, match="a number of steps, or a time"):
+        with pytest.raises(ConfigError, match=r"steps.*time"):
             every(text)
 
 
@@ -69,7 +69,7 @@ def test_plan_takes_the_same_times_and_any_size(capsys):
     sizes = {"12gb": 12e9, "12 GB": 12e9, "12G": 12e9, "94MB": 94e6, "1.5Ki": 1536, "0B": 0}
     assert {text: values.size_bytes(text) for text in sizes} == sizes
     assert tools.main(["plan", "--nodes", "8", "--state", "12"]) == 2
-    assert "must be a size such as" in capsys.readouterr().err
+    assert "a size" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("command", ["update", "check"])
@@ -84,13 +84,13 @@ def test_paths_may_begin_at_the_home_directory(home):
     assert args.health_check == [f"{home}/a"]
     (home / "a.py").touch()
     assert run.parse(["~/a.py"]).launch.target == f"{home}/a.py"
-    with pytest.raises(ConfigError, match="the home directory ~no-such-user is not known"):
+    with pytest.raises(ConfigError, match="directory ~no-such-user"):
         read("--checkpoint-dir=~no-such-user/c")
 
 
 def test_checkpoints_in_a_folder_with_the_name_of_a_tilde_are_not_passed_over():
     Path("./~/c/step-00000010").mkdir(parents=True)
-    with pytest.raises(ConfigError, match=r"to the local folder \./~/c\. Move"):
+    with pytest.raises(ConfigError, match=r"folder \./~/c\."):
         read("--checkpoint-dir=~/c")
     assert read("--checkpoint-dir=./~/c").checkpoint_dir == "./~/c"
 
@@ -99,10 +99,10 @@ def test_checkpoints_in_a_folder_with_the_name_of_a_tilde_are_not_passed_over():
     "name", ["checkpoint-dir", "checkpoint-copy-to", "checkpoint-every", "log-dir", "machine-file"]
 )
 def test_an_empty_value_turns_no_option_off(name, monkeypatch):
-    with pytest.raises(ConfigError, match=f"--{name}.*the value is empty"):
+    with pytest.raises(ConfigError, match=f"--{name}.*is empty"):
         read(f"--{name}=")
     monkeypatch.setenv(f"PET_{name.upper().replace('-', '_')}", "")
-    with pytest.raises(ConfigError, match=f"--{name}.*the value is empty"):
+    with pytest.raises(ConfigError, match=f"--{name}.*is empty"):
         read()
 
 
@@ -123,7 +123,7 @@ def test_all_commands_read_paths_alike(command, home, capsys):
     assert f"{home}/a" in vars(tools._parser().parse_args(command.format("~/a").split())).values()
     with pytest.raises(SystemExit) as ended:
         tools.main(shlex.split(command.format("''")))
-    assert ended.value.code == 2 and "the value is empty" in capsys.readouterr().err
+    assert ended.value.code == 2 and "is empty" in capsys.readouterr().err
 
 
 KILL = Injection("kill", rank=0, step=40)

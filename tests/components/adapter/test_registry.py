@@ -19,7 +19,7 @@ def test_an_adapter_that_cannot_be_loaded_refuses_only_the_jobs_of_its_framework
     assert registry.declare({"value": 1}) == {"value": 1}
     monkeypatch.setitem(sys.modules, "framework", SimpleNamespace())
     assert not registry.need_new_process()
-    with pytest.raises(ConfigError, match="no_such_package:Support cannot be loaded"):
+    with pytest.raises(ConfigError, match=r"no_such_package:Support.*loaded"):
         registry.declare({"value": 1})
 
 

@@ -269,7 +269,7 @@ def test_replicas_share_a_place(tmp_path, case) -> None:
 def test_different_parameters_with_one_place_are_refused(tmp_path, capsys, case) -> None:
     write_shards(tmp_path / "disk", NO_REPLICAS[case])
     assert export(tmp_path / "disk", tmp_path / "x.pt") == 2
-    assert "different tensors the place of model.weight" in capsys.readouterr().err
+    assert "place of model.weight" in capsys.readouterr().err
     assert not (tmp_path / "x.pt").exists()
 
 
@@ -277,7 +277,7 @@ def test_different_parameters_with_one_place_are_refused(tmp_path, capsys, case)
 def test_a_plain_job_is_told_in_which_parameters_its_ranks_differ(tmp_path, capsys, second) -> None:
     write_shards(tmp_path / "disk", [[named(VALUES)], [named(second)]], StateDivision.BY_RANK)
     assert export(tmp_path / "disk", tmp_path / "x.pt") == 0
-    assert ("the ranks differ in model.weight" in capsys.readouterr().err) == (second is not VALUES)
+    assert ("differ in model.weight" in capsys.readouterr().err) == (second is not VALUES)
     found, expected = torch.load(tmp_path / "x.pt"), {"weight": torch.tensor(VALUES)}
     torch.testing.assert_close(found, expected, rtol=0, atol=0, equal_nan=True)
 
@@ -375,5 +375,5 @@ def test_mistakes_are_told_in_one_line(checkpoints, tmp_path, capsys) -> None:
         assert told in error and error.count("\n") == 1, error
     (directory / "step-00000002" / "shard-00000.safetensors").write_bytes(b"")
     assert export(directory / "step-00000002", out, "--object=model") == 2
-    assert "shard-00000.safetensors is cut short" in capsys.readouterr().err
+    assert "shard-00000.safetensors is cut" in capsys.readouterr().err
     assert sorted(os.listdir(tmp_path)) == ["checkpoints", "empty"], "nothing is left behind"

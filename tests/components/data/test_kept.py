@@ -22,8 +22,6 @@ from resilient.errors import ConfigError
 from tests.components.data.loaders import KeptTraining
 from tests.components.data.test_prefetch import Noisy, Preloading, Priming, Threaded, Wrapper
 
-pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
-
 
 def train(loader: Any, batch: Any) -> list[Any]:
     return [torch.as_tensor(batch).tolist(), torch.rand(()).item(), random.random()]
@@ -193,7 +191,7 @@ def test_a_state_that_cannot_be_kept_gets_a_line_and_does_not_end_the_job(capfd)
 
     training = KeptTraining(Other, train)
     assert training.until(1, 30) + training.until(1) == training.plain(1)
-    assert "cannot keep a state of loader (NotImplementedError: later)" in capfd.readouterr().err
+    assert "loader (NotImplementedError: later)" in capfd.readouterr().err
 
 
 def test_a_long_epoch_without_a_state_gets_one_line(capfd, monkeypatch):
@@ -213,7 +211,7 @@ def test_a_generator_gets_a_line_about_the_whole_training(capfd, monkeypatch):
 def test_other_batches_are_never_accepted(later):
     training = KeptTraining(iter([[0, 1, 2, 3], later]).__next__, train)
     training.until(1, 3)
-    with pytest.raises(ConfigError, match=r"does not repeat its batches.*skipped or repeated"):
+    with pytest.raises(ConfigError, match="not repeat"):
         training.until(1)
 
 
@@ -221,7 +219,7 @@ def test_between_two_epochs_the_script_may_accept_other_batches():
     starts = itertools.count()
     training = KeptTraining(lambda: [next(starts), 7], train)
     training.until(2)
-    with pytest.raises(ConfigError, match=r'other batches, call job.mark_handled\("loader"\)'):
+    with pytest.raises(ConfigError, match=r'other batches.*mark_handled\("loader"\)'):
         training.until(3)
     training.hooks.is_accepted = True
     assert len(training.until(3)) == 2

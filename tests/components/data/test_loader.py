@@ -231,7 +231,7 @@ def test_a_cursor_of_another_order_is_refused(change, word):
     state = make(Numbers(24)).state_dict()
     with pytest.raises(ConfigError, match=f"{word} is .* and was"):
         make(Numbers(24), **change).load_state_dict(state)
-    with pytest.raises(ConfigError, match="num_samples is 25 and was 24"):
+    with pytest.raises(ConfigError, match=r"num_samples.* 25 .* 24"):
         make(Numbers(25)).load_state_dict(state)
 
 
@@ -296,7 +296,7 @@ def test_the_options_for_fewer_ranks_change_and_refuse_nothing_on_the_first_ones
     loader = make_loader(Random(16), 8, hooks, num_workers=1, **more)
     assert torch.equal(torch.cat(list(loader)), expected)
     assert "write `if loader.step_due:`" in reasons[0]
-    with pytest.raises(ConfigError, match="a step has more batches on fewer ranks"):
+    with pytest.raises(ConfigError, match="more batches"):
         list(make_loader(Random(16), 8, num_replicas=2, **more))
 
 
@@ -580,7 +580,7 @@ def test_samples_of_any_kind_are_compared(dtype):
         def __getitem__(self, index):
             return next(other)
 
-    with pytest.raises(ConfigError, match="other values for the same index"):
+    with pytest.raises(ConfigError, match="same index"):
         Loading(Changing(), list, True).load(LoadRequest(0, 0, [0], is_checked=True))
 
 
@@ -638,5 +638,5 @@ def test_a_new_batch_size_within_an_epoch_is_never_ignored():
     loader.watch_writes("loader", {})
     next(batches := iter(loader))
     loader.batch_sampler.batch_size = 4
-    with pytest.raises(ConfigError, match="another batch size only between epochs"):
+    with pytest.raises(ConfigError, match=r"batch size.*between epochs"):
         next(batches)

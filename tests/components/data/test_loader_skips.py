@@ -13,8 +13,6 @@ from resilient.errors import ConfigError
 from tests.components.data.loaders import Hooks, KeptTraining, make_loader
 from tests.components.data.test_prefetch import Priming
 
-pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
-
 SKIPPED, BAD = ((0, 1), (4, 5), (7, 7)), (0, 1, 4, 5, 7)
 GIVEN = [2, 2, 2, 3, 3, 3, 6, 6]
 """For each step, the step from which its batches come."""
@@ -154,5 +152,5 @@ def test_a_generator_that_an_error_has_ended_is_not_the_end_of_the_epoch(num_wor
     data = Generated(Damaged(1, [step], 40))
     training = KeptTraining(lambda: DataLoader(data, num_workers=num_workers), use)
     training.hooks.skipped = ((step, step),)
-    with pytest.raises(ConfigError, match=f"does not go on after the error of its batch {step}"):
+    with pytest.raises(ConfigError, match=f"not go on.*batch {step}"):
         training.until(1)

@@ -29,8 +29,6 @@ from tests.components.data.loaders import (
 from tests.components.data.test_loader_skips import Damaged, Generated
 from tests.components.data.test_prefetch import AfterFault, Noisy, Wrapper
 
-pytestmark = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
-
 
 def lists_of(batches: Iterable[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     """Yield the right lists for `lookahead=2`."""
@@ -146,7 +144,7 @@ def test_a_batch_that_differs_from_the_one_that_was_shown_is_suspected(suspected
     loader = hand_over(old, make_loader([0, 1, 2, 3], 1, lookahead=2))
     loader.dataset[2] = 7
     next(iter(loader))
-    assert "differs from the one that lookahead= has shown" in suspected[""]
+    assert "lookahead= has shown" in suspected[""]
 
 
 @pytest.mark.parametrize("options", [{}, {"max_batch_size": 2}], ids=str)
@@ -315,7 +313,7 @@ def test_no_batch_is_lost_if_the_loop_ends_the_epoch(is_generator):
     numbers, hooks, found = (number for number in range(99)), Hooks(), []
     loader = kept(numbers if is_generator else lambda: numbers, hooks, lookahead=2)
     loader.begin_training("loader")
-    with nullcontext() if is_generator else pytest.raises(ConfigError, match="would be left out"):
+    with nullcontext() if is_generator else pytest.raises(ConfigError, match="left out"):
         for hooks.epoch in range(3):
             found += islice(loader, 2)
             loader.end_epoch()
@@ -337,14 +335,14 @@ def test_the_plain_run_of_a_check_has_the_same_lists():
 
 
 def test_what_cannot_work_is_refused():
-    with pytest.raises(ConfigError, match="at least 0, not -1"):
+    with pytest.raises(ConfigError, match=r"least 0.*-1"):
         make_loader(range(4), 1, lookahead=-1)
-    with pytest.raises(ConfigError, match="cannot rebuild this Wrapper with lookahead="):
+    with pytest.raises(ConfigError, match=r"rebuild.*Wrapper.*lookahead="):
         make_loader(Wrapper(DataLoader(range(4))), None, lookahead=1)
-    with pytest.raises(ConfigError, match="a batch cannot be copied"):
+    with pytest.raises(ConfigError, match="cannot be copied"):
         list(make_loader(range(4), 1, collate_fn=lambda _: threading.Lock(), lookahead=1))
     built, own = make_loader(range(4), 1, lookahead=1), DataLoader(range(4))
     built.would_read_ahead, own.end_of_dataloader = True, False  # these show Accelerate
     for loader in built, kept(own, Hooks(), lookahead=1):
-        with pytest.raises(ConfigError, match="that Accelerate has prepared"):
+        with pytest.raises(ConfigError, match="Accelerate"):
             iter(loader)

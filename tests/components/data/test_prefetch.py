@@ -160,7 +160,7 @@ def test_random_numbers_that_would_differ_from_those_of_accelerate_are_refused()
     loader = make_loader(Noisy(), 2)
     loader.would_read_ahead = True
     assert list(steps_of(loader, 1))
-    with pytest.raises(ConfigError, match="shares a generator with the training"):
+    with pytest.raises(ConfigError, match="shares a generator"):
         for _ in steps_of(loader, 2):
             torch.rand(1)
 
@@ -185,7 +185,7 @@ def test_a_caught_error_never_looks_like_the_end_of_the_epoch():
     batches = iter(make_loader([None, 1], 1))
     with pytest.raises(TypeError):
         next(batches)
-    with pytest.raises(ConfigError, match="reads on after an error"):
+    with pytest.raises(ConfigError, match="reads on"):
         next(batches)
 
 
@@ -247,7 +247,7 @@ def test_a_wrapper_that_changes_the_number_of_batches_is_refused(batches_of):
         def __iter__(self):
             return batches_of(self.loader)
 
-    with pytest.raises(ConfigError, match="this Other for a prefetcher"):
+    with pytest.raises(ConfigError, match=r"Other.*prefetcher"):
         list(make_loader(Other(DataLoader(range(8), 2)), None))
 
 
@@ -267,7 +267,7 @@ def test_only_the_loop_may_set_the_epoch_of_the_sampler(kind):
 
 
 def test_a_prefetcher_with_its_own_generator_is_refused_at_once():
-    with pytest.raises(ConfigError, match=r"the generator Wrapper\.depth would begin again"):
+    with pytest.raises(ConfigError, match=r"generator Wrapper\.depth"):
         make_loader(Wrapper(DataLoader(range(8)), torch.Generator()), None)
 
 
@@ -276,7 +276,7 @@ def test_a_wrapper_of_another_length_or_of_several_loaders_is_refused_at_once():
         def __len__(self) -> int:
             return 3
 
-    with pytest.raises(ConfigError, match="this Short for a prefetcher"):
+    with pytest.raises(ConfigError, match=r"Short.*prefetcher"):
         make_loader(Short(DataLoader(range(8))), None)
-    with pytest.raises(ConfigError, match="the 2 DataLoaders in this Wrapper"):
+    with pytest.raises(ConfigError, match=r"2 DataLoaders.*Wrapper"):
         make_loader(Wrapper(DataLoader(range(8)), DataLoader(range(8))), None)

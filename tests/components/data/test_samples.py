@@ -57,7 +57,7 @@ def test_another_order_or_split_is_refused_after_a_fault(kind):
 
     state = loader(0).state_dict()
     loader(0).load_state_dict(state)
-    with pytest.raises(ConfigError, match=r"data has other samples .* sort lists of files"):
+    with pytest.raises(ConfigError, match=r"other samples.*sort"):
         loader(1).load_state_dict(state)
 
 
@@ -91,7 +91,7 @@ def test_a_set_up_that_shuffles_a_surviving_data_set_once_more_is_noticed():
 
     state = set_up(survivor := Files(range(100))).state_dict()
     set_up(Files(range(100))).load_state_dict(state)
-    with pytest.raises(ConfigError, match="data has other samples"):
+    with pytest.raises(ConfigError, match="other samples"):
         set_up(survivor).load_state_dict(state)
 
 

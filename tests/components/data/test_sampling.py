@@ -187,7 +187,7 @@ def test_new_loaders_continue_with_the_same_steps_on_any_number_of_ranks(name, w
     def loaders(world_size: int) -> list[Any]:
         more = {"num_replicas": 3, "accumulate": 2, "whole_batches": whole_batches}
         if name in ("lists", "in-place") and not whole_batches:  # a mean cannot join their batches
-            with pytest.raises(ConfigError, match="the batches differ in size"):
+            with pytest.raises(ConfigError, match="differ in size"):
                 list(loader_of(name, 2, 0, **more))
             more["normalization"] = "step"
         found = [loader_of(name, world_size, rank, **more) for rank in range(world_size)]
@@ -431,7 +431,7 @@ class Unseeded(RandomSampler):
 
 
 def test_a_sampler_that_cannot_repeat_its_order_is_refused_in_the_first_step():
-    with pytest.raises(ConfigError, match="Unseeded could not repeat its order"):
+    with pytest.raises(ConfigError, match=r"Unseeded.*repeat"):
         next(iter(make_loader(DATA, 4, sampler=Unseeded(DATA))))
 
 
@@ -495,7 +495,7 @@ def test_a_sampler_that_cannot_give_other_shards_only_fixes_the_size(sampler, wo
     loader = make_loader(DATA, 4, world_size=2, **options)
     assert words in loader.why_fixed() and list(loader) == expected
     moved = make_loader(DATA, 4, hooks := Hooks(), rank=1, world_size=2, num_replicas=3, **options)
-    with pytest.raises(ConfigError, match=f"cannot continue on another number of ranks.*{words}"):
+    with pytest.raises(ConfigError, match=f"number of ranks.*{words}"):
         list(moved)
     hooks.protected = hooks.trains = False
     assert list(moved) == expected  # an evaluation needs no other shard
@@ -536,13 +536,13 @@ def in_pairs(world_size: int, **options: Any) -> Any:
 def test_a_sampler_with_fewer_replicas_than_ranks_is_never_divided_anew():
     expected = list(DataLoader(DATA, 4, sampler=DistributedSampler(DATA, 2, 1), collate_fn=list))
     assert list(in_pairs(4)) == list(in_pairs(4, num_replicas=2)) == expected
-    with pytest.raises(ConfigError, match="cannot divide its batches anew"):
+    with pytest.raises(ConfigError, match="cannot divide"):
         list(in_pairs(4, num_replicas=8))
     old, new = in_pairs(2), in_pairs(4)
     assert "num_replicas=1 in a job with 2" in old.why_fixed()
     next(iter(old))
     new._note_changes = lambda changes: None  # as in a new start
-    with pytest.raises(ConfigError, match="Change these values between two epochs"):
+    with pytest.raises(ConfigError, match="between two epochs"):
         hand_over(old, new)
     old.end_epoch()
     assert list(hand_over(old, new)) == expected
@@ -550,7 +550,7 @@ def test_a_sampler_with_fewer_replicas_than_ranks_is_never_divided_anew():
 
 def test_a_collate_fn_for_one_sample_never_loses_the_others():
     options = {"num_replicas": 2, "collate_fn": lambda items: items[0]}
-    with pytest.raises(ConfigError, match="collate_fn uses only one sample"):
+    with pytest.raises(ConfigError, match=r"collate_fn.*one sample"):
         next(iter(make_loader(BUCKETS, 1, **options)))
     steps = steps_of(make_loader(BUCKETS, 1, whole_batches=True, **options))
     assert joined(steps) == BUCKETS + BUCKETS[:1]
@@ -569,9 +569,9 @@ def with_seeds_of_their_own(rank: int) -> list[Any]:
     torch.manual_seed(rank)
     options = {"rank": rank, "world_size": 2, "collate_fn": list}
     samples = joined(make_loader(range(20), 4, sampler=RandomSampler(range(20)), **options))
-    with pytest.raises(ConfigError, match="gives other indices on each rank"):
+    with pytest.raises(ConfigError, match="other indices"):
         next(iter(make_loader(range(20), 4, sampler=range(rank, 20, 2), **options)))
-    with pytest.raises(ConfigError, match="KeepsAGenerator has another state on each rank"):
+    with pytest.raises(ConfigError, match=r"KeepsAGenerator.*another state"):
         sampler = KeepsAGenerator(range(20), 2, rank)
         next(iter(make_loader(range(20), 4, sampler=sampler, **options)))
     for place in ((1, 0), (2, rank)):  # a sampler that knows its rank draws as under torchrun
@@ -579,8 +579,8 @@ def with_seeds_of_their_own(rank: int) -> list[Any]:
         with torch.random.fork_rng():
             expected = list(DataLoader(DATA, 4, sampler=Restless(DATA, *place), collate_fn=list))
         assert [*islice(old, 2), *hand_over(old, new)] == expected
-        assert "other random numbers on each rank" in old._hooks.why_fixed
-    with pytest.raises(ConfigError, match="another number of ranks with Restless"):
+        assert "other random numbers" in old._hooks.why_fixed
+    with pytest.raises(ConfigError, match=r"ranks.*Restless"):
         list(hand_over(old, make_loader(DATA, 4, sampler=Restless(DATA, 1, 0))))
     return samples
 

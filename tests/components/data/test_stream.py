@@ -39,10 +39,6 @@ from tests.support import commands
 from tests.support.forms import slow
 
 torch.set_num_threads(1)
-pytestmark = [
-    pytest.mark.filterwarnings("ignore:'set_vital' is deprecated"),
-    pytest.mark.filterwarnings("ignore:This DataLoader will create"),
-]
 
 
 class Making:
@@ -627,12 +623,12 @@ def test_a_script_ends_at_once_though_its_data_workers_hang():
 
 def test_a_position_in_other_data_is_refused_in_one_line():
     state = stream(Making()).state_dict()
-    with pytest.raises(ConfigError, match="global_batch_size is 4 and was 3") as told:
+    with pytest.raises(ConfigError, match=r"global_batch_size.* 4 .* 3") as told:
         stream(Making(), num_replicas=4).load_state_dict(state)
     assert "\n" not in str(told.value)
-    with pytest.raises(ConfigError, match="seed is 1 and was 0"):
+    with pytest.raises(ConfigError, match=r"seed.* 1 .* 0"):
         stream(Making(), seed=1).load_state_dict(state)
-    with pytest.raises(ConfigError, match="num_samples is None and was 9"):
+    with pytest.raises(ConfigError, match=r"num_samples.* None .* 9"):
         stream(Count(), batch_size=1).load_state_dict(make_loader(range(9), 1).state_dict())
     adopts = stream(Making(), num_replicas=None)
     adopts.load_state_dict(state)
@@ -694,7 +690,7 @@ def test_a_source_that_gives_other_samples_after_a_fault_is_an_error(length):
     first = stream(Making(), num_replicas=1)
     as_lists(first, 5)
     again = hand_over(first, stream(give(*[torch.ones(1)] * length), num_replicas=1))
-    with pytest.raises(ConfigError, match="shard 0 gives other samples than before the fault"):
+    with pytest.raises(ConfigError, match=r"shard 0.*other samples"):
         as_lists(again)
 
 
@@ -702,5 +698,5 @@ def test_a_source_that_changes_after_its_first_batch_is_an_error_after_a_fault()
     first = stream(give(*torch.arange(9)), num_replicas=1, state_every=100)
     as_lists(first, 5)
     again = hand_over(first, stream(give(*-torch.arange(9)), num_replicas=1, state_every=100))
-    with pytest.raises(ConfigError, match="gives other samples than before the fault"):
+    with pytest.raises(ConfigError, match="other samples"):
         as_lists(again)

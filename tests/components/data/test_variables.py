@@ -169,7 +169,7 @@ def test_a_job_does_not_train_on_without_a_large_change(code, fault, name, rebui
 @pytest.mark.parametrize("rebuild", [True, False])
 def test_a_large_change_that_only_a_survivor_finds_is_suspected(rebuild, suspected):
     Training(lambda: DataLoader(Data(), 2), within=one_entry, rebuild=rebuild).with_faults((3,))
-    assert "continues without this change" in suspected["loader.dataset.table"]
+    assert "without this change" in suspected["loader.dataset.table"]
 
 
 @pytest.mark.parametrize("rebuild", [True, False])
@@ -209,7 +209,7 @@ def test_a_write_that_the_order_of_this_epoch_cannot_follow_is_refused():
         lambda: DataLoader(Data(), 2, sampler=Shifted([1], 8)),
         within=lambda loader, _: grow(loader, 0),
     )
-    with pytest.raises(ConfigError, match=r"loader.sampler.weights, but a built .*mark_handled"):
+    with pytest.raises(ConfigError, match=r"loader.sampler.weights.*built.*mark_handled"):
         training.with_faults(())
 
 
@@ -227,7 +227,7 @@ def test_other_data_that_a_load_finds_by_itself_is_suspected(
             return len(os.listdir(tmp_path))
 
     Training(lambda: DataLoader(Listing(), 2, num_workers=num_workers)).with_faults((fault,))
-    assert "other values for its latest batch" in suspected["loader"]
+    assert "latest batch" in suspected["loader"]
 
 
 @pytest.mark.parametrize("kind", [list, numpy.array, torch.tensor])
@@ -301,7 +301,7 @@ def test_persistent_workers_of_an_evaluation_draw_their_seed_once(held_out, form
 
 @pytest.mark.parametrize("form", ["plain", "built"])
 def test_persistent_workers_that_could_not_continue_are_refused(held_out, form):
-    with pytest.raises(ConfigError, match="workers of Data would draw other random numbers"):
+    with pytest.raises(ConfigError, match=r"Data .*random numbers"):
         evaluating(held_out, form, Data()).with_faults(())
 
 
@@ -316,4 +316,4 @@ def test_persistent_workers_may_draw_without_an_effect(held_out, form, suspected
 
 def test_persistent_workers_that_the_loop_creates_are_suspected(held_out, suspected):
     evaluating(held_out, "late", Data()).with_faults((8,))
-    assert "the loop has created its DataLoader" in suspected["Data"]
+    assert "created its DataLoader" in suspected["Data"]

@@ -18,7 +18,6 @@ def page():
     page.close()
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_another_process_starts_the_calls_while_this_one_keeps_the_gil(page):
     read_end, write_end = os.pipe()
     text, found = ctypes.create_string_buffer(b"done"), ctypes.create_string_buffer(5)

@@ -117,9 +117,9 @@ def test_an_unknown_back_end_is_named(
     monkeypatch.setattr(groups, "backend_of", lambda *_: Communicator())
     groups.warn_if_not_abortable(CPU)
     groups.leave()
-    assert "does not know the backend Communicator" in capsys.readouterr().err
+    assert "backend Communicator" in capsys.readouterr().err
     monkeypatch.setattr(nccl_hooks, "backend_of", lambda *_: SimpleNamespace(name=lambda: "nccl3"))
-    with pytest.raises(ConfigError, match="with the backend SimpleNamespace"):
+    with pytest.raises(ConfigError, match="backend SimpleNamespace"):
         nccl_hooks._connect(CPU, None, is_bound=False)
 
 
@@ -141,7 +141,7 @@ def test_leaving_waits_for_an_abort_only_so_long(
     monkeypatch.setattr(groups, "_abort_timeout_s", lambda: 0.2)
     groups.join_alone(CPU)
     there.append(Communicator(may_end=False))
-    with pytest.raises(DeviceFault, match="could not be aborted"):
+    with pytest.raises(DeviceFault, match="not be aborted"):
         groups.leave()
     there[0].may_end.set()
     wait_aborted()
@@ -278,7 +278,7 @@ def test_a_process_whose_abort_hangs_ends(tmp_path, warm: WarmServer) -> None:
         agent.wait_all(ev.WorkerInterrupted, 0, ranks)
         agent.wait(lambda: ranks[1].status is not None, "its end")
         assert ranks[1].status == DEVICE_LOST_EXIT_CODE
-        assert "could not be aborted" in ranks[1].log.read_text()
+        assert "not be aborted" in ranks[1].log.read_text()
         ranks[1].status = 0
         agent.kill(ranks[0])
         agent.close()

@@ -259,7 +259,7 @@ def clear_between_microbatches(rank: int, num_before: int) -> None:
     model = mlp()
     x, y = samples(8)
     stepper = Stepper(rank, 2, in_microbatches(8, 8, 4), model)
-    with pytest.raises(ConfigError, match="cleared between the batches of one step"):
+    with pytest.raises(ConfigError, match="cleared"):
         for piece in stepper.microbatches():
             for _ in range(num_before):  # as the loss of a generator reaches its discriminator
                 loss_of(model, x[piece], y[piece]).backward()

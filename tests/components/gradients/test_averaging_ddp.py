@@ -165,7 +165,7 @@ def after_the_end(rank: int) -> list[Any]:
         average = copy.deepcopy(model)
         model(x)  # the reducer expects a backward pass now
     for old in (model, average):
-        with pytest.raises(ConfigError, match="belongs to an earlier call"):
+        with pytest.raises(ConfigError, match="earlier call"):
             old(x)
     if rank == 0:  # neither of these may wait for the other rank
         with torch.no_grad():

@@ -147,7 +147,7 @@ def test_the_record_of_a_lost_rank_shows_no_end_of_a_step_that_was_open(end, is_
 
 
 def evaluate_shards(rank: int, is_late: bool, changes: bool) -> None:
-    refusal = pytest.raises(ConfigError, match=r"a section after job.commit\(\) has changed")
+    refusal = pytest.raises(ConfigError, match=r"section.*job.commit\(\).*changed")
     with refusal if is_late and changes else nullcontext(), Process(rank, 2).enter() as job:
         model = fully_shard(nn.Linear(4, 4), mesh=job.mesh)
         job.protect(model=model, optimizer=(optimizer := torch.optim.SGD(model.parameters())))

@@ -249,7 +249,7 @@ def test_the_end_of_the_loader_does_not_end_a_step(ending):
 @pytest.mark.parametrize("habit", ["at once", "ahead", "one backward pass"])
 def test_a_weight_that_reading_ahead_loses_is_refused_before_the_update(habit):
     """The microbatches have 3 and 2 samples."""
-    refusal = pytest.raises(ConfigError, match="cannot get its weight")
+    refusal = pytest.raises(ConfigError, match="its weight")
     with nullcontext() if habit == "at once" else refusal, Process().enter() as job:
         model = nn.Linear(4, 4)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

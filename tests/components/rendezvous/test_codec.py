@@ -209,7 +209,7 @@ def _any(hint: Any) -> st.SearchStrategy[Any]:
     if hint is Suspicion:
         return st.builds(hint, _text, _text, _text)
     if hint is ServiceUse:
-        return st.builds(hint, _any(int), _any(int), _any(float))
+        return st.builds(hint, _any(int), _any(int), _any(float), _any(int))
     assert issubclass(hint, msgspec.Struct), hint
     hints = get_type_hints(hint)
     return st.builds(hint, **{name: _field(hint, hints[name]) for name in hint.__struct_fields__})

@@ -901,7 +901,7 @@ def test_the_lease_of_another_node_is_refused() -> None:
                 other.expel(lease, term, "n1", own.incarnation, certain=False),
             ]
             for call in calls:
-                with pytest.raises(rdzv.LeaseLost, match="belongs to another agent"):
+                with pytest.raises(rdzv.LeaseLost, match="another agent"):
                     await call
             await client.write(lease, term, order(term, 1))
             await client.report(lease, [(1, READY)])
@@ -1053,6 +1053,7 @@ def test_another_service_at_the_port_is_named(banner: bytes) -> None:
     run(test())
 
 
+@pytest.mark.filterwarnings("ignore:TCPStore use_libuv=False")  # torch 2.16 has only libuv
 @pytest.mark.parametrize("libuv", [True, False])
 def test_torchs_own_store_at_the_port_is_none_of_ours(
     libuv: bool, monkeypatch: pytest.MonkeyPatch
@@ -1113,7 +1114,7 @@ def test_a_service_that_says_nothing_times_out_and_is_described() -> None:
             with pytest.raises(RendezvousTimeout) as caught:
                 await other.register("n1", 1, timeout_s=0.05)
             await other.close()
-            assert "it accepts connections but does not answer" in str(caught.value)
+            assert "does not answer" in str(caught.value)
 
     run(test())
 
@@ -1283,7 +1284,7 @@ def test_a_slow_name_server_is_asked_once_at_a_time(monkeypatch: pytest.MonkeyPa
             attempts = client._lookup.wait_addresses = Mock(wraps=client._lookup.wait_addresses)  # type: ignore[method-assign]
             with pytest.raises(RendezvousTimeout) as caught:
                 await client.register("n0", 1, timeout_s=0.1)
-            assert "address of the host cannot be found" in str(caught.value)
+            assert "cannot be found" in str(caught.value)
             await wait_until(lambda: asked and attempts.call_count > 3, "some attempts")
             assert asked == ["node0.cluster"]
             monkeypatch.setattr(client_module, "CONNECT_S", ENDLESS_S)

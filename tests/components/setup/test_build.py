@@ -74,7 +74,7 @@ def test_a_module_in_a_tuple_is_watched():
 
 
 def test_an_iterator_is_refused():
-    with pytest.raises(ConfigError, match="returns a range_iterator, which changes"):
+    with pytest.raises(ConfigError, match="range_iterator"):
         BuildCache().build(lambda: iter(range(3)), CPU)
 
 

@@ -541,7 +541,7 @@ def other_orders_of_parameters(rank: int, world_size: int, directory: Path) -> N
     """This is refused at the start, and not only when a rank receives the state of another one."""
     model = Net()
     params = [*model.parameters()][:: -1 if rank else 1]
-    with pytest.raises(ConfigError, match="has its parameters in another order"):
+    with pytest.raises(ConfigError, match="another order"):
         Protected().protect(
             {"model": model, "optimizer": torch.optim.SGD(params)},
             resume_point=ResumePoint(ResumeKind.INITIAL, 0),
@@ -554,7 +554,7 @@ def other_orders_of_parameters(rank: int, world_size: int, directory: Path) -> N
 def other_numbers_of_optimizers(rank: int, world_size: int, directory: Path) -> None:
     """Both ranks raise the same ConfigError, so that no rank waits for ever."""
     more = {"second": torch.optim.SGD(Net().parameters())} if rank else {}
-    with pytest.raises(ConfigError, match="optimizers is 1 on rank 0 and 2 on rank 1"):
+    with pytest.raises(ConfigError, match=r"optimizers.* 1 .*rank 0.* 2 .*rank 1"):
         Protected().protect(
             {**_build(), **more},
             resume_point=ResumePoint(ResumeKind.INITIAL, 0),

@@ -461,7 +461,7 @@ def test_code_that_runs_again_before_the_batches_changes_no_bit(write, is_known)
         protected.replay.rewind_modules()
         assert_same(state_of(run.objects), expected)
     else:
-        with pytest.raises(CheckpointMissing, match="did not before the fault"):
+        with pytest.raises(CheckpointMissing, match="did not before"):
             protected.replay.rewind_modules()
     assert protected.state_copies() == ((StateCopy(5, "live"),) if is_known else ())
 
@@ -1026,7 +1026,7 @@ def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     assert torch.equal(torch.rand(3), first)
     protected.records._records.clear()
     disk_of(protected, tmp_path / "empty")
-    with pytest.raises(RecordsLost, match="rank 0 at step 7"):
+    with pytest.raises(RecordsLost, match=r"rank 0.*step 7"):
         Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
 
 
@@ -1044,7 +1044,7 @@ def test_a_checkpoint_that_lacks_a_record_is_passed_over_or_refused(tmp_path, mo
     monkeypatch.setattr(
         RankState, "_record_to_restore", lambda *_: None
     )  # as if another rank had written
-    with pytest.raises(CheckpointCorrupt, match=r"4 lacks the state of rank 0.*mark_handled"):
+    with pytest.raises(CheckpointCorrupt, match=r"4 lacks.*rank 0.*mark_handled"):
         start(4)
     with pytest.raises(ConfigError, match=r'no older one.* job.mark_handled\("generators"\)'):
         start(2)

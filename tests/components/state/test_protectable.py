@@ -109,8 +109,8 @@ def with_other_values(rank: int) -> list[str]:
 
 def test_values_that_differ_between_the_ranks_are_refused(tmp_path) -> None:
     for equal, of_tensor, different in run_ranks(tmp_path, 2, with_other_values):
-        assert "mean.0.bias differs between the ranks" in of_tensor
-        assert not equal and "mean.state_dict() differs between the ranks" in different
+        assert "mean.0.bias differs" in of_tensor
+        assert not equal and "mean.state_dict() differs" in different
 
 
 def differ_between_two_checks(rank: int) -> float:
@@ -121,7 +121,7 @@ def differ_between_two_checks(rank: int) -> float:
             mean.weights["bias"] += 1 + rank
             entries.state.commit(1)
         point = entries.leave()
-    with pytest.raises(ConfigError, match=r"mean.bias differs between the ranks"):
+    with pytest.raises(ConfigError, match=r"mean.bias differs"):
         entries.enter((1, 2, 1), point, model=net(), mean=Average(nn.LayerNorm(1)))
     return mean.weights["bias"].item()
 

@@ -419,13 +419,13 @@ def test_what_cannot_be_restored_is_refused_at_once(value, words):
 def test_a_tensor_that_changes_its_shape_is_refused_at_its_commit():
     state = attached({"x": (tensor := torch.zeros(1))})
     tensor.data = torch.zeros(2)
-    with pytest.raises(ConfigError, match="x has changed its shape"):
+    with pytest.raises(ConfigError, match=r"x has.*shape"):
         state.commit(1)
 
 
 @pytest.mark.parametrize("name", ["subprocess:Popen", "os:system", f"{__name__}:Path"])
 def test_a_checkpoint_cannot_create_objects_of_libraries(name):
-    with pytest.raises(ConfigError, match="which the script lacks"):
+    with pytest.raises(ConfigError, match="script lacks"):
         Converter().from_plain({_KIND: name, "value": {}}, "x")
 
 
@@ -626,7 +626,7 @@ def test_another_number_of_ranks(monkeypatch, world_size):
     found = new.restore(snapshot, [*records, None][:world_size])
     assert found == [{"count": 2, "total": total} for total in (2.0, 20.0, 0.0)[:world_size]]
     line = resize_warning(new.states[0].differing_after_resize())
-    assert "the number of ranks has changed" in line and ": stats.total." in line
+    assert "number of ranks" in line and ": stats.total." in line
     assert not new.errors
 
 

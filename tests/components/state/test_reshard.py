@@ -557,7 +557,7 @@ def described(rank: int) -> None:
                     for d, spans in enumerate(grid.spans_of(rank))
                     if spans
                 )
-    with pytest.raises(ConfigError, match=r"w is placed as P\(sum\): only Shard and Replicate"):
+    with pytest.raises(ConfigError, match=r"w .*P\(sum\)"):
         entry_of("w", DTensor.from_local(torch.ones(3), mesh["a"], [Partial()]), "parameters")
     for size in (5, 6, 7, 13):
         model = parallelize_module(

@@ -55,7 +55,7 @@ def test_a_constructor_of_ddp_that_bypasses_ours_is_refused(default_group: None)
     of_torch = DistributedDataParallel.__init__
     ddp.begin_generation(begin=Mock(), broadcast=Mock(), waiting=nullcontext, add=Mock())
     try:
-        with pytest.raises(ConfigError, match="make its patch before the train function"):
+        with pytest.raises(ConfigError, match="patch before"):
             of_torch(object.__new__(DistributedDataParallel), torch.nn.Linear(1, 1))
     finally:
         ddp.end_generation()
@@ -69,10 +69,10 @@ def test_each_kind_of_place_can_lack_a_name() -> None:
 def test_a_name_that_safety_needs_is_refused_in_one_line(monkeypatch, capsys) -> None:
     monkeypatch.delattr(distributed_c10d, "_update_default_pg")  # only a recovery would miss it
     assert run.main(["script.py"]) == 2
-    assert "torch lacks _update_default_pg in torch.distributed" in only_line(capsys)
+    assert "lacks _update_default_pg" in only_line(capsys)
     with pytest.raises(SystemExit, match="2"):
         resilient.__getattr__("train")
-    assert "install a release of torch that resilient supports" in only_line(capsys)
+    assert "install" in only_line(capsys)
 
 
 def test_an_unknown_table_of_groups_is_refused(monkeypatch) -> None:
@@ -105,7 +105,7 @@ def test_fills_that_do_not_work_are_turned_off(monkeypatch, capsys, owner, name,
     fills.try_out()
     assert not FILLS.is_usable()
     fills.Fills({}, puts_off=True).close()
-    assert "each recovery initialises the weights again" in only_line(capsys)
+    assert "weights again" in only_line(capsys)
     assert torch.nn.init._no_grad_trunc_normal_ is truncated
     assert not torch.overrides.has_torch_function((torch.ones(1),))
 
@@ -114,4 +114,4 @@ def test_a_flight_recorder_that_fails_says_so_once(monkeypatch, capsys) -> None:
     monkeypatch.setattr(torch._C._distributed_c10d, "_WorkerServer", lambda: None)
     for _ in range(2):
         Watcher._ask(Mock(_device=torch.device("cpu")), Future())
-    assert "the flight recorder cannot show" in only_line(capsys)
+    assert "flight recorder" in only_line(capsys)

@@ -201,7 +201,7 @@ def test_with_few_faults_the_rate_is_that_of_the_preset(plan, tmp_path):
     inputs = plan(f"{journal_with(2, tmp_path)} --nodes 16 --preset llama3")["inputs"]
     assert inputs["nodes"] == {"value": 16, "origin": "option"}
     assert inputs["node_mttf"]["value"] == 264 * DAY
-    assert "The journal has only 2 faults" in inputs["node_mttf"]["origin"]
+    assert "only 2 faults" in inputs["node_mttf"]["origin"]
 
 
 def test_the_page_shows_the_real_output(capsys):

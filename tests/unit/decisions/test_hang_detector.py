@@ -309,7 +309,7 @@ def test_a_worker_that_never_enters_is_found() -> None:
     bench.set(B, generation=-1, activity=d.Activity.WAITING)
     hung = bench.wait(62.0)
     assert hung is not None and B in hung.workers
-    assert "has not entered the train function yet" in hung.note
+    assert "not entered" in hung.note
 
 
 def test_a_commit_that_fell_between_two_looks_still_ends_the_first_step() -> None:

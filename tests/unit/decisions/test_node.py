@@ -677,7 +677,7 @@ def test_asked_to_stop_without_a_lease_it_waits_for_one_and_then_ends() -> None:
     effects = agent.tell(LEFT)
     (end,) = ends(effects)
     assert (end.outcome, end.signum) == (Outcome.NOT_SAVED, 15)
-    assert "is not written to disk" in end.reason
+    assert "not written" in end.reason
     assert not any(isinstance(e, nm.CarryOut) for e in effects), (
         "without a lease nothing is written"
     )

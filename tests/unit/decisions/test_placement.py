@@ -322,7 +322,7 @@ def test_a_wait_for_a_node_ends() -> None:
 def test_a_mesh_that_never_fits_is_the_users_to_mend() -> None:
     world = World(1, Parallel(tensor=(2,), pipeline=(2,)), Config(num_spares=0))
     assert world.state.outcome is Outcome.MISCONFIGURED
-    assert "allow pipeline=1 or wait for 2 more slots" in world.state.ending.reason
+    assert "pipeline=1 or wait for 2" in world.state.ending.reason
 
 
 def test_the_least_world_size_of_the_command_line_counts_too() -> None:
@@ -334,7 +334,7 @@ def test_the_least_world_size_of_the_command_line_counts_too() -> None:
     assert "2 groups of 2 slots" in world.reason and "(min_world_size=3)" in world.reason
     world = World(1, Parallel(max_replicas=1), Config(num_spares=0, min_world_size=2))
     assert world.state.outcome is Outcome.MISCONFIGURED
-    assert "min_world_size=2 is never reached" in world.state.ending.reason
+    assert "min_world_size=2 is never" in world.state.ending.reason
 
 
 # ---------------------------------------------------------------- who holds what

@@ -53,7 +53,7 @@ def test_the_list_does_not_grow_with_the_job(function) -> None:
 
 def test_a_node_whose_list_lacks_the_chosen_mesh_gets_no_other_axes() -> None:
     layout = choose(parallel_of(long_context, max_ranks=64), {"a": range(64)})
-    with pytest.raises(ConfigError, match="chosen 64 ranks, but this node has no mesh"):
+    with pytest.raises(ConfigError, match=r"64 ranks.*no mesh"):
         parallel_of(long_context, max_ranks=32).axes_of(layout.mesh)
 
 

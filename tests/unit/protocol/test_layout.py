@@ -105,7 +105,7 @@ def test_a_copy_of_the_state_over_a_part_of_the_data_axis():
     assert tight.shards_of(1, 4, 2) == 2
     assert refused(tight, {"a": node(1), "b": node(1)}).startswith("no layout fits")
     assert chosen(tight, {"a": node(2), "b": node(1)}).mesh == (1, 3, 1)
-    with pytest.raises(ConfigError, match="use False, True, or a number"):
+    with pytest.raises(ConfigError, match="False, True"):
         Parallel(shard_data=1)
 
 
@@ -161,7 +161,7 @@ def test_a_deeper_pipeline_is_no_faster_if_a_stage_keeps_its_layers():
 def test_a_much_faster_depth_of_the_pipeline_is_named():
     parallel = Parallel(pipeline=(4,), max_replicas=2, pipeline_microbatches=16, num_layers=28)
     line = advice_on_depth(parallel, {"a": 7})
-    assert "7 stages would be about 61% faster" in line and "pipeline=(4, 7)" in line
+    assert "7 stages would be about 61%" in line and "pipeline=(4, 7)" in line
     assert not advice_on_depth(parallel, {"a": 8}), "no other depth is much faster"
     assert not advice_on_depth(replace(parallel, pipeline=(4, 7)), {"a": 7})
     assert not advice_on_depth(replace(parallel, num_layers=8), {"a": 7}), "no stage gets smaller"

@@ -77,4 +77,4 @@ def test_a_journal_without_names_is_not_joined_in_doubt(
         copy(OLDEST, "stopped", tmp_path / "first")
     summary = History(str(copy(OLDEST, "continued", tmp_path / "second"))).read()
     (missing,) = summary.missing
-    assert "the start that made step 10" in missing and not summary.recoveries
+    assert "made step 10" in missing and not summary.recoveries

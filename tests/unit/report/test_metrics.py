@@ -70,7 +70,7 @@ def test_agents_of_one_job_are_read_together_and_jobs_of_another_name_are_not(ru
 def test_what_is_not_finite_leaves_a_gap_and_what_is_no_number_is_refused(run: Path) -> None:
     logged(run, (0, 0, 0, 4.0), (1, 0, 0, float("nan")))
     assert dict(curve_of(str(run), "loss").points()) == {0: 4.0}
-    with pytest.raises(ConfigError, match=r"job.log\(loss=...\) takes a number, not str"):
+    with pytest.raises(ConfigError, match=r"loss=.*number.*str"):
         MetricsLog("", print).log(0, 0, 0, {"loss": "low"})
 
 

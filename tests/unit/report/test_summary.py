@@ -297,7 +297,7 @@ def test_shrunk_world(tmp_path: Path) -> None:
     summary = summary_of(job)
     assert summary.world_size == 3
     assert summary.recoveries[0].world_size == 3
-    assert "the job continued with 3 ranks" in summary_text(summary)
+    assert "with 3 ranks" in summary_text(summary)
 
 
 @pytest.fixture

@@ -111,7 +111,6 @@ def test_a_file_that_only_the_first_directory_has_is_not_missed_for_ever(tmp_pat
     assert newest(f"{tmp_path}/*") == (third, ())
 
 
-@pytest.mark.filterwarnings("ignore:torch.distributed is")
 def test_a_distributed_checkpoint_needs_its_metadata(tmp_path):
     from torch.distributed.checkpoint import save
 

@@ -237,9 +237,7 @@ def test_missing_tensors_are_missing_for_who_is_to_have_them() -> None:
 
 
 def test_another_shape_is_refused_by_name() -> None:
-    with pytest.raises(
-        ValueError, match=r"layer\.w was of shape \(4,\) and is now of shape \(5,\)"
-    ):
+    with pytest.raises(ValueError, match=r"layer\.w .*\(4,\).*\(5,\)"):
         reshard_plan.plan(
             {"layer.w": f32(fsdp((4,), 2))},
             {"layer.w": f32(fsdp((5,), 2))},

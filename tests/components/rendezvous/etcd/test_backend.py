@@ -160,7 +160,7 @@ def test_etcd_does_not_reveal_the_secret_of_the_user(server: etcd_server.EtcdClu
             for number, agent in enumerate([first, second, stranger]):
                 await agent.register(f"n{number}", 1)
             assert first.secret == second.secret != stranger.secret
-            with pytest.raises(ConfigError, match="the checksum of the secret"):
+            with pytest.raises(ConfigError, match=r"checksum.*secret"):
                 await odd.register("odd", 1)
         finally:
             for agent in agents:

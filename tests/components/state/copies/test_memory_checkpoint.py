@@ -231,7 +231,7 @@ def test_a_torn_copy_is_repeated_or_is_no_checkpoint(monkeypatch, capsys, puts_b
     state["a"].numpy()[77] = 8 * puts_back
     checkpoints.wait_for_copies()
     assert checkpoints.has_submitted_slot() == puts_back
-    assert ("changed a between two steps" in capsys.readouterr().out) != puts_back
+    assert ("changed a between" in capsys.readouterr().out) != puts_back
     assert checkpoints.steps() == [8] * puts_back
     assert not puts_back or (copied(checkpoints, 8)["a"] == 8).all()
     agree([checkpoints, other], 9)

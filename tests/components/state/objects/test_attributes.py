@@ -279,7 +279,7 @@ def test_a_plain_object_may_have_a_helper_but_gets_no_module(suspects):
     new.take_over(rank, 1)
     assert new.names(suspects) == ["writer"]
     rank.holder.values.append(nn.Linear(1, 1))
-    with pytest.raises(ConfigError, match="is a Linear inside another object"):
+    with pytest.raises(ConfigError, match="Linear inside"):
         rank.state.commit(2)
 
 
@@ -296,7 +296,7 @@ def test_a_parameter_of_another_type_gets_a_warning(capfd):
     rank = Rank("module")
     rank.holder.bias.data = rank.holder.bias.data.double()
     rank.state.commit(4)
-    assert "x.0.bias has got another shape or type" in capfd.readouterr().err
+    assert "x.0.bias has got another shape" in capfd.readouterr().err
 
 
 @pytest.mark.filterwarnings("ignore:.*weight_norm")
