@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-from multinode_tests.history import History
+from multinode_tests.history import History, Line
 from tests.jobs.recovery.harness import flatten
 
 NUM_SAMPLES = 480  # of train_script.py, which cannot be imported
@@ -18,29 +18,35 @@ TOLERANCE = 1e-4
 another order then. Losses of single samples are compared within ten times that."""
 
 
-def every_step_once(history: History, num_steps: int, unrecorded: Collection[int] = ()) -> None:
-    """No step is lost or made again: later steps never count in an older generation, and who holds
-    a committed step into the next generation is not sent back behind it.
+def every_step_once(
+    history: History,
+    num_steps: int,
+    unrecorded: Collection[int] = (),
+    planned: Collection[int] = (),
+) -> None:
+    """Each step counts once: later steps never count in an older generation, and a process that
+    lives on into the next generation is not sent back behind the steps that it has kept.
 
     unrecorded: steps whose record was still on its way when its node was lost. The job must repeat
     them, because it lacks the random number generators of that rank.
+    planned: generations that follow a planned event instead of a fault. They repeat no step.
     """
     counted = history.counted()
     assert sorted(counted) == list(range(num_steps)), sorted(counted)
     generations = [counted[step] for step in range(num_steps)]
     assert generations == sorted(generations), generations
-    held: dict[str, tuple[int, int]] = {}  # process -> generation and step of its last commit
+    held: dict[str, Line] = {}  # process -> its last commit
     following = dict(zip(history.generations, history.generations[1:], strict=False))
     # The line of a commit comes only in the next step, and the fault may precede it.
     used = {(line.process, line.generation): line.step for line in history.of("used")}
     for line in history.of("commit", "enter"):
         if line.what == "commit":
-            held[line.process] = (line.generation, line.step)
-        elif line.process in held:
-            generation, step = held[line.process]
-            is_excused = step in unrecorded or used.get((line.process, generation)) in unrecorded
-            if following.get(generation) == line.generation and not is_excused:
-                assert line.step > step, f"{line} has committed step {step} before"
+            held[line.process] = line
+        elif (last := held.get(line.process)) and following.get(last.generation) == line.generation:
+            num_kept = last.step + 1 if line.generation in planned else last.num_kept
+            recent = num_kept - 1, last.step, used.get((line.process, last.generation))
+            if not any(step in unrecorded for step in recent):
+                assert line.step >= num_kept, f"{line} has kept {num_kept} steps before"
 
 
 def every_sample_once(history: History) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class Line(NamedTuple):
@@ -17,6 +17,7 @@ class Line(NamedTuple):
         process: the diary's name; one for each process, whatever its rank.
         loss: as written; "": not of that kind.
         world_size: of an "enter"; else 0.
+        num_kept: of a "commit": the steps that no fault may take back; else 0.
     """
 
     ns: int
@@ -28,6 +29,7 @@ class Line(NamedTuple):
     loss: str = ""
     indexes: tuple[int, ...] = ()
     world_size: int = 0
+    num_kept: int = 0
 
 
 class Diary:
@@ -40,6 +42,17 @@ class Diary:
     def write(self, what: str, *numbers: object) -> None:
         line = " ".join([what, str(time.time_ns()), *map(str, numbers)])
         os.write(self._fd, f"{line}\n".encode())
+
+    def write_commit(self, job: Any, step: int) -> None:
+        """Write that the step with this index is made, and how far a fault may set the job back.
+
+        With sparse commits, that is the older checkpoint in the memory of this node, because the
+        newer one may not have reached the other nodes yet.
+        """
+        protected, num_kept = job._call.context.protected, step + 1
+        if (choice := protected.memory.choice) is not None and choice.is_sparse:
+            num_kept = min(protected.context.memory_checkpoints.steps(), default=0)
+        self.write("commit", job.generation, job.rank, step, num_kept)
 
 
 class Reader:
@@ -78,6 +91,8 @@ def parse(text: str, process: str) -> list[Line]:
             line = line._replace(loss=rest[4], indexes=tuple(map(int, rest[5:])))
         elif what == "enter":
             line = line._replace(world_size=int(rest[4]))
+        elif what == "commit":
+            line = line._replace(num_kept=int(rest[4]))
         lines.append(line)
     return lines
 
@@ -99,6 +114,13 @@ class History:
     def num_committed(self) -> int:
         """Steps that count, as far as any line says so."""
         return max((line.step + 1 for line in self.of("commit")), default=0)
+
+    @property
+    def num_kept(self) -> int:
+        """Steps that no fault may take back, by the last line of each rank that trains."""
+        newest = max(line.generation for line in self.of("commit"))
+        last = {line.rank: line for line in self.of("commit") if line.generation == newest}
+        return min(line.num_kept for line in last.values())
 
     @cached_property
     def num_started(self) -> int:

@@ -8,7 +8,7 @@ the test allow, so it cannot end before its fault.
 import itertools
 import json
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -213,15 +213,17 @@ class Job:
         etcd: Etcd | None = None,
         num_stragglers: int = 1,
         tolerance: float = checkers.TOLERANCE,
+        planned: Collection[int] = (),
     ) -> History:
         """Waits for the end, with 0, and asks every checker.
 
         exact: the world has never changed its size. tolerance: of the final state otherwise.
+        planned: the generations that must repeat no step.
         """
         self.wait()
         history, expected = self.history, History.read(unbroken)
         try:
-            checkers.every_step_once(history, num_steps, self.unrecorded_steps())
+            checkers.every_step_once(history, num_steps, self.unrecorded_steps(), planned)
             checkers.every_sample_once(history)
             checkers.one_world(history, num_stragglers=num_stragglers)
             checkers.one_rank_each(history)

@@ -120,9 +120,9 @@ def train(
     diary, who = Diary(ARGS.out), (job.generation if job else 0, dist.get_rank())
     diary.write("enter", *who, first_step, dist.get_world_size())
     for (inputs, indexes), step in zip(batches, itertools.count(first_step)):
-        if step > first_step:
-            diary.write("commit", *who, step - 1)
         if job:
+            if step > first_step:
+                diary.write_commit(job, step - 1)
             wait_for_step(ARGS.out, step, job)
             read_data(step)
             use_device()

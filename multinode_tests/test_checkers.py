@@ -30,8 +30,10 @@ class Diaries:
         for rank, process in enumerate(processes):
             self.write(process, "enter", generation, rank, step, len(processes))
 
-    def steps(self, generation, first, last, processes="ab", loss="0x1.0p+0", commit=True):
-        """From the first to before the last."""
+    def steps(
+        self, generation, first, last, processes="ab", loss="0x1.0p+0", commit=True, kept=None
+    ):
+        """From the first to before the last. kept: the memory checkpoint, with sparse commits."""
         for step in range(first, last):
             self.now_ns = max(self.now_ns, step * 1000)
             for rank, process in enumerate(processes):
@@ -39,7 +41,7 @@ class Diaries:
                 self.write(process, "used", *used)
             if commit:
                 for rank, process in enumerate(processes):
-                    self.write(process, "commit", generation, rank, step)
+                    self.write(process, "commit", generation, rank, step, kept or step + 1)
 
     @property
     def history(self):
@@ -54,11 +56,11 @@ def unbroken(num_steps=60):
     return diaries.history
 
 
-def recovered(resumed=20, num_steps=60, processes="ac"):
+def recovered(resumed=20, num_steps=60, processes="ac", kept=None):
     """Up to step 20 in generation 0, then process "c" in place of "b"."""
     diaries = Diaries()
     diaries.enter(0, 0)
-    diaries.steps(0, 0, 20)
+    diaries.steps(0, 0, 20, kept=kept)
     diaries.steps(0, 20, 21, commit=False)
     diaries.enter(1, resumed, processes)
     diaries.steps(1, resumed, num_steps, processes)
@@ -83,7 +85,7 @@ def test_a_step_that_only_a_lost_process_had_committed_may_be_made_again():
     diaries.enter(0, 0)
     diaries.steps(0, 0, 20)
     diaries.write("b", "used", 0, 1, 20, "0x1.0p+0", *indexes(20, 1))
-    diaries.write("b", "commit", 0, 1, 20)
+    diaries.write("b", "commit", 0, 1, 20, 21)
     diaries.enter(1, 20, "ac")
     diaries.steps(1, 20, 60, "ac")
     check_all(diaries.history, unbroken())
@@ -95,9 +97,17 @@ def test_a_step_is_missing():
 
 
 def test_a_committed_step_is_made_again():
-    with pytest.raises(AssertionError, match="has committed step 19 before"):
+    with pytest.raises(AssertionError, match="kept 20 steps"):
         checkers.every_step_once(recovered(resumed=19).history, 60, unrecorded={18})
     checkers.every_step_once(recovered(resumed=19).history, 60, unrecorded={19})
+
+
+def test_with_sparse_commits_only_a_fault_may_return_to_the_memory_checkpoint():
+    checkers.every_step_once(recovered(resumed=16, kept=16).history, 60)
+    with pytest.raises(AssertionError, match="kept 16 steps"):
+        checkers.every_step_once(recovered(resumed=15, kept=16).history, 60)
+    with pytest.raises(AssertionError, match="kept 20 steps"):
+        checkers.every_step_once(recovered(resumed=16, kept=16).history, 60, planned={1})
 
 
 def test_a_sample_twice():
@@ -119,14 +129,14 @@ def test_a_microbatch_twice_in_one_generation():
 def test_two_worlds_at_once():
     diaries = recovered()
     for step in (21, 22):
-        diaries.write("b", "commit", 0, 1, step)
+        diaries.write("b", "commit", 0, 1, step, step + 1)
     with pytest.raises(AssertionError, match="beside"):
         checkers.one_world(diaries.history)
 
 
 def test_the_step_in_hand_is_no_second_world():
     diaries = recovered()
-    diaries.write("b", "commit", 0, 1, 20)
+    diaries.write("b", "commit", 0, 1, 20, 21)
     checkers.one_world(diaries.history)
 
 

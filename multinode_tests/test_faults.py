@@ -138,7 +138,7 @@ def test_a_host_is_frozen_past_its_lease_and_thawed(
     nemesis.thaw(frozen)
     job.wait_world(2)
     job.wait_progress()
-    history = job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
+    history = job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd, planned={2})
     assert sizes(history) == [2, 1, 2]
 
 
@@ -147,7 +147,7 @@ def test_below_the_minimum_the_job_waits(make_job, etcd, alpha, beta, nemesis, u
     job = make_job(etcd, nnodes="2", arguments=WITH_STATE)
     start(job, alpha, beta)
     nemesis.kill(beta)
-    before = job.history.num_committed
+    before = job.history.num_kept
     job.wait_until(lambda: not has_lease(etcd, "beta"), "it is known to be gone")
     nemesis.power_on(beta)
     job.start(beta)
@@ -168,7 +168,7 @@ def test_a_host_is_cut_off_and_healed(make_job, etcd, alpha, beta, nemesis, unbr
     nemesis.heal()
     job.wait_world(2)
     job.wait_progress()
-    history = job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
+    history = job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd, planned={2})
     assert sizes(history) == [2, 1, 2]
 
 

@@ -19,7 +19,7 @@ def test_one_is_asked_to_leave_and_the_others_are_enough(
     agents[who].signal(signal.SIGTERM)
     job.wait(agents[who], code=75)
     job.agents = [agents[1 - who]]
-    history = job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)
+    history = job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd, planned={1})
     assert sizes(history) == [2, 1]
 
 
@@ -39,7 +39,7 @@ def test_one_is_asked_to_leave_and_a_standby_takes_over(
         assert job.drain("alpha", beta) == (0, "alpha leaves, and the job continues without it\n")
     job.wait(leaving, code=75)
     job.agents = [staying, standby]
-    history = job.finished(unbroken(2, WITH_STATE), num_steps=STEPS, etcd=etcd)
+    history = job.finished(unbroken(2, WITH_STATE), num_steps=STEPS, etcd=etcd, planned={1})
     assert sizes(history) == [2, 2]
 
 

@@ -245,25 +245,25 @@ def bad_mount(cluster: Cluster) -> None:
 
 
 def bad_mount_without_a_standby_node(cluster: Cluster) -> None:
-    """The nodes exchange their ranks. The job then waits for another node, and loses no step."""
+    """The nodes exchange their ranks. The job then waits for another node, and keeps its state."""
     host = cluster.settle(with_standby=False)
     job, leader = cluster.job, cluster.leader()
     (host.directory / "tmp" / "mount").unlink()
     job.wait_until(lambda: leader.said("can continue, but the minimum is 2"), "the job waits")
-    num_committed = job.history.num_committed
+    num_kept = job.history.num_kept
     job.start(cluster.new_host())
     cluster.expect_exclusion(host, "It stayed with this node when the job moved rank")
-    assert cluster.first_step >= num_committed
+    assert cluster.first_step >= num_kept
 
 
 def error_of_an_old_process(cluster: Cluster) -> None:
-    """It would pass on the standby node, too. But the rank stays, and no step is lost."""
+    """It would pass on the standby node, too. But the rank stays, and keeps its state."""
     host, job = cluster.settle(), cluster.job
-    num_committed = cluster.wait_at_gate()
+    num_committed, num_kept = cluster.wait_at_gate(), job.history.num_kept
     cluster.set_device(host, "break-file")
     job.wait_progress(3)
     assert cluster.leader().said("whether an old process is to blame"), job.seen()
-    assert host in cluster.training and cluster.first_step == num_committed, job.seen()
+    assert host in cluster.training and num_kept <= cluster.first_step <= num_committed, job.seen()
 
 
 def drain_before_a_commit(cluster: Cluster) -> None:
@@ -277,7 +277,7 @@ def drain_before_a_commit(cluster: Cluster) -> None:
     host.kill()
     (job.out / "log").unlink()
     job.wait_until(lambda: len(cluster.training) == 2, "the standby node trains")
-    assert cluster.first_step == step + 1, job.seen()
+    assert cluster.first_step > step, job.seen()
 
 
 def device_that_crashes(cluster: Cluster) -> None:
@@ -311,12 +311,16 @@ def lost_node(cluster: Cluster) -> None:
     assert (len(set(pids)) < len(pids)) == cluster.is_sharded, "the agent has a port on both links"
     assert not agent.said("have not passed through"), job.seen()
     arrived = r"(?s)memory (\d+), peer \1\b.*if a node is lost: (\d+) steps? back"
-    claim = re.compile(arrived if cluster.is_sharded else "if a node is lost: no step is lost")
+    replicated = r"if a node is lost: (no step is lost|\d+ steps? back)"
+    claim = re.compile(arrived if cluster.is_sharded else replicated)
     found = wait_until(lambda: claim.search(status(agent)), "the copies arrive", job.seen)
     host.kill()
     job.wait_until(lambda: len(cluster.training) == 2, "the standby node trains")
     if cluster.is_sharded:  # the ranks may only just have begun to copy the step at the gate
         assert cluster.first_step in (int(found[1]), step), job.seen()
+    else:
+        num_back = 0 if found[1].startswith("no") else int(found[1].split()[0])
+        assert cluster.first_step >= step - num_back, job.seen()
 
 
 def link_that_is_down(cluster: Cluster) -> None:
@@ -360,7 +364,8 @@ def link_that_only_slows_the_job(cluster: Cluster) -> None:
 def network_that_is_down_and_comes_back(cluster: Cluster) -> None:
     cluster.settle()
     job, leader = cluster.job, cluster.leader()
-    num_committed = cluster.wait_at_gate()
+    cluster.wait_at_gate()
+    num_kept = job.history.num_kept
     for agent in cluster.living:
         cluster.net.forward_training(agent.host, is_on=False)
     job.wait_until(lambda: leader.said(OUTAGE), "the job waits for the network")
@@ -368,7 +373,7 @@ def network_that_is_down_and_comes_back(cluster: Cluster) -> None:
         cluster.net.forward_training(agent.host, is_on=True)
     job.wait_progress(3)
     *_, entered = job.history.of("enter")
-    assert entered.step >= num_committed, job.seen()
+    assert entered.step >= num_kept, job.seen()
 
 
 def link_that_comes_back_soon(cluster: Cluster) -> None:

@@ -5,7 +5,7 @@ that all hosts share (CLOCK_REALTIME; the monotonic one may be shifted):
 
     enter   NS GENERATION RANK STEP WORLD_SIZE     the function begins, and resumes from that step
     used    NS GENERATION RANK STEP LOSS INDEX     one sample was computed; LOSS in hexadecimal
-    commit  NS GENERATION RANK STEP                the step counts
+    commit  NS GENERATION RANK STEP NUM_KEPT       the step counts; a fault may return to NUM_KEPT
     left    NS GENERATION RANK STEP                the function has returned
 
 A step may count without its "commit" line: a process can be killed or interrupted in between. The
@@ -98,7 +98,7 @@ def main(job: resilient.Job) -> None:
         for inputs, targets, indexes in loader:
             step = job.step
             if step > first_step:
-                DIARY.write("commit", job.generation, job.rank, step - 1)
+                DIARY.write_commit(job, step - 1)
             wait_for_step(ARGS.out, step, job)
             if step == ARGS.raise_at:
                 raise ValueError("a bug in the user's code")
