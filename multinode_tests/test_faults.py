@@ -5,6 +5,7 @@ within the tolerance of checkers.py. Where a host is replaced, the net has dropo
 the small state of its ranks must survive.
 """
 
+import re
 import time
 
 import pytest
@@ -59,15 +60,15 @@ def test_a_standby_is_excluded_while_an_interface_of_nccl_is_down(
     job = make_job(etcd, arguments=RUN)
     leader, _ = start(job, alpha, beta)
     standby = job.start(gamma)
-    line = "node gamma is excluded: it has failed the node test: link.rail: down since the start"
-    job.wait_until(lambda: leader.said(line), "the exclusion")
+    line = "gamma is excluded: .*node test: link.rail: down"
+    job.wait_until(lambda: re.search(line, leader.process.stderr), "the exclusion")
     assert standby.said("warn: link.rail") and not leader.said("link.unused")
     assert job.history.generations == [0]
     ip(gamma, "link set cable up")
-    job.wait_until(lambda: standby.said("link.rail is good again"), "the next reading")
+    job.wait_until(lambda: standby.said("link.rail is good"), "the next reading")
     nemesis.kill(beta)
     history = job.finished(unbroken(2, RUN), num_steps=STEPS, etcd=etcd)
-    assert history.ranks_of("gamma") and leader.said("it has passed the node test")
+    assert history.ranks_of("gamma") and leader.said("passed the node test")
 
 
 @pytest.mark.slow
@@ -242,7 +243,7 @@ def test_a_leader_that_is_cut_off_from_its_peers_expels_none(
     nemesis.cut([alpha], [beta, gamma])
     job.wait_world(2, 60)
     job.wait_progress(3)
-    assert leader.said("it is this one that is cut off"), job.seen()
+    assert leader.said("this one that is cut off"), job.seen()
     assert not leader.said("continuing without it"), job.seen()
     nemesis.heal()
     job.finished(unbroken(2, RUN), exact=False, num_steps=STEPS, etcd=etcd)

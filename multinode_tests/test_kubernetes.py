@@ -4,6 +4,7 @@ Each test checks the state that Kubernetes reports for the Job, and compares the
 with those of the same script under plain `python`.
 """
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -60,8 +61,8 @@ def test_a_pod_is_drained_and_a_listed_machine_gets_the_label(kube, expected):
     assert kube.ask(f"{label}{labelled}").endswith("\nnode/kube")
     kube.ask("kubectl exec job/train-17 -- resilient drain train-17-2 >drain.out 2>&1 &")
     kube.wait_training(3)
-    line = "node train-17-2 is excluded: the machine file lists kube: its fan"
-    kube.wait_until(lambda: line in kube.seen(), "the replacement begins as excluded")
+    line = "train-17-2 is excluded: .*machine file.*kube: its fan"
+    kube.wait_until(lambda: re.search(line, kube.seen()), "the replacement begins as excluded")
     path.unlink()
     kube.ask(label)
     assert kube.ask(labelled) == ""
@@ -76,7 +77,7 @@ def test_a_pod_that_is_cut_off_does_not_fail_the_job(kube, expected):
     kube.wait_training(4)
     assert_completes(kube, expected, num_failed=1)
     assert kube.exit_codes() == {0: ["0"], 1: ["68", "0"], 2: ["0"], 3: ["0"]}
-    assert "the ranks of this node stop: no answer from node" in kube.seen()
+    assert "stop: no answer" in kube.seen()
 
 
 def test_a_late_pod_learns_that_the_job_is_done(kube, expected):

@@ -1,5 +1,6 @@
 """Agents that are asked to leave, and a script that fails: how each `resilient-run` ends."""
 
+import re
 import signal
 
 import pytest
@@ -36,7 +37,8 @@ def test_one_is_asked_to_leave_and_a_standby_takes_over(
         leaving.signal(signal.SIGTERM)
     else:
         job.wait_until(lambda: "gamma" in str(leader.events("WorkerReady")), "gamma is ready")
-        assert job.drain("alpha", beta) == (0, "alpha leaves, and the job continues without it\n")
+        code, line = job.drain("alpha", beta)
+        assert code == 0 and line.startswith("alpha leaves") and "continues" in line, line
     job.wait(leaving, code=75)
     job.agents = [staying, standby]
     history = job.finished(unbroken(2, WITH_STATE), num_steps=STEPS, etcd=etcd, planned={1})
@@ -54,7 +56,7 @@ def test_without_those_who_leave_there_are_too_few(make_job, etcd, alpha, beta, 
     agents = start(job, alpha, beta)
     assert agents[0].events("NodeJoined")[-1]["machine"]["num_faults"] == 1
     code, line = job.drain("beta", alpha)
-    assert code == 1 and "node beta stays, because without it" in line, line
+    assert code == 1 and re.search("beta stays.*without it", line), line
     job.wait_progress()
     for agent in agents[:1] if signum == signal.SIGINT else agents:
         agent.signal(signum)

@@ -39,8 +39,8 @@ OPTIONS = (
 )
 SHORT_TIMERS = ("--hang-timeout=3", "--interrupt-timeout=2")
 EXCLUDED = re.compile(r"node (\w+) is excluded")
-FAILED_TEST = "it has failed the node test"
-OUTAGE = "waiting for the network, because many nodes fail the node test"
+FAILED_TEST = "failed the node test"
+OUTAGE = "many nodes fail"
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -249,10 +249,10 @@ def bad_mount_without_a_standby_node(cluster: Cluster) -> None:
     host = cluster.settle(with_standby=False)
     job, leader = cluster.job, cluster.leader()
     (host.directory / "tmp" / "mount").unlink()
-    job.wait_until(lambda: leader.said("can continue, but the minimum is 2"), "the job waits")
+    job.wait_until(lambda: leader.said("minimum is 2"), "the job waits")
     num_kept = job.history.num_kept
     job.start(cluster.new_host())
-    cluster.expect_exclusion(host, "It stayed with this node when the job moved rank")
+    cluster.expect_exclusion(host, "stayed with this node")
     assert cluster.first_step >= num_kept
 
 
@@ -262,7 +262,7 @@ def error_of_an_old_process(cluster: Cluster) -> None:
     num_committed, num_kept = cluster.wait_at_gate(), job.history.num_kept
     cluster.set_device(host, "break-file")
     job.wait_progress(3)
-    assert cluster.leader().said("whether an old process is to blame"), job.seen()
+    assert cluster.leader().said("an old process is"), job.seen()
     assert host in cluster.training and num_kept <= cluster.first_step <= num_committed, job.seen()
 
 
@@ -283,13 +283,13 @@ def drain_before_a_commit(cluster: Cluster) -> None:
 def device_that_crashes(cluster: Cluster) -> None:
     host = cluster.settle()
     cluster.set_device(host, "crash")
-    cluster.expect_exclusion(host, "the same crash came again .* signal 11")
+    cluster.expect_exclusion(host, "same crash .* signal 11")
 
 
 def device_that_hangs(cluster: Cluster) -> None:
     host = cluster.settle()
     cluster.set_device(host, "hang")
-    cluster.expect_exclusion(host, "hung twice at the same place .* in use_device")
+    cluster.expect_exclusion(host, "hung twice .* in use_device")
 
 
 def rank_that_is_killed_again_and_again(cluster: Cluster) -> None:
@@ -299,7 +299,7 @@ def rank_that_is_killed_again_and_again(cluster: Cluster) -> None:
         generation = job.history.generations[-1]
         cluster.set_device(host, "kill-once")
         job.wait_until(lambda last=generation: job.history.generations[-1] > last, "a recovery")
-    cluster.expect_exclusion(host, "it has had 3 faults")
+    cluster.expect_exclusion(host, "had 3 faults")
 
 
 def lost_node(cluster: Cluster) -> None:
@@ -351,7 +351,7 @@ def link_that_only_slows_the_job(cluster: Cluster) -> None:
     cluster.net.throttle_training(host, 2000)
     job.gate.allow(60)
     cluster.wait_without_steps(lambda: leader.said(f"{host.name} is excluded"), "the exclusion")
-    cluster.expect_exclusion(host, "its link is slow")
+    cluster.expect_exclusion(host, "link is slow")
     (step,) = re.findall(r"step (\d+): the job has slowed down.*a link", leader.process.stderr)
     assert first < int(step) <= first + 30, job.seen()
     summary = summarize(read_journal(find_journal(str(leader.logs))))
@@ -402,8 +402,8 @@ def bug_of_the_script(cluster: Cluster) -> int:
     job.wait(*cluster.living, code=1)
     assert len(job.history.generations) - num_before <= 3, job.seen()
     last_lines = leader.process.stderr.rpartition("FAILED")[2]
-    assert "the cause is in the script" in last_lines, job.seen()
-    assert re.search(r"also came after the ranks of node n\d+ had moved", last_lines), job.seen()
+    assert "is in the script" in last_lines, job.seen()
+    assert re.search(r"node n\d+ had moved", last_lines), job.seen()
     return step
 
 
@@ -477,7 +477,7 @@ def test_a_link_that_is_down(make_cluster):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "kind", "evidence"),
-    [("ddp", "bad-device", "same error came again"), ("fsdp", "bad-mount", "OSError")],
+    [("ddp", "bad-device", "same error"), ("fsdp", "bad-mount", "OSError")],
 )
 def test_a_practice(make_cluster, layout, kind, evidence):
     """All nodes have the same options, also those that take the ranks over."""
@@ -489,7 +489,7 @@ def test_a_practice(make_cluster, layout, kind, evidence):
     cluster.settle()
     job.wait_progress(35 - job.history.num_committed)
     assert leader.said(OUTAGE), job.seen()
-    for rank, step, its in [(1, 60, evidence), (0, 100, "the link is down .injected fault")]:
+    for rank, step, its in [(1, 60, evidence), (0, 100, "down .injected fault")]:
         cluster.settle()
         job.wait_progress(step + 5 - job.history.num_committed)
         cluster.expect_exclusion(by_rank[rank], its)

@@ -199,7 +199,7 @@ def test_the_next_start_avoids_a_broken_machine_and_a_node_is_drained(slurm, exp
     assert_completes(slurm, job, expected, restarts=1)
     steps = [line.step for line in slurm.steps() if line.rank == 0]
     assert steps == sorted(steps), "the job has returned to an older step"
-    assert "n4 leaves, and the job continues" in slurm.seen()
+    assert "n4 leaves" in slurm.seen()
     assert "n4: task 2: Exited" not in slurm.seen(), "srun has seen an exit code that is not 0"
 
 

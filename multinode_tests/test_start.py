@@ -76,7 +76,7 @@ def test_a_read_only_mount_is_a_mistake_only_if_the_job_has_one_node(
     hosts.run(*alpha.enter_command(), "mount", "-t", "tmpfs", "-o", "ro", "none", str(volume))
     argv = [nodes, f"{option}={volume}/run", __file__]
     agent = WarmProcess(warm, alpha, "agent", argv, tmp_path)
-    assert agent.wait() == code and "cannot be written to" in agent.stderr, agent.seen()
+    assert agent.wait() == code and "cannot be written" in agent.stderr, agent.seen()
 
 
 # ---------------------------------------------------------------- without etcd
@@ -123,7 +123,7 @@ def test_without_etcd_the_host_that_serves_is_killed(make_job, alpha, beta, neme
     _, other = start(job, alpha, beta)
     nemesis.kill(alpha)
     job.wait(other, code=68, timeout_s=60)
-    assert other.said("the rendezvous cannot be reached"), job.seen()
+    assert other.said("rendezvous cannot be"), job.seen()
     job.nothing_left()
 
 

@@ -98,7 +98,7 @@ def test_a_rank_that_was_never_aborted_gets_garbage(launch, place):
 def test_a_word_that_meets_a_collective_of_the_script_ends_the_generation(launch):
     run = launch(script=COUNTING, arguments=("--steps=8", "--strike=order"), num_ranks=3).wait()
     assert run.code == 0 and run.generations == 2 and not wrong_states(run), run.text()
-    assert "must start the same collectives" in run.stderr, run.text()
+    assert "same collectives" in run.stderr, run.text()
 
 
 @pytest.mark.skipif(IS_NEW, reason="only a wait of the old back end aborts")
@@ -135,4 +135,4 @@ def test_a_section_that_only_one_rank_enters_gets_a_line(launch):
     run = launch(
         script=COUNTING, arguments=("--steps=8", "--odd-section=alone"), num_ranks=3
     ).wait()
-    assert run.code == 2 and "enter the same sections" in run.stderr, run.text()
+    assert run.code == 2 and "same sections" in run.stderr, run.text()

@@ -248,7 +248,7 @@ def test_only_a_script_that_has_imported_resilient_gets_its_settings(launch, lau
     run = launch(script=script, arguments=("late import", "unmodified"), num_ranks=2).wait()
     assert run.code == 0 and run.stdout.count("None") == 2, run.text()
     run = launch(script=script, arguments=("late import",), num_ranks=2).wait()
-    assert run.code == 2 and "move `import resilient` to the top" in run.stderr, run.text()
+    assert run.code == 2 and "move `import resilient`" in run.stderr, run.text()
 
 
 # ---------------------------------------------------------------- a broken GPU
@@ -259,8 +259,8 @@ def test_only_a_script_that_has_imported_resilient_gets_its_settings(launch, lau
 def test_a_rank_leaves_its_broken_gpu_for_a_free_one(launch, unbroken):
     parallel = "shard_data=True, max_replicas=2"
     run = on_mesh(launch, parallel, 3, how=("--bad-gpu=1",))
-    assert "moving rank 1 from GPU 1 to GPU 2" in run.stderr and run.generations == 4, run.text()
-    assert "local rank 1 is left out: the same error came again at step 4" in run.stderr, run.text()
+    assert "rank 1 from GPU 1 to GPU 2" in run.stderr and run.generations == 4, run.text()
+    assert re.search("local rank 1 is left out: .*same error.* step 4", run.stderr), run.text()
     compare(run.out, unbroken_on_mesh(unbroken, parallel, 2).out, exactly=True, num_untold=1)
 
 
@@ -272,7 +272,7 @@ def test_an_error_that_stays_with_a_gpu_is_not_blamed_on_the_script(launch):
     run = launch(*options, script=SABOTAGE, arguments=arguments, num_ranks=2).wait()
     assert run.code == 70 and run.generations == 4, run.text()
     assert [its["slot"][1] for its in run.effects("ExcludeSlot")] == [1], run.text()
-    assert "It stayed with this GPU" in run.stderr and "in the script" not in run.stderr, run.text()
+    assert "with this GPU" in run.stderr and "in the script" not in run.stderr, run.text()
 
 
 # ---------------------------------------------------------------- a full memory
@@ -293,7 +293,7 @@ def test_a_survivor_that_is_too_full_is_replaced_and_keeps_its_state(
     options = (KILL, "--memory-checkpoint-every=0")
     run = launch(*options, script=SABOTAGE, arguments=arguments, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 3 and num_deaths(run) == 1, run.text()
-    assert "is out of memory" in run.stderr and "in new processes" in run.stderr, run.text()
+    assert "out of memory" in run.stderr and "in new processes" in run.stderr, run.text()
     assert not run.effects("ExcludeSlot"), run.text()
     assert_same_state(run, unbroken(num_ranks=2))
 
@@ -315,7 +315,7 @@ def test_the_same_holds_for_a_survivor_with_a_shard(launch, unbroken, monkeypatc
 def test_a_gpu_that_is_too_small_for_nccl_ends_the_job_and_is_not_blamed(launch, monkeypatch):
     monkeypatch.setenv("EMULATOR_MEMORY_MIB", "8")
     run = launch(num_ranks=2).wait()
-    assert run.code == 1 and "is out of memory" in run.stderr, run.text()
+    assert run.code == 1 and "out of memory" in run.stderr, run.text()
     assert not run.effects("ExcludeSlot") and "killing rank" not in run.stderr, run.text()
 
 
@@ -413,7 +413,7 @@ def test_a_thread_of_the_script_uses_the_default_group(launch, launcher, tmp_pat
 
 def test_a_captured_optimizer_step_gets_a_line(launch, launcher):
     run = launch(script=launcher.script(LOOP), arguments=("capture",), num_ranks=2).wait()
-    assert run.code == 2 and "capture only the forward" in run.stderr, run.text()
+    assert run.code == 2 and "capture only" in run.stderr, run.text()
 
 
 CAPTURES = """

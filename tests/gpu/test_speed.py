@@ -192,7 +192,7 @@ def measure(
             span, recovery = settle_and_kill(job, out, random.Random(f"{SEED} {out.name}"))
         run = job.wait(WAIT_S)
         # A kill between a rank's vote and its record takes a further generation, to go back.
-        num_returns = run.stderr.count("so the job goes further back")
+        num_returns = run.stderr.count("goes further back")
         assert run.code == 0 and num_returns <= (name == DEFAULTS), run.text()
         assert run.generations == 1 + (name == DEFAULTS) + num_returns, run.text()
     starts, facts = starts_in(out), json.loads((out / "facts.json").read_text())

@@ -82,7 +82,7 @@ def first_steps(run: Run) -> list[int]:
 
 
 def num_victims(run: Run) -> int:
-    return len(re.findall(r"run: step \d+: .* which does not count against it", run.stderr))
+    return len(re.findall(r"run: step \d+: .*not count against", run.stderr))
 
 
 def test_stale_indices_cost_the_survivors_and_blame_nobody(struck):

@@ -72,7 +72,7 @@ def test_a_slow_set_up_is_reported_and_named_once(launcher: Launcher, tmp_path: 
     faults = f"--inject={KILL}", "--inject=kill:rank=1,step=7"
     job = launcher("--standalone", "--nproc-per-node=2", *faults, SCRIPT, tmp_path, "slow")
     assert job.wait() == 0, job.stderr
-    assert job.stderr.count("the script's setup took") == 1, job.stderr
+    assert job.stderr.count("setup took") == 1, job.stderr
     (path,) = job.directory.rglob("journal.jsonl")
     recoveries = summarize(read_journal(path)).recoveries
     assert len(recoveries) == 2

@@ -149,12 +149,12 @@ def test_a_stop_within_a_round_saves_a_whole_round(launch, tmp_path, cause, step
 @pytest.mark.parametrize(
     ("arguments", "option", "message"),
     [
-        ("--mistake no-ddp", "--spares=0", "is in no DistributedDataParallel module"),
-        ("--mistake skip", "--spares=0", "job.skip() cannot be called within a round"),
-        ("--mistake late-init", "--spares=0", "parameters were changed between job.protect()"),
-        ("--mistake unfreeze", "--spares=0", "was frozen or missing in job.protect()"),
-        ("--step-every 3", "--spares=0", "gradients cannot be kept from one round to the next"),
-        ("", "--verify-every=2", "which differ with diloco="),
+        ("--mistake no-ddp", "--spares=0", "no DistributedDataParallel"),
+        ("--mistake skip", "--spares=0", "job.skip() cannot"),
+        ("--mistake late-init", "--spares=0", "parameters were changed"),
+        ("--mistake unfreeze", "--spares=0", "frozen or missing"),
+        ("--step-every 3", "--spares=0", "cannot be kept"),
+        ("", "--verify-every=2", "with diloco="),
     ],
 )
 def test_a_mistake_gets_one_line(launch, arguments, option, message):

@@ -347,7 +347,7 @@ def test_an_optimizer_that_steps_between_microbatches_is_refused():
     model = Net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     run = alone(3, model)
-    with refused("between two batches of one step: write `if loader.step_due:`"):
+    with refused("if loader.step_due:"):
         for x, y in run.batches(0):
             F.cross_entropy(model(x), y).backward()
             run.step(optimizer)
@@ -356,7 +356,7 @@ def test_an_optimizer_that_steps_between_microbatches_is_refused():
 def test_a_backward_before_the_first_batch_is_refused():
     model = Net()
     alone(3, model)
-    with refused("must come between a batch"):
+    with refused("must come between"):
         model.head.weight.square().sum().backward()
 
 
@@ -367,14 +367,14 @@ def test_a_backward_after_the_step_of_any_optimizer_is_refused():
     x, _ = next(run.batches(0))
     critic(x).mean().backward()
     run.step(torch.optim.SGD(critic.parameters(), lr=0.1))
-    with refused("step the optimizers together, or in turns"):
+    with refused("optimizers together"):
         critic.requires_grad_(False)(maker(x)).mean().backward()
 
 
 def test_gradients_that_are_set_between_microbatches_are_refused():
     model = Net()
     run = alone(3, model)
-    with refused("was set between two batches"):
+    with refused("was set between"):
         for x, y in run.batches(0):
             F.cross_entropy(model(x), y).backward()
             for param in model.parameters():
@@ -384,7 +384,7 @@ def test_gradients_that_are_set_between_microbatches_are_refused():
 def test_more_backwards_for_an_earlier_microbatch_are_refused():
     model = Net()
     run = alone(3, model)
-    with refused("equally often for each batch"):
+    with refused("equally often"):
         for number, (x, y) in enumerate(run.batches(0)):
             for _ in range(2 if number == 0 else 1):
                 F.cross_entropy(model(x), y).backward()
@@ -395,7 +395,7 @@ def test_more_backwards_for_the_last_microbatch_are_refused():
     """Which microbatch is a rank's last depends on the world."""
     model = Net()
     run = alone(3, model)
-    with refused("equally often for each"):
+    with refused("equally often"):
         for number, (x, y) in enumerate(run.batches(0)):
             for _ in range(2 if number == 2 else 1):
                 F.cross_entropy(model(x), y).backward()

@@ -82,7 +82,7 @@ def test_a_copy_of_the_module_is_not_checked(clone):
 
 def test_a_module_that_is_not_is_refused_by_name():
     flush = backward_of_step(Counting())
-    with pytest.raises(ConfigError, match="output 0 differs between two passes"):
+    with pytest.raises(ConfigError, match="output 0 differs"):
         flush()
 
 

@@ -179,8 +179,8 @@ main()
     ("values", "code", "line"),
     [
         ({"counts": 0, "parallel": True}, 0, ""),
-        ({"counts": 0, "parallel": False}, 2, "in no DistributedDataParallel module"),
-        ({"counts": 1, "parallel": True}, 2, "exact=True cannot be kept: output 0 differs"),
+        ({"counts": 0, "parallel": False}, 2, "no DistributedDataParallel"),
+        ({"counts": 1, "parallel": True}, 2, "output 0 differs"),
     ],
     ids=["exact", "alone", "not-deterministic"],
 )

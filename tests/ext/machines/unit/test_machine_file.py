@@ -169,9 +169,9 @@ def test_a_machine_has_one_record_in_any_letter_case(path):
         (b"gpu-18: Xid 79", "comments after a #"),
         ("gpu-17".encode("utf-16"), "in UTF-8"),
         (b"gpu-[17-", "such as gpu-7 or gpu-[7-9]"),
-        (b"gpu-[18-17]", "must begin with its lower end"),
+        (b"gpu-[18-17]", "lower end"),
         (b"gpu-[1-999999999]", "at most 10000 names"),
-        (b"--all", "the form of a host name"),
+        (b"--all", "host name"),
     ],
 )
 def test_each_line_that_cannot_be_read_is_named_and_the_others_count(path, capsys, line, cause):

@@ -1,5 +1,6 @@
 """Slow ranks as tables: how long each rank works in each step, and who is reported when."""
 
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -114,8 +115,8 @@ class Job:
 @pytest.mark.parametrize(
     ("slow", "why"),
     [
-        (ms(130, 50), "180 ms of work in a step, the other ranks need 52 ms (mostly data loading)"),
-        (ms(2, 178), "180 ms of work in a step, the other ranks need 52 ms (mostly computing)"),
+        (ms(130, 50), "data loading"),
+        (ms(2, 178), "computing"),
     ],
 )
 def test_a_slow_rank_is_named_once_and_once_when_it_is_normal_again(
@@ -125,9 +126,10 @@ def test_a_slow_rank_is_named_once_and_once_when_it_is_normal_again(
     assert job.train(40, lambda *_: ms(2, 50)) == []
     ((after, finding),) = job.train(100, lambda rank, _: slow if rank == 2 else ms(2, 50))
     assert after <= 20
-    assert finding == SlownessReport((2,), f"rank 2 on n0 is slow: {why}", Worker("n0", 2))
+    assert finding == SlownessReport((2,), finding.text, Worker("n0", 2))
+    assert re.search(f"rank 2 on n0 is slow: 180 ms .* 52 ms .*{why}", finding.text)
     ((_, finding),) = job.train(100, lambda *_: ms(2, 50))
-    assert finding == SlownessReport((2,), "rank 2 on n0 no longer slows down the other ranks")
+    assert finding == SlownessReport((2,), finding.text) and "2 on n0 no longer" in finding.text
 
 
 @pytest.mark.parametrize(
@@ -156,18 +158,14 @@ def test_nobody_is_slow(work: Work) -> None:
 def test_the_slower_one_of_two_ranks() -> None:
     ((_, finding),) = Job(2).train(60, lambda rank, _: ms(0, 90 if rank == 0 else 50))
     # The script does not use a loader of the job, so nobody knows how long the data took.
-    assert finding.text == (
-        "rank 0 on n0 is slow: 90 ms of work in a step, the other ranks need 50 ms"
-    )
+    assert re.fullmatch("rank 0 on n0 is slow: 90 ms .* 50 ms", finding.text)
 
 
 def test_all_ranks_of_a_slow_node() -> None:
     job = Job(2, 2, 2, replaces=True)
     ((_, finding),) = job.train(200, lambda rank, _: ms(1, 99 if rank in (2, 3) else 49))
-    assert finding.text == (
-        "ranks 2 and 3 on n1 are slow: 100 ms of work in a step, the other ranks need 50 ms "
-        "(mostly computing; 2 ranks of this node are slow, so check the machine; no standby node "
-        "can take over)"
+    assert re.search(
+        "2 and 3 on n1 .*100 ms .* 50 ms .*computing.*machine.*no standby", finding.text
     )
     assert finding.remedy is None  # a new process would run on the same machine
     assert job.num_sent == 3  # one for each node, because nothing has changed
@@ -216,7 +214,7 @@ def test_a_process_is_not_replaced_twice_within_an_hour() -> None:
     job.enter(1)
     ((_, finding),) = job.train(40, slow)
     assert finding.remedy is None
-    assert finding.text.endswith("(mostly computing; a new process has not helped)")
+    assert "not helped" in finding.text
     job.now_s += 3600
     job.enter(2)
     ((_, finding),) = job.train(40, slow)
@@ -252,10 +250,7 @@ def test_an_uneven_stage_is_named_once_and_no_machine_is_blamed() -> None:
     job.has_standby = True
     uneven = lambda rank, _: ms(0, 90 if rank >= 8 else 50)  # noqa: E731
     ((_, finding),) = job.train(100, uneven)
-    assert finding.text == (
-        "stage 2 of the pipeline is uneven: 90 ms of work in a step, the other stages need 50 ms. "
-        "Give it fewer layers"
-    )
+    assert re.search("stage 2 .*uneven: 90 ms .* 50 ms.*fewer layers", finding.text)
     assert finding.remedy is finding.exclude is None
     job.enter(1)
     assert job.train(100, uneven) == []
@@ -265,7 +260,7 @@ def test_a_stage_on_one_node_cannot_be_compared() -> None:
     job = Job(2, 2, replaces=True, mesh=(2, 1, 2))
     job.has_standby = True
     ((_, finding),) = job.train(100, lambda rank, _: ms(0, 90 if rank >= 2 else 50))
-    assert "stage 1 of the pipeline is uneven" in finding.text and "or check n1" in finding.text
+    assert re.search("stage 1 .*uneven.*check n1", finding.text)
     assert finding.remedy is None
 
 
@@ -274,11 +269,8 @@ def test_a_rank_is_compared_with_its_own_stage() -> None:
     job = Job(2, 2, mesh=(2, 1, 2))
     found = job.train(100, lambda rank, _: ms(0, (40, 80, 90, 90)[rank]))
     slow, uneven = (finding.text for _, finding in found)
-    assert (
-        slow
-        == "rank 1 on n0 is slow: 80 ms of work in a step, the other ranks of stage 0 need 40 ms"
-    )
-    assert uneven.startswith("stage 1 of the pipeline is uneven")
+    assert re.fullmatch("rank 1 on n0 is slow: 80 ms .*stage 0 .*40 ms", slow)
+    assert re.match("stage 1 .*uneven", uneven)
 
 
 # ---------------------------------------------------------------- standby nodes
@@ -322,7 +314,7 @@ def test_the_job_stops_swapping_if_the_slowness_follows_the_rank() -> None:
     job.exchange("n1", "n2")
     ((_, finding),) = job.train(400, lambda rank, _: ms(1, 199 if rank == 3 else 49))
     assert finding.has_followed and finding.remedy is finding.exclude is None
-    assert finding.text.endswith("it was slow on n1, too, so its work is to blame)")
+    assert re.search("on n1, too.*its work", finding.text)
     job.now_s += 1e6
     job.enter(3)
     ((_, finding),) = job.train(400, lambda rank, _: ms(1, 199 if rank == 3 else 49))

@@ -1,6 +1,7 @@
 """Slowdowns as tables: how the ranks spend each step, and what the leader concludes from it."""
 
 import random
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -115,14 +116,11 @@ def test_a_lasting_slowdown_gets_one_line_and_so_does_its_end(change, delay) -> 
     job.train(500, **change)
     ((step, line),) = job.lines
     assert step <= 40 + 30
-    assert line == (
-        "the job has slowed down: a step takes 1600 ms, and the same work has taken 450 ms before "
-        f"({delay.value})"
-    )
+    assert re.search("slowed down.* 1600 ms.* 450 ms", line) and delay.value in line
     ((_, begun),) = job.events
     assert begun.age_s == pytest.approx(1.6 * (step - 40), abs=1.6), "it counts from its first step"
     job.train(40)
-    assert job.lines[1][1] == "the step time is back to normal: 450 ms"
+    assert "normal: 450 ms" in job.lines[1][1]
     assert job.events[-1][1].step_s == job.events[-1][1].expected_s
 
 
@@ -177,7 +175,7 @@ def test_an_evaluation_on_all_ranks_hides_no_slow_link(num_ranks, num_steps, int
             job.train(interval - 1, link_s=link_s)
             job.train(1, 5.0, link_s=link_s)
     ((step, line),) = job.lines
-    assert 100 < step <= 100 + num_steps and "1600 ms, and the same work has taken 450 ms" in line
+    assert 100 < step <= 100 + num_steps and re.search("1600 ms.* 450 ms", line)
 
 
 @pytest.mark.parametrize(("num_ranks", "num_steps"), STEPS_UNTIL_THE_LINE)
@@ -261,7 +259,7 @@ def test_the_same_batch_on_fewer_ranks_is_a_slowdown() -> None:
     job.train(40)
     job.enter(2)
     job.train(40, 0.8, num_samples=16)
-    assert [line.endswith("(the job has fewer ranks)") for _, line in job.lines] == [True]
+    assert [line.endswith("fewer ranks)") for _, line in job.lines] == [True]
 
 
 @pytest.mark.parametrize("num_nodes", [3, 64, 300])

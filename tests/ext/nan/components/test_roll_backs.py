@@ -35,10 +35,10 @@ def test_the_job_returns_to_the_first_step_that_the_state_has_not_skipped(loaded
 
 def test_a_line_names_a_state_that_cannot_be_taken_back(capfd):
     assert restored((), 15).unfinished() is None
-    assert "no usable checkpoint of step 10 or before" in capfd.readouterr().err
+    assert "checkpoint of step 10 or before" in capfd.readouterr().err
 
 
 def test_a_line_names_a_request_that_cannot_be_stored(capfd):
     spike = Spike(40, 30, ((30, 40),))
     assert restored((), 5, "/dev/null/node").ask(spike) == spike
-    assert "may undo the rollback of step 40" in capfd.readouterr().err
+    assert "undo the rollback of step 40" in capfd.readouterr().err

@@ -24,7 +24,7 @@ def test_the_trainer_skips_a_bad_batch_and_repeats_a_single_nan(launch, tmp_path
     faults = "--on-nan=skip", BAD_BATCH, "--inject=nan-gradient:rank=0,step=6"
     run = finish(launch, "trainer", *arguments, faults=faults)
     assert [its["steps"] for its in run.effects("SkipSteps")] == [[[18, 18]]], run.text()
-    assert "on rank 1, with the samples 100, 101, 102, 103, 108, " in run.stderr, run.text()
+    assert re.search("on rank 1.* 100, 101, 102, 103, 108, ", run.stderr), run.text()
     plain_under_torchrun("trainer", tmp_path, *arguments, "--leave-out=18")
     got, expected = (final_state(its)["model"] for its in (run.out, tmp_path))
     torch.testing.assert_close(got, expected, rtol=0, atol=0)
@@ -40,7 +40,7 @@ def test_the_trainer_skips_a_bad_batch_and_repeats_a_single_nan(launch, tmp_path
 )
 def test_the_files_of_a_framework_end_with_the_last_good_step(launch, name, argument, files):
     run = finish(launch, name, argument, faults=[BAD_BATCH], code=1)
-    assert "FAILED at step 18: the gradient of model." in run.stderr, run.text()
+    assert re.search(r"FAILED at step 18: .*gradient of model\.", run.stderr), run.text()
     names = (path.stem.replace("=", "-") for path in run.out.glob(files))
     assert max(int(its.rpartition("-")[2]) for its in names) == 18, run.text()
 
@@ -60,7 +60,7 @@ def test_the_trainer_lends_the_batches_that_it_reads_ahead(launch):
     faults = ["--verify-every=3", "--inject=biased-device:rank=1,step=4"]
     arguments = options(gradient_accumulation_steps=2)
     run = finish(launch, "trainer", arguments, faults=faults, num_ranks=3, code=1)
-    blame = r"step 5: the gradient of \S+ differed on rank 1 from that of another device"
+    blame = "step 5: .*differed on rank 1 .*another device"
     assert re.search(blame, run.stderr), run.text()
     assert "only on the same device" not in run.stderr, run.text()
 

@@ -1,5 +1,7 @@
 """A job with NaN keeps its good checkpoints, finds the cause, and has the bits of plain torch."""
 
+import re
+
 import pytest
 
 from tests.ext.nan.jobs.runs import (
@@ -34,10 +36,8 @@ def test_a_bad_sample_stops_the_job_with_the_last_good_step(launcher, references
     arguments = f"--layout={layout} --nan-input 85"
     run = run_job(launcher, disk, arguments)
     assert run.code == 1 and steps_without_nan(tmp_path / "c")[-1] == 5, run.text()
-    assert (
-        "FAILED at step 5: the input of model.0 was not finite on rank 1, with the samples 81, 83, "
-        "85, 87, 89, 91, 93, 95 of loader in epoch 0"
-    ) in run.stderr, run.text()
+    origin = r"FAILED at step 5: .*input of model\.0 .*rank 1,.* 81, 83, 85, 87, 89, 91, 93, 95 "
+    assert re.search(f"{origin}.*loader.*epoch 0", run.stderr), run.text()
     assert "--skip-steps 5" in run.stderr and "Traceback" not in run.stderr, run.text()
     run = run_job(launcher, f"{disk} --skip-steps=5", arguments)
     assert_as_plain_torch(run, references, f"{arguments} --leave-out 5")
@@ -50,8 +50,8 @@ def test_bad_batches_are_skipped_also_at_both_ends_of_an_epoch(launcher, referen
     run = run_job(launcher, "--on-nan=skip", arguments)
     assert_as_plain_torch(run, references, f"{arguments} --leave-out 0 5 6 11")
     assert [its["steps"] for its in run.effects("SkipSteps")] == [[[i, i]] for i in (0, 5, 6, 11)]
-    line = "the job skips step 6: the gradient of model.4.mask was not finite on rank 0"
-    assert run.stderr.count(line) == 2, run.text()  # at that time, and in the report
+    line = r"skips step 6: .*gradient of model\.4\.mask .*rank 0"
+    assert len(re.findall(line, run.stderr)) == 2, run.text()  # at that time, and in the report
 
 
 @slow
@@ -60,8 +60,8 @@ def test_a_pipeline_names_the_stage_on_which_the_nan_began(launcher, references)
     run = run_job(launcher, "--on-nan=skip", arguments)
     assert_as_plain_torch(run, references, f"{arguments} --leave-out 5 7")
     first, second = (its["reason"] for its in run.effects("SkipSteps"))
-    assert first.startswith("the input of model.0 was not finite on rank 0, with the samples 40")
-    assert second.startswith("the gradient of model.4.mask was not finite on rank 1, with")
+    assert re.search(r"input of model\.0 .*rank 0,.* samples 40", first)
+    assert re.search(r"gradient of model\.4\.mask .*rank 1,", second)
 
 
 @slow
@@ -72,7 +72,7 @@ def test_the_skips_have_a_limit_and_a_new_start_keeps_them(launcher, references,
     assert run.code == 1 and "reached --max-skips 1" in run.stderr, run.text()
     assert steps_without_nan(tmp_path / "c")[-1] == 5, run.text()
     run = run_job(launcher, disk, "--nan-input 50 85")
-    assert "this training skips steps 3,20" in run.stderr, run.text()
+    assert "skips steps 3,20" in run.stderr, run.text()
     assert_as_plain_torch(run, references, "--nan-input 50 85 --leave-out 3 5 20")
 
 
@@ -180,7 +180,7 @@ def test_a_stop_writes_no_poison_that_nobody_has_noticed(loop, tmp_path, layout)
     disk = f"--checkpoint-dir={tmp_path / 'c'}"
     run = loop(f"stops {layout}", disk, *NAN_IN_STEP_9)
     assert run.code == 75 and steps_without_nan(tmp_path / "c") == [6], run.text()
-    assert "step 11 is given up, because model." in run.stderr, run.text()
+    assert re.search(r"step 11 is given up.* model\.", run.stderr), run.text()
     run, expected = loop(layout, disk), loop(layout)
     assert sorted(run.stdout.splitlines()) == sorted(expected.stdout.splitlines()) != []
 
@@ -202,7 +202,7 @@ def test_a_start_refuses_a_checkpoint_with_nan(loop, tmp_path):
     disk = f"--checkpoint-dir={tmp_path / 'c'}"
     assert loop("stops", disk, "--on-nan=ignore", *NAN_IN_STEP_9).code == 75
     run = loop("", disk)
-    assert run.code == 2 and "has a NaN in the checkpoint of step 11" in run.stderr, run.text()
+    assert run.code == 2 and re.search("NaN .*checkpoint of step 11", run.stderr), run.text()
 
 
 @slow
@@ -215,15 +215,15 @@ def test_an_error_that_poison_has_caused_is_not_blamed_on_the_script(loop):
 @pytest.mark.parametrize(
     ("argument", "line"),
     [
-        ("rate", "FAILED at step 10: model.weight was not finite on ranks 0 and 1"),
-        ("section", "the cause is in code between the steps"),
+        ("rate", "FAILED at step 10: model.weight .*ranks 0 and 1"),
+        ("section", "between the steps"),
     ],
 )
 def test_poison_from_outside_of_the_gradients_ends_the_job_unless_it_is_ignored(
     loop, argument, line
 ):
     run = loop(argument)
-    assert run.code == 1 and line in run.stderr, run.text()
+    assert run.code == 1 and re.search(line, run.stderr), run.text()
     run = loop(argument, "--on-nan=ignore")
     assert run.code == 0 and run.generations == 1, run.text()
 

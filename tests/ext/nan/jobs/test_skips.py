@@ -1,5 +1,7 @@
 """A skipped step and a batch that the script leaves out work with the habits of other scripts."""
 
+import re
+
 import pytest
 
 from tests.ext.nan.jobs.runs import assert_as_plain_torch, run_job
@@ -87,7 +89,7 @@ def test_a_wrapper_without_hooks_does_nothing_in_a_skipped_step(run):
 
 
 def test_a_script_that_never_makes_its_skipped_step_is_not_done(run):
-    assert "step 7 is skipped, and never ends" in run("waits", "--skip-steps=7", code=2).stderr
+    assert re.search("step 7 .*never ends", run("waits", "--skip-steps=7", code=2).stderr)
 
 
 def test_the_old_gradients_of_lbfgs_are_not_taken_for_wrong_ones(run):
@@ -101,12 +103,13 @@ def test_the_last_lines_lead_past_bad_batches(launcher, references, tmp_path, la
     disk = f"--checkpoint-dir={tmp_path / 'c'}"
     arguments = f"--layout={layout} --zip --damaged 0 191 --too-long 85"
     for skipped, samples, advice in (
-        ("0", "batch 5 of inputs in epoch 0 and the samples 81, 83, 85, ", "0,5"),
-        ("0,5", "189, 191 in batch 11 of inputs in epoch 0", "0,5,11"),
+        ("0", "batch 5 of inputs .*epoch 0 .* 81, 83, 85, ", "0,5"),
+        ("0,5", "189, 191 .*batch 11 of inputs .*epoch 0", "0,5,11"),
     ):
         run = run_job(launcher, f"{disk} --skip-steps={skipped}", arguments)
         last_lines = run.stderr.partition("FAILED at step")[2]
-        assert samples in last_lines and f"--skip-steps {advice}. " in last_lines, run.text()
+        assert re.search(samples, last_lines), run.text()
+        assert f"--skip-steps {advice}. " in last_lines, run.text()
     kills = "--inject=kill:rank=0,step=13 --inject=kill:rank=1,step=17"
     run = run_job(launcher, f"{disk} --skip-steps=11,12,17,23 {kills}", arguments)
     assert_as_plain_torch(run, references, f"--layout={layout} --leave-out 0 5 11 12 17 23")

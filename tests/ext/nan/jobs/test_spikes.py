@@ -1,5 +1,6 @@
 """After a roll-back, a job has the bits of plain torch without the batches that it has skipped."""
 
+import re
 import shutil
 from dataclasses import replace
 
@@ -14,7 +15,7 @@ pytestmark = [pytest.mark.any_device, pytest.mark.slow]
 
 LEFT_OUT = "--leave-out 13 14 15 16 17 18"
 SPIKE = "--spike 1,18,5"
-REFUSAL = "the training goes on without the rollback of step"
+REFUSAL = "without the rollback of step"
 
 
 def starts_of(run) -> list[tuple[str, int]]:
@@ -40,9 +41,9 @@ def test_a_roll_back_in_memory_survives_the_death_of_its_rank(launcher, referenc
     run = run_job(launcher, options, f"--layout={layout} {SPIKE} 0,17,17")
     assert_as_plain_torch(run, references, f"--layout={layout} {LEFT_OUT}")
     assert starts_of(run)[-1][0] == "memory", run.text()
-    assert run.stderr.count(f"{REFUSAL} 17: there is no usable checkpoint") == 1, run.text()
-    line = "the job skips steps 13-18: it has rolled back from step 18"
-    assert run.stderr.count(line) == 2, run.text()  # at that time, and in the report
+    assert run.stderr.count(f"{REFUSAL} 17: there is no") == 1, run.text()
+    line = "skips steps 13-18: .*rolled back from step 18"
+    assert len(re.findall(line, run.stderr)) == 2, run.text()  # at that time, and in the report
 
 
 @pytest.mark.parametrize("layout", ["ddp", "fsdp", "pipeline"])
@@ -59,7 +60,7 @@ def test_newer_checkpoints_are_set_aside_and_never_used(launcher, references, tm
     assert steps_in(tmp_path / "c" / "set-aside-after-step-00000007") == [17]
     run = run_job(launcher, f"{disk} --inject=kill:rank=1,step=17", arguments)
     assert_as_plain_torch(run, references, f"{arguments} {LEFT_OUT}")
-    assert "the job skips steps 13-18: an earlier start" in run.stderr, run.text()
+    assert "13-18: an earlier start" in run.stderr, run.text()
 
 
 def test_two_nodes_roll_back_and_none_is_blamed(launcher, etcd, references):
@@ -73,11 +74,12 @@ def test_a_new_start_goes_back_once_also_in_the_bucket(launcher, references, tmp
     directory, bucket = tmp_path / "c", tmp_path / "bucket"
     disk = stop_at(launcher, directory, "", 7, 19, options=f"--checkpoint-copy-to=file://{bucket}")
     for option, line in (
-        ("--roll-back=13", "no usable checkpoint of step 6 or before. Its steps go from 7 to 19"),
-        ("--skip-steps=13-20", "has already trained on steps 13-18. Add --roll-back 6"),
+        ("--roll-back=13", "step 6 or before.* 7 to 19"),
+        ("--skip-steps=13-20", "steps 13-18.* --roll-back 6"),
     ):
         run = run_job(launcher, f"{disk} {option}")
-        assert run.code == 2 and line in run.stderr and "Traceback" not in run.stderr, run.text()
+        assert run.code == 2 and re.search(line, run.stderr), run.text()
+        assert "Traceback" not in run.stderr, run.text()
     script = shutil.copy(SCRIPT, tmp_path)  # the original gets another --out in each start
 
     def requeue():
@@ -94,7 +96,7 @@ def test_a_new_start_goes_back_once_also_in_the_bucket(launcher, references, tmp
         assert 19 not in steps_in(bucket), run.text()
     run = requeue()
     assert_as_plain_torch(replace(run, out=tmp_path), references, LEFT_OUT)
-    assert "has gone back 6 steps before" in run.stderr and not starts_of(run), run.text()
+    assert "6 steps before" in run.stderr and not starts_of(run), run.text()
 
 
 def test_a_damaged_checkpoint_and_the_limit_lose_no_work(launcher, references, tmp_path):

@@ -62,7 +62,7 @@ if __name__ == "__main__":
     read("preamble")
     main()
 """
-WAITING = "waiting for the end of an outage"
+WAITING = "end of an outage"
 ONLY_IN_PROCESSES = "--new-processes", "--spares=0", "--arena=no", "--memory-checkpoint-every=0"
 
 
@@ -116,7 +116,7 @@ def test_a_step_is_saved_if_no_new_process_starts(launch, launcher, tmp_path, li
     broken = text.replace('read("preamble")', f'if (HERE / "fault-0").exists(): {line}')
     options = (*ONLY_IN_PROCESSES, f"--checkpoint-dir={tmp_path / 'saved'}", "--outage-timeout=3")
     run = launch(*options, script=launcher.script(broken), num_ranks=2).wait()
-    assert run.code == code and "next start continues from step 5" in run.stderr, run.text()
+    assert run.code == code and "start continues from step 5" in run.stderr, run.text()
     assert "another rank has failed" not in run.stderr, run.text()
     run = launch(*options, script=launcher.script(text), num_ranks=2).wait()
     assert run.code == 0 and line_of_plain_torch() in run.stdout, run.text()
@@ -140,7 +140,7 @@ def test_a_job_saves_its_step_when_the_time_is_over(launch, launcher, tmp_path):
     script = launcher.script(SCRIPT.replace("FAULTS", "[]"))
     options = ("--spares=0", f"--checkpoint-dir={tmp_path / 'checkpoints'}", "--outage-timeout=2")
     run = launch(*options, "--inject=bad-mount:rank=1,step=5", script=script, num_ranks=2).wait()
-    assert run.code == 74 and "The next start continues from step 5" in run.stderr, run.text()
+    assert run.code == 74 and "start continues from step 5" in run.stderr, run.text()
     assert "another rank has failed" not in run.stderr, run.text()
     assert WAITING in run.stderr and "correct the script" not in run.stderr, run.text()
     run = launch(*options, script=script, num_ranks=2).wait()

@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 
 SCRIPT = Path(__file__).with_name("rehearsal_script.py")
 OTHER_BITS = ("exact", "stream", "fsdp", "mesh", "tensor", "pipeline", "shapeless")
-ENDED = "a rehearsal has ended at"
+ENDED = "rehearsal has ended"
 
 
 def calls_of(job: Launch | Nodes | Run) -> list[dict]:
@@ -95,7 +95,7 @@ def test_an_error_in_a_rehearsal_prints_one_line(launch, unbroken, habit, text):
 def test_a_function_that_can_be_called_only_once_continues_in_a_new_process(launch, unbroken):
     run = kill_after_rehearsal(launch, unbroken, "once")
     errors = [event["error"]["text"] for event in run.events("WorkerFailed")]
-    assert any("has called the function before" in text for text in errors), run.text()
+    assert any("the function before" in text for text in errors), run.text()
 
 
 @pytest.mark.slow

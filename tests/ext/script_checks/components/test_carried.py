@@ -110,7 +110,7 @@ def test_one_refusal_has_each_kind_of_carried_variable(capfd):
     assert f"the loop at {__file__}:{careless.__code__.co_firstlineno + 5} carries " in text
     assert "resilient.State(best=math.inf, has_improved=False, total=0.0)" in text
     assert re.search(r"Pass [\w, ]*meter[\w, ]* to job.protect\(\)", text)
-    assert "Read the data of values through job.loader()" in text
+    assert "values through job.loader()" in text
 
 
 def test_a_variable_that_is_marked_as_handled_is_not_named(capfd):

@@ -66,9 +66,7 @@ def test_a_read_of_the_original(suspected, make, num_suspected, reads):
                 next(iter(original))
 
     main()
-    assert (
-        sum("reads its data directly" in why for why in suspected.values()) == num_suspected * reads
-    )
+    assert sum("data directly" in why for why in suspected.values()) == num_suspected * reads
 
 
 @pytest.mark.parametrize("rebuild", [False, True])

@@ -1,5 +1,6 @@
 """A recovery that may have lost a value repeats steps, and goes on only if they are equal."""
 
+import re
 import shutil
 import signal
 from pathlib import Path
@@ -38,7 +39,7 @@ def assert_right(run: Run, effect: str = "none") -> None:
 
 def assert_refused(run: Run, *words: str) -> None:
     assert run.code == 2 and not run.warnings and "Traceback" not in run.stderr, run.text()
-    for word in "helper.count", "it is an iterator", ADVICE, "job.mark_handled", *words:
+    for word in "helper.count", "an iterator", ADVICE, "job.mark_handled", *words:
         assert word in run.stderr, run.text()
 
 
@@ -50,7 +51,7 @@ def test_a_harmless_value_costs_only_repeated_steps_even_with_a_further_fault(la
     run = run_job(launcher, f"{KILL} --inject=kill:rank=0,step=13,generation=2 --max-restarts=0")
     assert_right(run)
     assert resumed_steps(run) == [0, 14, 12, 12], run.text()
-    assert "the steps were repeated to find out" in run.stderr
+    assert "to find out" in run.stderr
 
 
 def test_a_harmful_value_ends_each_start_until_it_is_handled(launcher, tmp_path):
@@ -67,7 +68,7 @@ def test_a_harmful_value_ends_each_start_until_it_is_handled(launcher, tmp_path)
     copied = shutil.copytree(tmp_path / "saved", tmp_path / "copied")
     corrected = run_job(launcher, f"--checkpoint-dir={copied}", "--effect=none")
     assert corrected.code == 0 and resumed_steps(corrected) == [14], corrected.text()
-    assert "the arguments of the script have changed" in corrected.warnings[0]
+    assert re.search("arguments .*changed", corrected.warnings[0])
 
     handled = run_job(launcher, options, "--effect=weights", HANDLED="helper")
     assert handled.code == 0 and resumed_steps(handled) == [14], handled.text()
@@ -84,7 +85,7 @@ def test_a_clock_is_no_difference_and_does_not_hide_that_of_a_metric(launcher, a
         "the job remembers the clock"
     )
     run = run_job(launcher, KILL, f"--clock --effect=metric {arguments}")
-    assert_refused(run, "another result for stats.total.")
+    assert_refused(run, "result for stats.total.")
     assert torch.load(run.out / "total.pt") == sum(range(13)), "a repeated step has replaced it"
 
 
@@ -92,7 +93,7 @@ def test_a_clock_is_no_difference_and_does_not_hide_that_of_a_metric(launcher, a
 def test_equal_steps_do_not_clear_a_value_that_the_end_of_the_epoch_reads(launcher):
     script = Path(late_effects_script.__file__)
     run = Launch(launcher, *KILL.split(), script=script, num_ranks=2).wait()
-    assert run.code == 2 and "collect LOSSES for the code after" in run.stderr, run.text()
+    assert run.code == 2 and "collect LOSSES" in run.stderr, run.text()
 
 
 @pytest.mark.slow
@@ -113,7 +114,7 @@ def test_a_verified_recovery_runs_the_code_after_the_commit_of_its_step(launcher
 @pytest.mark.slow
 def test_steps_that_read_their_own_file_are_never_refused(launcher):
     run = run_job(launcher, KILL, "--effect=weights --reloads")
-    assert run.code == 0 and "read a file that they also write" in run.warnings[0], run.text()
+    assert run.code == 0 and "also write" in run.warnings[0], run.text()
 
 
 @pytest.mark.slow
@@ -207,7 +208,7 @@ def test_another_number_of_ranks_allows_no_comparison(launcher):
     run = run_job(launcher, f"{KILL} --replace=no")
     assert run.code == 0 and resumed_steps(run) == [0, 14], run.text()
     (warning,) = run.warnings
-    assert "the number of ranks or the mesh has changed" in warning
+    assert "number of ranks" in warning
 
 
 @pytest.mark.slow

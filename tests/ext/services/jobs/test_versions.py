@@ -1,5 +1,6 @@
 """The files of a version have the weights of its step, in the layout that other libraries read."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,7 @@ def test_transformers_and_peft_load_a_version_from_fsdp(launch, kind):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "line"),
-    [("unequal", "given job.versions() different tensors"), ("copied", "instead of a copy")],
+    [("unequal", "different tensors"), ("copied", "of a copy")],
 )
 def test_different_tensors_and_copies_are_refused(launch, kind, line):
     run = launch(script=SCRIPT, arguments=(kind,), num_ranks=2).wait()
@@ -41,4 +42,4 @@ def test_the_files_of_a_replica_that_goes_wrong_get_another_name(launch):
 def test_nan_is_not_published_even_if_the_job_ignores_it(launch):
     options = "--on-nan=ignore", "--inject=nan-gradient:rank=0,step=2"
     run = launch(*options, script=SCRIPT, arguments=("poisoned",), num_ranks=2).wait()
-    assert run.code == 1 and "the weights after step 4 are not finite" in run.stderr, run.text()
+    assert run.code == 1 and re.search("weights after step 4 .*not finite", run.stderr), run.text()

@@ -1,6 +1,7 @@
 """A job waits for a real server, which fails and freezes, and keeps the bits of plain torch."""
 
 import os
+import re
 import signal
 import socketserver
 import threading
@@ -104,8 +105,8 @@ def test_a_stop_and_the_limit_both_save_the_step_before_the_wait(launch, server,
     assert run.code == 75 and "step 3 is on disk" in run.stderr, run.text()
     run = start("--outage-timeout=2", "--shutdown-timeout=12").wait()
     assert run.code == 74 and "step 5 is on disk" in run.stderr, run.text()
-    assert "rank 1 has waited for the service reward" in run.stderr, run.text()
-    assert "the service reward has not answered in 2 s" in run.stderr, run.text()
+    assert re.search("rank 1 has waited .*reward", run.stderr), run.text()
+    assert re.search("reward .*not answered in 2 s", run.stderr), run.text()
     assert_nobody_blamed(run)
     server.thaw.set()
     assert_plain_weights(start().wait().stdout, server, "--sharded")
@@ -135,7 +136,7 @@ def test_another_node_outlasts_its_hang_timeout(launcher, etcd, server, tmp_path
 def test_the_timeout_of_a_group_of_the_script_counts_against_the_service(launch, server):
     server.frozen["step 3 rank 0"] = 2
     job = launch(script=SCRIPT, arguments=(server.argument, "--group-timeout-s=4"), num_ranks=2)
-    job.wait_until(lambda: "an old request to the service reward" in job.output(), "the return")
+    job.wait_until(lambda: re.search("old request .*reward", job.output()), "the return")
     server.thaw.set()
     run = job.wait()
     causes = [line["cause"]["error"].get("service") for line in run.journal if "cause" in line]

@@ -57,18 +57,18 @@ def test_a_command_may_be_in_the_home_directory(monkeypatch):
     ("services", "options", "line"),
     [
         (["vllm serve"], {}, "must be NAME=COMMAND"),
-        (["gen=no-such-engine {port}"], {}, "there is no command 'no-such-engine'"),
+        (["gen=no-such-engine {port}"], {}, "no command 'no-such-engine'"),
         (["gen=sh '{port}"], {}, "no closing quotation"),
         (["gen=sh"], {}, "write {port} where"),
-        (["gen=sh {port}", "gen=http://a"], {}, "either commands or addresses"),
+        (["gen=sh {port}", "gen=http://a"], {}, "commands or addresses"),
         (["gen=http://a:1,b"], {}, "http://HOST:PORT"),
         (["gen=a:1 --flag"], {}, "http://HOST:PORT"),
         (["gen=grpc://a:1"], {}, "http://HOST:PORT"),
         (["gen=sh {port}"] * 2, {"service_gpus": ["gen=4"]}, "services 8, but this node has 8"),
         (["gen=sh {port}"], {"service_gpus": ["gen=1,1"]}, "give one number"),
         (["gen=http://a"], {"service_gpus": ["gen=1"]}, "needs --service gen=COMMAND"),
-        (["gen=sh"], {"service_port": ["gen=99999"]}, "the port 99999 is not free"),
-        (["gen=http://a"], {"service_probe": ["gen=health"]}, "give tcp, or a path"),
+        (["gen=sh"], {"service_port": ["gen=99999"]}, "99999 is not free"),
+        (["gen=http://a"], {"service_probe": ["gen=health"]}, "give tcp"),
     ],
 )
 def test_a_mistake_gets_one_line(services, options, line):

@@ -1,5 +1,7 @@
 """The sums of `job.wait`, from the progress pages to the report."""
 
+import re
+
 from resilient.core.protocol.model import (
     Config,
     Phase,
@@ -51,5 +53,5 @@ def test_usual_long_waits_get_one_line_and_a_longer_one_gets_another() -> None:
         for waited_s in range(1, length_s):
             lines += node.note_waits(dict.fromkeys((2, 3), ServiceWait("a", waited_s, 900.0)))
         node.note_waits({})
-    text = "ranks 2 and 3 have waited for the service a for {} s. The limit is 900 s"
-    assert lines == [text.format(30), text.format(60)]
+    for line, waited_s in zip(lines, (30, 60), strict=True):
+        assert re.search(f"ranks 2 and 3 .*service a .* {waited_s} s.* 900 s", line)

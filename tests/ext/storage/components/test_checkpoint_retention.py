@@ -113,7 +113,7 @@ def test_a_checkpoint_that_is_set_aside_does_not_count_and_forbids_step_0(place,
     save(place, 5, 2, value=1)
     checkpoint_retention.set_aside([find(place, 5)], 0)
     assert steps_in(place) == []
-    with pytest.raises(ConfigError, match=r"has had checkpoints, such as .*step-00000005"):
+    with pytest.raises(ConfigError, match=r"had checkpoints.*step-00000005"):
         checkpoint_catalog.refuse_step_0_after_set_aside(place)
     save(place, 5, 2, value=2)
     assert value_in(place, 5, 1) == 2

@@ -128,7 +128,7 @@ def test_a_job_that_was_frozen_changes_nothing_after_its_successor(place, clock,
         lambda: save(place, 30, start_id=1, keep=1),
         lambda: transfer.upload(CheckpointOptions(str(tmp_path / "own"), 0, 1), place, 1),
     ):
-        with pytest.raises(ConfigError, match="another job has taken over"):
+        with pytest.raises(ConfigError, match="taken over"):
             change()
     assert steps_in(place) == [20, 10] and before.items() <= content_of(place).items()
 

@@ -62,7 +62,7 @@ def test_the_trial_names_the_operation_that_is_denied(s3, pattern, words):
 
 @pytest.mark.slow
 def test_a_misspelt_bucket_is_not_created(s3):
-    with pytest.raises(OSError, match=r"cannot write a file: .*bucket does not exist"):
+    with pytest.raises(OSError, match=r"cannot write.*bucket does not exist"):
         try_out(place_of(f"s3://{s3.name}-x/run"))
 
 

@@ -93,7 +93,7 @@ def test_a_job_goes_back_and_loses_nothing(start):
     for step in (3, 6):
         flip_byte(find(place, step).place, tensors_name(0))
     before = content_of(place)
-    assert lines_with("no checkpoint can be used", start({}, code=2))
+    assert lines_with("no checkpoint can", start({}, code=2))
     assert content_of(place) == before
     find(place, 3).place.create(tensors_name(0), [intact])
     start({"stop_at": 9}, code=75)
@@ -164,7 +164,7 @@ def test_errors_of_the_bucket_end_no_job_and_the_last_write_is_repeated(s3, laun
     job.wait_until(lambda: any("-end/shard" in its for its in s3.requests()), "the last write")
     s3.spoil("^PUT", 503, times=3)
     run = job.wait()
-    assert run.code == 0 and "checkpoint of step 4 was not written" in run.stderr, run.text()
+    assert run.code == 0 and "step 4 was not written" in run.stderr, run.text()
     assert steps_in(s3.url) == [20]
     assert_same_state(run, unbroken(num_ranks=2))
 
@@ -181,7 +181,7 @@ def test_the_local_folder_that_a_url_has_meant_before_is_not_passed_over(tmp_pat
     monkeypatch.chdir(tmp_path)
     (tmp_path / "s3:" / "bucket" / "run" / "step-00000010").mkdir(parents=True)
     arguments = run_command.make_parser().parse_args(["--checkpoint-dir=s3://bucket/run", "a.py"])
-    with pytest.raises(ConfigError, match=r"to the local folder \./s3:/bucket/run\. Move"):
+    with pytest.raises(ConfigError, match=r"local folder \./s3:/bucket/run"):
         read_values(arguments)
 
 

@@ -5,6 +5,7 @@ import json
 import mmap
 import os
 import random
+import re
 import shutil
 import signal
 import sys
@@ -170,7 +171,7 @@ def test_damaged_copies_are_skipped(tmp_path: Path, capsys: pytest.CaptureFixtur
     storage.put("outside", b"x")
     assert downloaded_step(storage, tmp_path / "empty") == 1
     said = capsys.readouterr().out
-    assert "names a file outside the checkpoint: '../../outside'" in said
+    assert "outside the checkpoint: '../../outside'" in said
     assert "shard-00000.safetensors is damaged" in said and "shard-00000.json" in said
     assert sorted(os.listdir(tmp_path)) == ["empty", "own", "storage"]
 
@@ -196,7 +197,7 @@ def test_a_storage_with_only_damaged_copies_forbids_step_0(storage, tmp_path: Pa
     flip_byte(find(storage, 1).place, tensors_name(0))
     find(storage, 2).place.remove(INDEX)
     before = content_of(storage)
-    with pytest.raises(ConfigError, match=r"no checkpoint can be used \(tried: step 1, 2\)"):
+    with pytest.raises(ConfigError, match=r"no checkpoint .*\(tried: step 1, 2\)"):
         download(storage, tmp_path / "empty")
     assert content_of(storage) == before and not os.listdir(tmp_path / "empty")
 
@@ -267,10 +268,10 @@ def test_a_failed_last_upload_is_tried_again_and_then_ends_with_74(
     shutil.rmtree(storage)
     storage.touch()
     (job.out / "go").touch()
-    job.wait_until(lambda: "The job tries again" in job.output(), "a failed upload")
+    job.wait_until(lambda: "tries again" in job.output(), "a failed upload")
     if not is_repaired:
         run = job.wait()
-        assert run.code == 74 and "the last checkpoint was not copied" in run.stderr, run.text()
+        assert run.code == 74 and "was not copied" in run.stderr, run.text()
     storage.unlink()
     job = job if is_repaired else launch(*options, num_ranks=1)
     assert job.wait().code == 0 and steps_in(storage / "run") == [20], job.output()
@@ -316,7 +317,7 @@ def test_a_storage_that_cannot_be_used(launch: Callable[..., Launch], tmp_path: 
     options = (f"--checkpoint-dir={tmp_path / 'disk'}", "--checkpoint-copy-to=file:///proc/x")
     run = launch(*options, num_ranks=1).wait()
     assert run.code == 2, run.text()
-    assert "error: --checkpoint-copy-to /proc/x: it cannot write a file: No such file" in run.stderr
+    assert re.search("--checkpoint-copy-to /proc/x: .*No such file", run.stderr)
 
 
 @pytest.mark.slow

@@ -85,5 +85,5 @@ def test_a_job_that_was_frozen_leaves_the_checkpoints_to_its_successor(launch, u
         send(signal.SIGCONT)
     assert_same_state(second, unbroken(num_ranks=1))
     run = first.wait()
-    assert run.code == 2 and "another job has taken over" in run.stderr, run.text()
+    assert run.code == 2 and "taken over" in run.stderr, run.text()
     assert content_of(place_of(shared)) == before

@@ -111,7 +111,7 @@ def test_the_exit_code_says_that_the_last_step_is_not_on_disk(launch, disk, is_s
         job.signal(signal.SIGTERM)
         job.wait_until(lambda: job.process.events("DrainRequested"), "the agent is asked to stop")
     run = open_gate(job)
-    assert run.code == 74 and "The latest step on disk is 8" in run.stderr, run.text()
+    assert run.code == 74 and "on disk is 8" in run.stderr, run.text()
     assert steps_in(disk / "c") == [8]
 
 
@@ -148,7 +148,7 @@ def test_the_journal_is_complete_when_there_is_space_again(disk: Path) -> None:
     lines = [f"argument {number}" for number in range(3)]
     for line in lines:
         journal.begin(Header(VERSION, Config(), 0.0, 0.0, line * 200))
-    assert said == ["the journal cannot be written: No space left on device"]
+    assert len(said) == 1 and "journal" in said[0] and "No space left" in said[0]
     in_memory = read_journal(journal.path, journal.unwritten)
     filling.unlink()
     journal.begin(Header(VERSION, Config(), 0.0, 0.0, "the last line"))

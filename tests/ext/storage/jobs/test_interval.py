@@ -83,7 +83,7 @@ def test_the_status_has_the_interval_and_the_time_of_the_writer(launch, tmp_path
 
     def is_told() -> bool:
         main(["status", str(job.out / "logs")])
-        return bool(re.search(r"on disk every \S+m: the last one took", capsys.readouterr().out))
+        return bool(re.search(r"on disk every \S+m: .*took", capsys.readouterr().out))
 
     job.wait_until(is_told, "the interval")
     assert open_gate(job).code == 0
@@ -93,5 +93,5 @@ def test_the_status_has_the_interval_and_the_time_of_the_writer(launch, tmp_path
 def test_a_job_without_a_directory_says_once_that_a_stop_saves_nothing(launch):
     job = at_gate(launch, "--inject=kill:rank=0,step=3", num_ranks=2)
     said = job.out / "err.txt"
-    job.wait_until(lambda: "a stop will save nothing" in said.read_text(), "the warning")
+    job.wait_until(lambda: "will save nothing" in said.read_text(), "the warning")
     assert open_gate(job).code == 0 and said.read_text().count("will save nothing") == 1

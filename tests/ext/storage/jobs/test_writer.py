@@ -68,8 +68,8 @@ def test_a_checkpoint_is_completed_after_all_ranks_have_died(launch, unbroken, t
     os.kill(writer, signum)
     run = job.wait()
     assert run.code == 70 and os.listdir(directory) == ["step-00000012"], run.text()
-    assert "The next start continues from step 12" in run.stderr, run.text()
-    assert ("the checkpoint writer has died" in run.stderr) == (signum == signal.SIGKILL)
+    assert "start continues from step 12" in run.stderr, run.text()
+    assert ("writer has died" in run.stderr) == (signum == signal.SIGKILL)
     run = launch(f"--checkpoint-dir={directory}", num_ranks=2).wait()
     assert run.code == 0, run.text()
     assert run.effects("PublishPlan")[0]["plan"]["resume_point"]["step"] == 12

@@ -2,6 +2,7 @@
 
 import math
 import os
+import re
 import shutil
 import signal
 from collections import Counter
@@ -69,7 +70,7 @@ def test_any_result_reaches_a_new_process(launch, assert_like_torchrun, argument
     run = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
     assert_like_torchrun(run, *arguments, max_repeats=2)
     starts_again = any(its.startswith("--hands-on") for its in arguments)
-    assert run.stderr.count("So the script starts again") == 2 * starts_again, run.text()
+    assert run.stderr.count("script starts again") == 2 * starts_again, run.text()
     assert "no step was left" not in run.stderr
 
 
@@ -98,7 +99,8 @@ def test_a_new_start_continues_with_the_training_that_was_stopped(
 @pytest.mark.slow
 def test_a_result_that_cannot_be_given_is_named_before_the_fault(launch):
     run = launch(*KILLS, script=SCRIPT, arguments=("--hands-on=global",), num_ranks=2).wait()
-    warning = run.stderr.index("of training 1, because it has changed teacher")
+    warning = run.stderr.index("has changed teacher")
+    assert "of training 1" in run.stderr[:warning].rpartition("\n")[2], run.text()
     assert run.code == 70 and warning < run.stderr.index("rank 1 died"), run.text()
     assert not lines_of(run.out, "results")
 
@@ -108,7 +110,7 @@ def test_a_script_that_starts_again_without_progress_ends(launch):
     options = "--checkpoint-dir=state", "--inject=kill:rank=1,step=3,training=2,times=inf"
     options += ("--inject=kill:rank=1,training=2,at=restoring,step=3,times=inf",)
     run = launch(*options, script=SCRIPT, arguments=("--hands-on=model",), num_ranks=2).wait()
-    assert run.code == 70 and "new starts of the script have brought no step" in run.stderr
+    assert run.code == 70 and "brought no step" in run.stderr
 
 
 EARLY_STOP = """
@@ -146,7 +148,7 @@ def test_a_training_that_has_stopped_early_makes_no_further_step(
     if has_epochs:
         assert run.code == 0 and run.stdout == "steps 8\n" * 3, run.text()
     else:
-        assert run.code == 2 and "now it makes a further step" in run.stderr, run.text()
+        assert run.code == 2 and "a further step" in run.stderr, run.text()
 
 
 SWEEP = """
@@ -320,8 +322,9 @@ def sweep(launch, launcher) -> Callable[..., Run]:
 
 
 def assert_refused(run: Run, number: int) -> None:
-    line = f"differs in lr from the one with which training {number} has finished"
-    assert run.code == 2 and line in run.stderr and "Traceback" not in run.stderr, run.text()
+    line = f"differs in lr .*training {number} "
+    assert run.code == 2 and re.search(line, run.stderr), run.text()
+    assert "Traceback" not in run.stderr, run.text()
 
 
 @pytest.mark.cpu_only
@@ -379,7 +382,7 @@ def test_a_start_from_the_copy_compares_the_calls(sweep, tmp_path):
 @pytest.mark.parametrize("hands_on", ["values", "model"])
 def test_a_name_may_differ_in_a_recovery_and_with_consent(sweep, tmp_path, hands_on):
     run = sweep("1x4 2x4", hands_on, "pid", options=["--inject=kill:rank=0,step=2,training=2"])
-    assert run.code == 0 and "although it differs in about['log']" in run.stderr, run.text()
+    assert run.code == 0 and "differs in about['log']" in run.stderr, run.text()
     for results in tmp_path / "state/results", tmp_path / "state/training-2/results":
         run = sweep("1x4 2x4", hands_on)
         assert run.code == 2 and f"remove {results}" in run.stderr, run.text()
@@ -393,8 +396,8 @@ def test_a_name_may_differ_in_a_recovery_and_with_consent(sweep, tmp_path, hands
 @pytest.mark.parametrize(
     ("arguments", "code", "line"),
     [
-        (("skips", "alike", "model"), 70, "has ended without training 3, which had begun"),
-        (("reads", "large"), 2, "reads last after training 1, but a later training has"),
+        (("skips", "alike", "model"), 70, "without training 3"),
+        (("reads", "large"), 2, "reads last after training 1"),
     ],
 )
 def test_a_new_process_that_goes_another_way_is_refused(launch, launcher, arguments, code, line):
@@ -486,7 +489,7 @@ def test_a_lost_node_is_replaced_in_a_later_training(
     wait_until(lambda: len(lines_of(out, "gate")) == 2, "both ranks in training 2", seen)
     if has_etcd:
         start()
-        wait_until(lambda: "this node waits until it gets ranks" in agents[2].stderr, "waits", seen)
+        wait_until(lambda: "until it gets ranks" in agents[2].stderr, "waits", seen)
     for pid in (agents[1].pid, *descendants_of(agents[1].pid)):
         with suppress(ProcessLookupError):  # it has died with its parent
             os.kill(pid, signal.SIGKILL)

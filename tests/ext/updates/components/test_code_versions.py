@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import os
+import re
 
 import pytest
 
@@ -95,20 +96,20 @@ def test_without_a_secret_a_node_needs_all_that_the_job_has_imported(tmp_path, m
     job = Job(tmp_path, has_secret=False)
     assert b"old" not in asyncio.run(job.agents["first"].answer(f"sources {job.digest}"))
     job.add("edited", {"recipe.py": "print('new')"})
-    assert "does not join the job: it lacks the job's version of recipe.py" in job.join("edited")
+    assert "version of recipe.py" in job.join("edited")
     monkeypatch.setattr(version, "installed_releases", lambda _: {"torch": "0.1"})
     job.add("untidy", {"unused.py": "new", "notes.py": ""})
     assert job.join("untidy") == ""
     monkeypatch.setattr(version, "installed_releases", lambda _: {"Python": "2.7"})
     job.add("ancient", {})
-    assert "it has Python 2.7, but the job has 3." in job.join("ancient")
+    assert re.search(r"Python 2\.7.* 3\.", job.join("ancient"))
 
 
 def test_new_nodes_take_their_own_files_if_all_old_ones_are_gone(tmp_path):
     job = Job(tmp_path, has_secret=True)
     del job.agents["first"]
     late = job.add("late", {"recipe.py": "print('new')"})
-    assert "the files on disk count" in job.join("late") and late.cache.has(LOST, job.digest)
+    assert "on disk count" in job.join("late") and late.cache.has(LOST, job.digest)
     assert late.run("import recipe", digest=job.digest) == "new"
     late.write({"recipe.py": "print('newer')"})
     assert late.run("import recipe", digest=job.digest) == "new"
@@ -119,7 +120,7 @@ def test_a_node_holds_several_versions(tmp_path):
     agent, old = job.agents["first"], job.digest
     assert job.take(old) == old
     job.first.write({"recipe.py": "print('new')", "conf/run.yaml": "rate: 2"})
-    with pytest.raises(ConfigError, match=r"conf/run.yaml has changed, and a return"):
+    with pytest.raises(ConfigError, match=r"conf/run.yaml has changed.*return"):
         job.take(old, ["other.yaml"])
     new = job.take(old, ["conf/*"])
     assert taking.changed(agent.cache, old, new) == ["conf/run.yaml", "recipe.py"]

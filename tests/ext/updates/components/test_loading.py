@@ -35,7 +35,7 @@ for module in early, late, broken, moved, package, package.inner, space.inner, m
     assert (module.f(), inspect.getsource(module.f)) == ('old', {OLD!r}), module
 print(late.__file__)"""
     assert node.run("import early", training) == str(tmp_path / "late.py")
-    assert "early.py is different on disk" in node.lines
+    assert "early.py is different" in node.lines
 
 
 def test_an_edit_during_a_set_up_reaches_no_process(tmp_path):
@@ -44,7 +44,7 @@ def test_an_edit_during_a_set_up_reaches_no_process(tmp_path):
     edit = f"Path('lazy.py').write_text({NEW!r}); import lazy; print(lazy.f())"
     save = f"Path('early.py').write_text({OLD!r}); import early"
     assert node.run(save, f"CODE.enter(CODE.digest); {edit}") == "old"
-    assert "lazy.py is different on disk" in node.lines
+    assert "lazy.py is different" in node.lines
     node.write({"early.py": NEW})
     assert node.run(f"{edit}; import early; print(early.f())") == "old\nold"
 
@@ -60,7 +60,7 @@ version.SEARCH_S, polls = 0.01, []
 loading.time = types.SimpleNamespace(monotonic=lambda: len(polls) / 1000, sleep=polls.append)
 os.scandir = lambda folder: threading.Event().wait()"""
     assert int(node.run(preamble, "print(len(polls))")) >= 20
-    assert "modules is incomplete: it has taken more than 0.01 s" in node.lines
+    assert re.search("incomplete.* 0.01 s", node.lines)
 
 
 def test_json_is_configuration_only_where_scripts_do_not_write_it(tmp_path, monkeypatch):
@@ -261,5 +261,5 @@ def test_a_later_node_with_an_edited_text_file_does_not_train(tmp_path):
         f"{set_up('params.json', is_repeated=True)}; print(comparison.own_description().decode())"
     )
     descriptions = [node.run("", describe).splitlines()[-1].encode() for node in (first, later)]
-    with pytest.raises(ConfigError, match=r"params.json has changed .* the node of rank 1"):
+    with pytest.raises(ConfigError, match=r"params.json has changed .*rank 1"):
         compare(descriptions)

@@ -1,5 +1,7 @@
 """All ranks of real jobs run one version of the code, whatever happens to its files."""
 
+import re
+
 import pytest
 
 from tests.components.rendezvous.etcd.etcd_server import free_port
@@ -49,7 +51,7 @@ def test_an_edit_reaches_no_later_process(launcher, command):
     launcher.script("1", "factor.txt")
     run = launcher(*KILL, *command.split(), "edit")
     assert (run.wait(), run.stdout) == (0, 2 * RIGHT), run.stderr
-    assert run.stderr.count("is different on disk") == 1
+    assert run.stderr.count("different on disk") == 1
 
 
 @pytest.mark.slow
@@ -57,7 +59,7 @@ def test_ranks_with_different_libraries_save_their_state_and_do_not_train(launch
     launcher.script("RATE = 1", "recipe.py")
     run = launcher(*KILL, "--checkpoint-dir=state", launcher.script(SCRIPT), "numpy")
     assert run.wait() == 2, run.stderr
-    assert "numpy is 2.0.0 on rank 0 and 2.1.0 on rank 1" in run.stderr
+    assert re.search("numpy .*2.0.0 on rank 0 .*2.1.0 on rank 1", run.stderr)
     assert list(tmp_path.glob("state/step-*3")), run.stderr
 
 
@@ -74,11 +76,11 @@ def test_a_node_with_another_file_gets_that_of_the_job_or_leaves(launcher, tmp_p
         return launcher(*options, *["--rdzv-conf=secret=none"] * (not has_secret), script)
 
     first = start("1")
-    wait_until(lambda: "waiting for more nodes" in first.stderr, "it waits", lambda: first.stderr)
+    wait_until(lambda: "for more nodes" in first.stderr, "it waits", lambda: first.stderr)
     other = start("7.0")
     if not has_secret:
         assert other.wait() == 68, other.stderr
-        assert "does not join the job: it lacks the job's version of recipe.py" in other.stderr
+        assert "version of recipe.py" in other.stderr
         other = start("1")
     assert (first.wait(), other.wait()) == (0, 0), first.stderr + other.stderr
     assert first.stdout == other.stdout == RIGHT

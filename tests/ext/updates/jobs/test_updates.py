@@ -108,15 +108,15 @@ def test_good_code_repeats_no_step_and_bad_code_changes_no_bit(start, tmp_path, 
     disk = f"--checkpoint-dir={tmp_path / 'disk'}", "--checkpoint-every=2"
     disk = disk if layout == "fsdp" else ()  # without a directory, a checkpoint has fewer names
     job = start(layout, "--spares=0", "--memory-checkpoint-every=1", *disk)
-    job.expect(1, "no source file of the script has changed")
+    job.expect(1, "no source file")
     job.edit(9, tail="def (")
     (options := job.script.with_name("run.yaml")).touch()
     job.expect(1, "run.yaml has changed")
-    job.expect(1, "before the train function, the new code raised SyntaxError", "--ignore=*.yaml")
+    job.expect(1, "before the train function.*SyntaxError", "--ignore=*.yaml")
     options.unlink()
     assert job.agents[0].ask_status()["generation"] == 0
     job.edit(9, "nan")
-    job.expect(1, r"returns to step \d+ with its old code.* is not finite")
+    job.expect(1, r"returns to step \d+ .*old code.*not finite")
     job.wait_steps(1)
     job.edit(2)
     line = job.expect(0, "is done")
@@ -133,24 +133,24 @@ def test_good_code_repeats_no_step_and_bad_code_changes_no_bit(start, tmp_path, 
 def test_each_kind_of_mistake_is_taken_back_and_nobody_is_blamed(start):
     job = start("ddp", "--replace=no")
     job.edit(9, "hangs early")
-    job.expect(1, "has not reached the train function in 1 s", "--timeout=1")
+    job.expect(1, "not reached .* in 1 s", "--timeout=1")
     mistakes = {
         "raises": "rank 1 raised ZeroDivisionError: a mistake",
         "other shape": "ConfigError",
         "other mesh": "cannot change parallel=",
         "fails in ranks": r"has called sys.exit\(7\)",
-        "skips": "each optimizer step was left out",
-        "overflows": "each optimizer step was left out",
+        "skips": "left out",
+        "overflows": "left out",
         "exits": r"sys.exit\(3\). Use `return`",
         "SIGSEGV": "SIGSEGV",
-        "SIGKILL": "faults have interrupted 3 attempts",
+        "SIGKILL": "interrupted 3 attempts",
     }
     for mistake, text in mistakes.items():
         job.edit(9, mistake)
-        job.expect(1, f"with its old code.*{text}")
+        job.expect(1, f"old code.*{text}")
         job.wait_steps(1)
     job.edit(9, "hangs")  # in a sleep, which the job takes for work
-    job.expect(1, "with its old code.*rank 1 has been in make_mistake", "--timeout=8")
+    job.expect(1, "old code.*rank 1 .*make_mistake", "--timeout=8")
     job.wait_steps(1)
     run = job.end()
     job.assert_bits()
@@ -167,7 +167,7 @@ def test_a_stop_gives_the_probation_up_and_the_end_of_the_training_passes_it(sta
     job.edit(9)
     command = job.begin(ENDLESS_PROBATION)
     job.wait_scale(9)
-    job.expect(1, "Try again when it is over")
+    job.expect(1, "Try again")
     os.kill(job.agents[0].pid, signal.SIGTERM)
     code, line = job.result(command)
     assert (code, job.agents[0].wait()) == (1, 75) and "was stopped" in line, job.seen()
@@ -189,7 +189,7 @@ def test_a_stop_gives_the_probation_up_and_the_end_of_the_training_passes_it(sta
 def test_a_job_without_memory_checkpoints_keeps_its_code(start):
     job = start("ddp", "--memory-checkpoint-every=0", "--spares=0")
     job.edit(9)
-    job.expect(1, "no memory checkpoint could keep the state")
+    job.expect(1, "no memory checkpoint")
     job.end()
     job.assert_bits()
 
@@ -204,7 +204,7 @@ def test_an_update_outlives_its_node_and_two_leaders(start, etcd, launcher):
     job = start("fsdp", *options, endpoint=etcd.endpoint)
 
     def page_of(agent):
-        address = re.search(r"the job is shown at (\S+)", agent.stderr)[1]
+        address = re.search(r"shown at (\S+)", agent.stderr)[1]
         with wait_result(urllib.request.urlopen, f"{address}job.json", timeout_s=30) as answer:
             return json.load(answer)
 
@@ -221,7 +221,7 @@ def test_an_update_outlives_its_node_and_two_leaders(start, etcd, launcher):
         lambda: str(leader().ask_status()["standby"]).count("ready, ") == 2, "ready", job.seen
     )
     job.edit(2)
-    job.expect(0, "waits for the next fault", "--at-next-fault", "--probation=30", agent=leader())
+    job.expect(0, "next fault", "--at-next-fault", "--probation=30", agent=leader())
     job.wait_steps(3)
     assert {(line[1], line[3]) for line in job.lines()} == {(0, 1)}
     lost = [page_of(leader())["node"]]

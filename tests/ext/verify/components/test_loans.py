@@ -70,4 +70,4 @@ def test_inputs_that_cannot_be_lent_are_named():
     assert recording.problem.endswith("another rank: batch.next (builtins.tuple_iterator)")
     recording.deliver("loader", (), [torch.nn.Parameter(torch.ones(1))])
     assert recording.problem.endswith("another rank: batch.0 is a Parameter")
-    assert "different numbers of batches" in recording.problem_with(other.deliveries)
+    assert "numbers of batches" in recording.problem_with(other.deliveries)

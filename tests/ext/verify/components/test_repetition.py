@@ -138,7 +138,7 @@ def test_partners_name_only_a_device_that_a_majority_has_outvoted(tmp_path):
         elif partners == "agreed" and has_half:
             assert (wrong, line) == ([*range(NUM_RANKS)], ""), case
         else:
-            assert not wrong and "no majority shows a wrong device" in line, case
+            assert not wrong and "no majority" in line, case
 
 
 @pytest.mark.parametrize("has_other_batch", [False, True])

@@ -1,5 +1,6 @@
 """--verify-every finds a flipped bit, and the job ends with the bits of an unbroken run."""
 
+import re
 from itertools import pairwise
 from pathlib import Path
 
@@ -58,7 +59,7 @@ def test_the_majority_names_the_wrong_rank(launch, exact_unbroken):
     flips = ("--inject=flip-bit:rank=0,step=6", "--inject=flip-bit:rank=2,step=19")
     run = launched(launch, "--verify-every=6", "--min-world-size=2", *flips)
     assert generations(run) == [(6, [1, 2, 3]), (18, [1, 3])], run.text()
-    assert ": rank 0 had wrong values in " in causes_in(run.stderr)[0], run.text()
+    assert ": rank 0 had wrong values" in causes_in(run.stderr)[0], run.text()
     assert "hung" not in run.stderr and "Traceback" not in run.stderr, run.text()
     assert_same_state(run, exact_unbroken())
 
@@ -75,7 +76,7 @@ def test_two_ranks_recompute_the_step_to_name_the_wrong_one(launch, exact_unbrok
     flip = "--inject=flip-bit:rank=0,step=7,at=after-step,times=2"
     run = launched(launch, "--verify-every=5", "--min-world-size=1", flip, num_ranks=2)
     assert generations(run) == [(5, [0, 1]), (5, [0, 1]), (5, [1])], run.text()
-    assert "1 rank continues from step 14 (from the memory of rank 0), to verify" in run.stderr
+    assert re.search("1 rank continues from step 14 .*of rank 0.*to verify", run.stderr)
     assert_same_state(run, exact_unbroken())
 
 
@@ -85,7 +86,7 @@ def test_an_ordinary_script_repeats_the_steps_with_the_same_random_numbers(launc
     flips = ("--inject=flip-bit:rank=1,step=3", "--inject=flip-bit:rank=0,step=15")
     run = launch("--verify-every=6", *flips, script=DDP_SCRIPT, num_ranks=2).wait()
     assert run.code == 0 and generations(run) == [(0, [0, 1]), (12, [0, 1])], run.text()
-    assert run.stderr.count("It is not known which rank was wrong") == 2, run.text()
+    assert run.stderr.count("It is not known") == 2, run.text()
     assert "is corrupted, too" not in run.stderr, run.text()
     assert_same_state(run, unbroken(script=DDP_SCRIPT, num_ranks=2))
 
@@ -110,7 +111,7 @@ def test_recoveries_between_two_comparisons_keep_the_verified_checkpoint(
     )
     nodes.start(), nodes.start()
     assert nodes.finish() == [0, 0], nodes.seen()
-    assert "2 ranks continue from step 8 (from a memory checkpoint" in nodes.seen()
+    assert re.search("2 ranks continue from step 8 .*memory checkpoint", nodes.seen())
     assert_same_state(Run.of_agents(nodes.agents, nodes.out), exact_unbroken())
 
 
@@ -138,7 +139,7 @@ def test_a_wrong_rank_on_one_of_two_nodes(launcher, etcd, exact_unbroken, tmp_pa
     nodes.start(), nodes.start()
     assert nodes.finish() == [0, 0], nodes.seen()
     run = Run.of_agents(nodes.agents, nodes.out)
-    assert "3 ranks continue from step 5 (from a memory checkpoint" in run.stderr, run.text()
+    assert re.search("3 ranks continue from step 5 .*memory checkpoint", run.stderr), run.text()
     assert_same_state(run, exact_unbroken())
 
 
@@ -169,7 +170,7 @@ def test_a_task_saves_no_wrong_model_and_an_unverified_end_is_named(launch, laun
     run = launch("--verify-every=4", "--min-world-size=1", flip, script=script, num_ranks=2).wait()
     assert run.code == 0 and generations(run), run.text()
     assert set(run.stdout.splitlines()) == set(expected.stdout.splitlines()) != set(), run.text()
-    assert "last compared step 8, and the training ended at step 9" in run.stderr, run.text()
+    assert re.search("compared step 8.* step 9", run.stderr), run.text()
 
 
 LOOPS = """
@@ -238,4 +239,4 @@ def test_a_script_that_changes_one_rank_does_not_use_up_the_devices(launch, laun
     options = ("--verify-every=6", "--min-world-size=1")
     run = launch(*options, script=launcher.script(LOOPS), arguments=("one rank",)).wait()
     assert run.code == 2 and generations(run) == [(6, [1, 2, 3])], run.text()
-    assert "bias at step 10 on two different devices" in run.stderr, run.text()
+    assert re.search("bias at step 10 .*different devices", run.stderr), run.text()

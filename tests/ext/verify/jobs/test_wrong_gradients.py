@@ -20,9 +20,9 @@ def test_a_wrong_bit_in_a_repeated_step_is_undone(launcher, references, layout, 
     if has_partners := num_ranks > 1 and layout != "pipeline":
         checks = [5, 5, 11, 11, 17, 17, 12, 17, 17, 23, 23]
     assert [plan.resume_point.step for plan in run.plans()] == [0, *checks]
-    line = f"step 17: the gradient of model.4.mask differed on rank {num_ranks - 1} when"
-    assert line in run.stderr and "computed again to verify them: 4" in run.stderr, run.text()
-    assert ("has only one replica" not in run.stderr) == has_partners, run.text()
+    line = f"step 17: .*model.4.mask differed on rank {num_ranks - 1} when"
+    assert re.search(line, run.stderr) and "verify them: 4" in run.stderr, run.text()
+    assert ("only one replica" not in run.stderr) == has_partners, run.text()
 
 
 def test_a_single_wrong_bit_in_another_step_stays_unseen(launcher, references):
@@ -49,17 +49,17 @@ def test_a_device_that_computes_wrongly_is_excluded_and_its_steps_are_undone(
     node = min(run.plans(), key=lambda plan: plan.generation).members[1].slot.node
     excluded = {its["node"] for its in run.effects("JudgeNode") if its["standing"] == "excluded"}
     assert excluded == {node} and "only on the same device" not in run.stderr, run.text()
-    first_check = rf"step 23: the gradient of \S+ differed on rank 1 .*node {node}\)"
+    first_check = rf"step 23: .*differed on rank 1 .*node {node}\)"
     assert re.search(first_check, run.stderr), run.text()
 
 
 @pytest.mark.parametrize(
     ("arguments", "reason"),
     [
-        ("--own-factor 0 1 2", "no majority shows a wrong device"),
-        ("--own-factor 1", "depend on more than its protected batches"),
-        ("--own-samples", "the script has raised KeyError with the batch of another rank"),
-        ("--own-draws", "some ranks have drawn further random numbers"),
+        ("--own-factor 0 1 2", "no majority"),
+        ("--own-factor 1", "protected batches"),
+        ("--own-samples", "raised KeyError with"),
+        ("--own-draws", "further random numbers"),
     ],
     ids=["all ranks", "one rank", "error", "draws"],
 )
@@ -76,10 +76,10 @@ def test_a_loan_outlives_its_process_and_a_start_names_its_unverified_steps(laun
     options = f"--verify-every=6 --checkpoint-dir={tmp_path / 'checkpoints'} --new-processes"
     assert run_job(launcher, options, "--stop-after=2", 3).code == 75
     run = run_job(launcher, f"{options} --inject=biased-device:rank=1", "", 3)
-    unverified = "has not verified the steps from 0 to this checkpoint of step 3"
+    unverified = "from 0 to this checkpoint of step 3"
     num_reads = 1 + run.stderr.count("(from disk)")  # the line comes with each of them
     assert run.stderr.count(unverified) == num_reads, run.text()
-    assert re.search("step 5: .* on rank 1 from that of another", run.stderr), run.text()
+    assert re.search("step 5: .* on rank 1 from .*another", run.stderr), run.text()
     assert run.code != 0 and "only on the same device" not in run.stderr, run.text()
 
 

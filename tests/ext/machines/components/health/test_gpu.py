@@ -118,7 +118,7 @@ def test_a_driver_that_hangs_holds_up_nobody_and_may_come_back(nvml, gpus, monke
     nvml(H100, hang=True)
     for _ in range(2):
         readings = wait_result(gpus.read, timeout_s=10)  # its own timeout is endless
-        assert readings.state is ProbeStatus.STUCK and "has not answered in" in readings.problem
+        assert readings.state is ProbeStatus.STUCK and "not answered" in readings.problem
     (check,) = gpus.checks()
     assert (check.name, check.verdict) == ("gpu.answers", HealthVerdict.EXCLUDE)
 
@@ -312,4 +312,4 @@ def test_a_driver_whose_devices_nobody_can_read(nvml, gpus, tmp_path, monkeypatc
     monkeypatch.setenv("COLUMNS", "500")  # no line of the table is broken
     assert tools.main(["doctor"]) == 0
     told = " ".join(capsys.readouterr().out.split())
-    assert "pynvml is missing" in told and "this node may train" in told
+    assert "pynvml is missing" in told and "may train" in told

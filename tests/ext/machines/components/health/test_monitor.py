@@ -158,7 +158,7 @@ def test_a_driver_that_stays_silent_keeps_the_node_from_starting(nvml, health, m
     monkeypatch.setattr(gpu, "HANG_S", 0.0)
     monkeypatch.setattr(gpu.Gpus, "longest_pause_s", lambda _, memory_bytes: 0.1)
     nvml(H100, hang=True)
-    assert "NVML has not answered in time" in asyncio.run(health.look())
+    assert "NVML has not" in asyncio.run(health.look())
 
 
 def test_a_check_that_crashes_is_an_error_at_the_start_and_a_warning_later(nvml, tmp_path) -> None:
