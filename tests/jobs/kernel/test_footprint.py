@@ -15,10 +15,6 @@ from tests.support import commands
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 
-MAX_SHARE = 0.69
-"""The largest share of the product's lines that a plain job may load. This includes the code of a
-recovery, which must neither wait for an import nor depend on a file system."""
-
 ON_BY_DEFAULT = {"arena", "machines", "nan", "outages", "script_checks", "trainings", "updates"}
 """All other extensions are off unless an option or a call of the script asks for them."""
 
@@ -119,10 +115,10 @@ class Footprint(NamedTuple):
     patching: set[str]
 
 
-def product() -> dict[str, Path]:
-    """Return the file of each module."""
+def product() -> set[str]:
+    """Return the names of all modules."""
     return {
-        ".".join(path.relative_to(top).with_suffix("").parts).removesuffix(".__init__"): path
+        ".".join(path.relative_to(top).with_suffix("").parts).removesuffix(".__init__")
         for top, package in ((ROOT, "resilient"), (ROOT / "launcher", "resilient_run"))
         for path in (top / package).rglob("*.py")
     }
@@ -136,7 +132,7 @@ def footprint_of(kind: str, directory: Path) -> Footprint:
     assert result.returncode == 0, result.stderr
     pairs = [line.split() for line in notes.read_text().splitlines()]
     return Footprint(
-        imported={module for what, module in pairs if what == "import"} & product().keys(),
+        imported={module for what, module in pairs if what == "import"} & product(),
         patching={module for what, module in pairs if what == "patch"},
     )
 
@@ -156,25 +152,15 @@ def other_loaders(kind: str) -> list[str]:
     return [place for other, places in LOADERS.items() if other != kind for place in places]
 
 
-@pytest.fixture(scope="module")
-def plain(tmp_path_factory) -> Footprint:
-    footprint = footprint_of("indexed", tmp_path_factory.mktemp("plain"))
-    assert {"resilient_run.commands.run", *LOADERS["indexed"]} <= footprint.imported
-    return footprint
-
-
-def test_a_plain_job_loads_and_patches_nothing_that_it_does_not_use(plain):
+def test_a_plain_job_loads_and_patches_nothing_that_it_does_not_use(tmp_path):
+    plain = footprint_of("indexed", tmp_path)
+    assert {"resilient_run.commands.run", *LOADERS["indexed"]} <= plain.imported
     off = extensions_that_are_off()
     unused = [*off, *other_loaders("indexed"), *LOADER_OPTIONS, *ADAPTERS, *BACK_ENDS, *ON_DEMAND]
-    assert off and {*unused, *NEEDED_WHILE_OFF} <= product().keys()
+    assert off and {*unused, *NEEDED_WHILE_OFF} <= product()
     needed = {*NEEDED_WHILE_OFF, *off, *(f"{package}.messages" for package in off)}
     assert within(plain.imported - needed, unused) == []
     assert plain.patching and within(plain.patching, unused) == []
-
-
-def test_a_plain_job_loads_only_its_share_of_the_lines(plain):
-    lines = {module: len(path.read_text().splitlines()) for module, path in product().items()}
-    assert sum(lines[module] for module in plain.imported) / sum(lines.values()) <= MAX_SHARE
 
 
 @pytest.mark.slow

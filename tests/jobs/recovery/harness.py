@@ -248,7 +248,9 @@ def recoveries_of(run: Run) -> list[Recovery]:
     return [found[generation] for generation in sorted(found) if generation]
 
 
-def assert_few_steps_repeated(run: Run, *fault_steps: int, at_most: int | None = None) -> None:
+def assert_few_steps_repeated(
+    run: Run, *fault_steps: int | None, at_most: int | None = None
+) -> None:
     """Check that no recovery has gone back behind the newest memory checkpoint.
 
     Measured times decide whether a job has sparse commits, and how often it makes a copy. So a test
@@ -256,8 +258,8 @@ def assert_few_steps_repeated(run: Run, *fault_steps: int, at_most: int | None =
 
     Args:
         fault_steps: for each recovery, the steps that the job had made before its fault. A job that
-            was committing each step must continue from there. Leave them out if a fault returns to
-            a copy in any mode, as one between the optimizer step and the commit does.
+            was committing each step must continue from there. Pass None, or no steps at all, if a
+            fault returns to a copy in any mode, as one between the optimizer step and the commit.
         at_most: the number of steps that each of these faults may repeat, if the test has passed
             `--memory-checkpoint-every`.
     """
@@ -267,8 +269,9 @@ def assert_few_steps_repeated(run: Run, *fault_steps: int, at_most: int | None =
     if fault_steps or at_most is not None:
         assert len(recoveries) == len(fault_steps), seen
     for one, step in zip(recoveries, fault_steps, strict=False):
-        assert one.step == step or (one.was_sparse and one.step < step), seen
-        assert at_most is None or step - one.step <= at_most, seen
+        if step is not None:
+            assert one.step == step or (one.was_sparse and one.step < step), seen
+            assert at_most is None or step - one.step <= at_most, seen
 
 
 def final_state(out: Path, rank: int = 0) -> dict:

@@ -31,7 +31,7 @@ def test_the_leader_and_its_neighbour_leave(launcher, etcd, unbroken, tmp_path, 
     assert (leader.wait(), neighbour.wait()) == (75, 75), job.seen()
     run = Run.of_agents([stays, job.start(), job.start()], job.out)
     assert run.code == 0 and "is lost" not in run.stderr, job.seen()
-    assert {plan.resume_point.step for plan in run.plans()} <= {6, 7}, job.seen()
+    assert all(plan.resume_point.step >= 6 for plan in run.plans()), job.seen()
     assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=3))
 
 
@@ -56,9 +56,10 @@ def test_a_size_that_lacks_host_memory_costs_no_slot(launcher, etcd, unbroken, t
 
 @pytest.mark.slow
 def test_a_stop_after_a_failed_size_saves_every_rank(launcher, etcd, unbroken, tmp_path):
-    """The survivor has had rank 1, and has tried rank 0."""
+    """The survivor has had rank 1, and has tried rank 0. The fault comes before the first memory
+    checkpoint, so the job has committed each step."""
     directory = tmp_path / "checkpoints"
-    options = "--nnodes=1:2", *OPTIONS, "--commits=all", f"--checkpoint-dir={directory}"
+    options = "--nnodes=1:2", *OPTIONS, f"--checkpoint-dir={directory}"
     job = HeldNodes(
         launcher, etcd.endpoint, tmp_path / "out", "--layout=ddp", "--other-data=1", "--hold", "6",
         script=SCRIPT, options=options,

@@ -19,7 +19,7 @@ from resilient_run.report.metrics import curve_of
 from tests.components.harness import run_alone
 from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.gpu import emulator
-from tests.jobs.recovery.harness import Launch, Run
+from tests.jobs.recovery.harness import Launch, Run, assert_few_steps_repeated
 from tests.support.commands import communicate
 from tests.support.forms import gpu_sample, slow
 from tests.support.incidents import causes_in
@@ -171,6 +171,11 @@ def first_program(page: str) -> str:
     return next(block for block in blocks_of(page, "python") if block.endswith(CALL_OF_MAIN))
 
 
+def once(printed: str) -> str:
+    """Return the output without the lines that repeated steps have printed a second time."""
+    return "\n".join(dict.fromkeys(printed.splitlines()))
+
+
 def test_the_quick_start(launch: Callable[..., Launch]) -> None:
     """The program of the quick start is the example that the README runs."""
     script = ROOT / "examples" / "quick_start.py"
@@ -179,7 +184,8 @@ def test_the_quick_start(launch: Callable[..., Launch]) -> None:
     run = launch(*faults, script=script, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2 and not run.warnings, run.text()
     assert "--inject kill:rank=1,step=99999 did not happen" in run.stderr
-    assert re.findall(r"^epoch (\d): mean loss 0\.\d{4}$", run.stdout, re.M) == list("01234")
+    assert_few_steps_repeated(run, 100)
+    assert re.findall(r"^epoch (\d): mean loss 0\.\d{4}$", once(run.stdout), re.M) == list("01234")
 
 
 @pytest.mark.slow
@@ -195,9 +201,10 @@ def test_the_program_of_a_page_loses_a_rank(
     assert run.code == 0 and run.generations == 2 and not run.warnings, run.text()
     if sizes := {"parallel": ("(1, 2, 2)", "(1, 2, 1)"), "meshes": ("(2, 2)", "(1, 2)")}.get(page):
         meshes = re.findall(r"^step (\d+): mesh (.*)$", run.stdout, re.M)
-        assert meshes == list(zip(("0", "50"), sizes, strict=True))
+        assert_few_steps_repeated(run, 50)
+        assert meshes == [("0", sizes[0]), (str(run.plans()[1].resume_point.step), sizes[1])]
     else:
-        accuracies = re.findall(r"^epoch (\d): accuracy 0\.9\d{3}$", run.stdout, re.M)
+        accuracies = re.findall(r"^epoch (\d): accuracy 0\.9\d{3}$", once(run.stdout), re.M)
         assert accuracies == ["0", "1", "2"]
 
 
@@ -208,7 +215,7 @@ def test_the_program_of_a_page_loses_a_rank(
     [
         ("state", "40 losses, 40 averaged models"),
         ("data", "trained on 40 batches"),
-        ("train-function", "setup at step 0\nsetup at step 2"),
+        ("train-function", "setup at step 0\nsetup at step {resumed}\n"),
         ("trainings", "2 results"),
     ],
 )
@@ -220,7 +227,7 @@ def test_the_program_of_a_page_prints_its_result(
     _, _, _, num_ranks, *options, _ = blocks_of(f"docs/guide/{page}.md")[0].split()
     run = launch(*options, script=script, num_ranks=int(num_ranks)).wait()
     assert run.code == 0 and "died (SIGKILL)" in run.stderr, run.text()
-    assert printed in run.stdout, run.text()
+    assert printed.format(resumed=run.plans()[-1].resume_point.step) in run.stdout, run.text()
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
+from tests.jobs.recovery.harness import assert_few_steps_repeated
 from tests.support.torchrun import torchrun
 from tests.support.warm import ROOT
 
@@ -38,6 +39,7 @@ def test_the_program_of_the_page_loses_a_rank(launch, page):
     assert re.search(r"^(loss after|accuracy|epoch 2:) ", unbroken.stdout, re.M), unbroken.text()
     run = launch("--inject=kill:rank=1,step=100", script=script, num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2 and not run.warnings, run.text()
+    assert_few_steps_repeated(run, 100)
     assert results(run.stdout) == results(unbroken.stdout)
 
 
@@ -117,4 +119,6 @@ def test_the_reward_of_the_pretrained_model_rises(launch, emulated_gpus):
 
 
 def results(printed: str) -> list[str]:
-    return [line for line in printed.splitlines() if line.startswith(("loss", "accuracy", "epoch"))]
+    """Return the lines with results. One that a repeated step prints again counts once."""
+    lines = dict.fromkeys(printed.splitlines())
+    return [line for line in lines if line.startswith(("loss", "accuracy", "epoch"))]

@@ -15,7 +15,7 @@ import torch
 
 from tests.jobs.launcher.harness import descendants_of, is_alive
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
-from tests.jobs.recovery.harness import Run, final_state
+from tests.jobs.recovery.harness import Run, assert_few_steps_repeated, final_state
 from tests.jobs.recovery.libraries.libraries_script import NUM_EPOCHS, NUM_SAMPLES
 from tests.jobs.recovery.libraries.pipelines import first_prefix
 from tests.jobs.recovery.nodes import Nodes
@@ -110,7 +110,8 @@ def test_a_new_node_takes_the_position_of_a_lost_one(
     (out / "go").touch()
     job.start()
     run = Run.of_agents([agent for agent in job.agents if agent is not lost], out)
-    assert run.code == 0 and run.plans()[-1].resume_point.step == 39, run.text()
+    assert run.code == 0, run.text()
+    assert_few_steps_repeated(run, 39)
     assert_as_torchrun(run, *arguments)
 
 

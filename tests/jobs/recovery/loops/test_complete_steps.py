@@ -4,6 +4,8 @@ leaves the files of the script as they would be without a fault."""
 import pytest
 import torch
 
+from tests.jobs.recovery.harness import assert_few_steps_repeated
+
 SAVES = """
 import os, signal, sys, torch, resilient
 from tests.support.waiting import wait_at_gate
@@ -50,8 +52,8 @@ def test_the_files_of_the_script_are_those_of_a_job_without_a_fault(
     keywords = {"script": shared_script(SAVES), "num_ranks": 2}
     run = launch("--inject=kill:rank=1,step=10", arguments=("kill",), **keywords).wait()
     assert run.code == 0 and not run.warnings, run.text()
-    first, second = (plan.resume_point.step for plan in run.plans()[1:])
-    assert first <= 5 and second == 10, run.text()
+    assert_few_steps_repeated(run, None, 10)
+    assert run.plans()[1].resume_point.step <= 5, run.text()
     expected = {
         path.name: torch.load(path) for path in unbroken(**keywords).out.parent.glob("*.pt")
     }

@@ -9,7 +9,12 @@ import pytest
 import torch
 
 from resilient_run.commands.export import export
-from tests.jobs.recovery.harness import Run, assert_same_state, final_state
+from tests.jobs.recovery.harness import (
+    Run,
+    assert_few_steps_repeated,
+    assert_same_state,
+    final_state,
+)
 from tests.jobs.recovery.nodes import Nodes, microbatches_of
 from tests.support.forms import gpu_sample, slow
 from tests.support.waiting import wait_until
@@ -120,11 +125,13 @@ def test_fewer_ranks_share_the_same_batches(launch, unbroken, limit):
     run = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=RANKS).wait()
     assert run.code == 0 and run.generations == 2, run.text()
     assert_same_state(run, expected, tolerance=1e-4)
+    assert_few_steps_repeated(run, 12)
+    first_repeated = run.plans()[1].resume_point.step // 9  # the steps of an epoch
     for epoch in range(3):
         samples = Counter(index for batch in batches_of(run, epoch) for index in batch)
         assert len(samples) == 203
-        # The fault is in the second epoch. Step 12 was made again.
-        assert epoch == 1 or samples.total() == 204, epoch
+        # The fault is in the second epoch. The log has the repeated steps twice.
+        assert first_repeated <= epoch <= 1 or samples.total() == 204, epoch
 
 
 def batches_of(run: Run, epoch: int) -> list[list[str]]:

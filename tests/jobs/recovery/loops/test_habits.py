@@ -7,23 +7,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.jobs.recovery.harness import assert_same_state
+from tests.jobs.recovery.harness import assert_few_steps_repeated, assert_same_state
 
 SCRIPT = Path(__file__).with_name("evaluating_script.py")
 
 
 def test_a_committed_evaluation_is_not_made_again(launch, unbroken):
     """Rank 1 reaches step 10 only with rank 0's gradients of step 9. So both ranks have committed
-    the evaluated step 8."""
-    runs = [
-        unbroken(script=SCRIPT, num_ranks=2),
-        launch("--inject=kill:rank=1,step=10", script=SCRIPT, num_ranks=2).wait(),
-    ]
-    for run, num_generations in zip(runs, (1, 2), strict=True):
-        assert run.code == 0 and run.generations == num_generations, run.text()
-        told = [(run.out / f"evaluated-{rank}").read_text().splitlines() for rank in range(2)]
-        assert told == [["4 26", "8 26", "12 26"]] * 2  # each rank has read half of the samples
-    assert_same_state(runs[1], runs[0])
+    the evaluated step 8. Only a return to a copy from before this step repeats its evaluation."""
+    expected = unbroken(script=SCRIPT, num_ranks=2)
+    run = launch("--inject=kill:rank=1,step=10", script=SCRIPT, num_ranks=2).wait()
+    assert run.code == 0, run.text()
+    assert_few_steps_repeated(run, 10)
+    repeated = [step for step in (4, 8) if step >= run.plans()[1].resume_point.step]
+    for one, steps in (expected, [4, 8, 12]), (run, [4, 8, *repeated, 12]):
+        told = [(one.out / f"evaluated-{rank}").read_text().splitlines() for rank in range(2)]
+        assert told == [[f"{step} 26" for step in steps]] * 2  # each rank reads half of the samples
+    assert_same_state(run, expected)
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ import pytest
 
 from tests.jobs.recovery.commands.checking import check_fixture  # noqa: F401
 from tests.jobs.recovery.frameworks.runs import NEEDS_FRAMEWORKS
+from tests.jobs.recovery.harness import assert_few_steps_repeated
 from tests.support import commands
 from tests.support.torchrun import torchrun
 from tests.support.warm import ROOT
@@ -82,7 +83,7 @@ def test_a_trainer_has_the_bits_of_torchrun_after_kills(launch, tmp_path, exampl
     faults = "--inject=kill:rank=0,step=20", "--inject=raise:rank=1,step=130"
     run = launch("--adapt", *faults, script=script, num_ranks=2).wait()
     assert run.code == 0 and re.findall(r"bits (\w+)", run.stdout) == [right], run.text()
-    assert [plan.resume_point.step for plan in run.plans()] == [0, 20, 130]
+    assert_few_steps_repeated(run, 20, 130)
     assert "resilient: " not in run.stderr and "bootstrap.py" not in run.stderr, run.text()
 
 

@@ -99,13 +99,14 @@ def test_fsdp_without_parallel_continues_from_disk(
     num_ranks, arena, step, launcher, tmp_path
 ) -> None:
     """The first job ends because too few ranks are left. It writes its memory checkpoint, or the
-    live shards and the arena of the dead rank."""
+    live shards and the arena of the dead rank, which have a step only with `--commits=all`."""
     disk = ("--standalone", f"--checkpoint-dir={tmp_path / 'disk'}", "--memory-checkpoint-every=2")
     script = layouts_script.__file__, tmp_path
     fault = (
         "--replace=no",
         "--min-world-size=3",
         f"--arena={arena}",
+        *["--commits=all"] * (arena == "yes"),
         "--inject=kill:rank=1,step=7",
     )
     first = launcher(*disk, "--nproc-per-node=3", *fault, *script)

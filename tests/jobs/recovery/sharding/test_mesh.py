@@ -368,9 +368,9 @@ def test_a_full_stop_and_a_start_on_another_mesh(name, launcher, whole, tmp_path
 @pytest.mark.parametrize(
     ("parallel", "mesh", "kind", "steps"),
     [
-        gpu_sample("shard_data=True", (1, 2, 1), "kill", {6}),
-        slow("tensor=(2,)", (1, 2, 2), "kill", {7, 8}),
-        slow("tensor=(2,)", (1, 2, 2), "stop", {7, 8}),
+        gpu_sample("shard_data=True", (1, 2, 1), "kill", {3}),
+        slow("tensor=(2,)", (1, 2, 2), "kill", {4, 5}),
+        slow("tensor=(2,)", (1, 2, 2), "stop", {4, 5}),
     ],
 )
 def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
@@ -379,13 +379,14 @@ def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
     """A replica writes the shard instead. Without one, the job writes its memory checkpoint."""
     options = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every=1000")
     options += ("--memory-checkpoint-every=3", "--arena=no")
-    # If rank 1 heard of the stop too late, the job would reach the memory checkpoint of step 8.
-    toy = f"drain:before:0:7 await-drain:before:1:7 {kind}:persist_last:1:FROM"
+    # If rank 1 heard of the stop too late, the job would reach the memory checkpoint of step 5.
+    # Step 4 has none, but is committed in each mode.
+    toy = f"drain:before:0:4 await-drain:before:1:4 {kind}:persist_last:1:FROM"
     job = alone(launcher, tmp_path / "first", mesh, parallel, *options, TOY=toy)
-    assert job.wait() == (74 if steps == {6} else 75), job.stderr
+    assert job.wait() == (74 if steps == {3} else 75), job.stderr
     (step,) = map(int, re.findall(r"step (\d+) is on disk", job.stderr))
     assert step in steps, job.stderr
-    assert re.match(r"[78]: rank 1 died \(SIGKILL\)", causes_in(job.stderr)[0]), job.stderr
+    assert re.match(r"[45]: rank 1 died \(SIGKILL\)", causes_in(job.stderr)[0]), job.stderr
     again = alone(launcher, tmp_path / "second", mesh, parallel, *options)
     assert again.wait() == 0, again.stderr
     compare(tmp_path / "second", whole(parallel, mesh), exactly=True, num_untold=step)
@@ -489,8 +490,10 @@ def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, 
 def test_a_smaller_mesh_continues_from_the_memory_of_the_node(
     launcher, whole, tmp_path, arena, steps
 ):
+    """An arena has the newest step only with `--commits=all`."""
     parallel = "shard_data=True, copy_every=0"
     options = ("--memory-checkpoint-every=3", f"--arena={arena}", "--replace=no")
+    options += ("--commits=all",) * (arena == "yes")
     job = alone(
         launcher, tmp_path / "out", (1, 3, 1), parallel, *options,
         TOY="kill:before:1:7 kill:before:0:13", STEPS="15",

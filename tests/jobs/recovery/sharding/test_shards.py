@@ -117,11 +117,13 @@ def test_a_single_rank_repeats_no_step(launch, whole):
     ],
 )
 def test_a_shard_that_may_be_torn_is_not_used(launch, whole, fault, write, steps):
+    """Only with `--commits=all` could the job take step 11 from the arena."""
     more = LARGE, f"--write={write}"
     arguments = (*more, f"--fault={fault}")
     job = launch(
         "--memory-checkpoint-every=8",
         "--arena=yes",
+        "--commits=all",
         script=SCRIPT,
         arguments=arguments,
         num_ranks=2,

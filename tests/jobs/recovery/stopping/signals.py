@@ -5,7 +5,7 @@ fault shortly after it. Gates make sure that each fault finds its moment and its
 machine only decides which instruction the signal hits. After each round, the job must train again.
 
 The test reads only what the script writes, the checkpoints, exit codes and /proc. It also reads the
-line with which the job excludes a node.
+line with which the job excludes a node, and the journal after a stop that has met another fault.
 """
 
 import os
@@ -18,6 +18,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from msgspec import convert
+
+from resilient.core.protocol.model import Copies
+from resilient.core.protocol.resume_point import alone, newest_step
 from resilient.ext.storage.checkpoint_catalog import steps_in
 from tests.components.rendezvous.etcd.etcd_server import EtcdCluster
 from tests.jobs.launcher.harness import Launcher, Run, children_of, descendants_of, is_alive
@@ -155,6 +159,12 @@ def _runs(pid: int) -> bool:
     return _read(pid, "stat").rpartition(")")[2][1:2] not in ("", "T", "Z", "X")
 
 
+def _newest_in_memory(agent: Run) -> int:
+    """Return the step to which a fault may return with sparse commits, in a job on one node."""
+    reports = (record["event"]["state_copies"] for record in agent.events("CheckpointsInMemory"))
+    return max((newest_step([alone(0, convert(its, Copies))]) for its in reports), default=0)
+
+
 # ---------------------------------------------------------------- the job
 
 
@@ -189,7 +199,7 @@ class SignalledJob:
         self._repairs: list[tuple[float, Callable[[], object]]] = []  # with their times
         self._exclusions: set[str] = set()  # those after which a node has been replaced
         self._old_agents: set[int] = set()  # the pids of those from before this round
-        self._is_done = False
+        self._has_two_faults = self._is_done = False
 
     def run(self, rounds: list[Round]) -> None:
         """Cause the faults, and wait until all agents have ended."""
@@ -200,11 +210,13 @@ class SignalledJob:
                 if self.etcd is not None and stops_the_job(faults):
                     self._other_codes.add(75)
                 self._old_agents = {agent.pid for agent in self._agents}
+                self._has_two_faults = len(faults) > 1
                 self._strike(moment, faults[0])
                 for fault in faults[1:]:
                     self._pass(self.draw.uniform(0, 0.3))
                     self._strike("second", fault)
                 self._wait_for_recovery()
+            self._has_two_faults = False
             self._train(NUM_STEPS - STRIDE - self.num_reached)
             self._strike(rounds[-1].moment, *rounds[-1].faults)
             self._other_codes.add(0)
@@ -265,7 +277,10 @@ class SignalledJob:
         if code == 75 and self.etcd is None:
             saved = max(steps_in(self.checkpoints), default=0)
             # A rank writes its line before the commit, so the newest step may not count.
-            assert saved >= self.num_reached - 1, f"a stop has saved step {saved}{self.seen()}"
+            lowest = self.num_reached - 1
+            if self._has_two_faults and agent.events("CommitsChosen"):
+                lowest = min(lowest, _newest_in_memory(agent))
+            assert saved >= lowest, f"a stop has saved step {saved}{self.seen()}"
         self._is_done |= agent.status == 0
         if not self._is_done:
             self._start_agent()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.jobs.recovery.harness import Launch, Run, assert_same_state
+from tests.jobs.recovery.harness import Launch, Run, assert_few_steps_repeated, assert_same_state
 
 pytestmark = pytest.mark.cpu_only
 SCRIPT = Path(__file__).with_name("zero_script.py")
@@ -84,7 +84,7 @@ def test_the_zygote_dies_in_a_step_and_in_the_last_write(start, unbroken, tmp_pa
     run = job.wait()
     assert not list(site.glob("failure-*")), run.text()
     assert run.code == 75 and run.stderr.count("A new one takes its place") == 2, run.text()
-    assert [plan.resume_point.step for plan in run.plans()] == [0, 17], run.text()
-    assert step_on_disk(run) == 25, run.text()
+    assert_few_steps_repeated(run, 17, at_most=10)
+    assert step_on_disk(run) >= 25, run.text()
     job.assert_nothing_left()
     assert_same_state(start("").wait(), unbroken(script=SCRIPT, num_ranks=2))

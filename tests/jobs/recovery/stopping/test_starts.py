@@ -544,7 +544,10 @@ def test_a_training_that_ends_before_a_step_saves_no_other_weights(
     launcher, tmp_path, commits, ending, num_ranks
 ):
     """Each of the 43 steps has the gradient 1. The script leaves its loop before an update, after
-    an update or after the batches. Two ranks use FSDP2."""
+    an update or after the batches. Two ranks use FSDP2.
+
+    `--commits` is a subject here, because it decides whether step 43 is committed or only counted.
+    """
     directory, script = tmp_path / "checkpoints", launcher.script(WITHIN_A_STEP)
     options = (
         f"--nproc-per-node={num_ranks}",
