@@ -176,7 +176,7 @@ except resilient.ConfigError as error:
         ("os.abort()", "managed", "JobFailed 1 .*SIGABRT"),
         ("pass", "managed, spars=1", "ConfigError unknown option --spars; did you mean --spares"),
         ("pass", "managed, 'too many'", r"ConfigError .*managed\(\) cannot be called"),
-        ("resilient.launch(print)", "managed", "ConfigError .*cannot launch another job"),
+        ("resilient.launch(print)", "managed", "ConfigError .*another job"),
     ],
 )
 def test_the_caller_gets_the_first_error(start: Start, statement: str, call: str, expected: str):

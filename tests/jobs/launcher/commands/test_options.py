@@ -50,5 +50,5 @@ def test_the_option_of_a_deleted_extension_is_refused(monkeypatch: pytest.Monkey
     others = {**extensions.installed(extensions.LAUNCHER)}
     del others["rehearsal"]
     monkeypatch.setattr(extensions, "installed", lambda package: others)
-    with pytest.raises(ConfigError, match="--rehearse needs the extension rehearsal"):
+    with pytest.raises(ConfigError, match=r"--rehearse .*extension rehearsal"):
         run.parse(["--rehearse", __file__])

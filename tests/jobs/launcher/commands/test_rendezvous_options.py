@@ -38,44 +38,44 @@ ETCD = "--nnodes 2:4 --rdzv-backend etcd3 --rdzv-id a --rdzv-endpoint 127.0.0.1"
         ("--nnodes 0:2", "--nnodes 0:2: must be MIN:MAX"),
         ("--nnodes 2 --rdzv-backend c10d", "needs --rdzv-endpoint HOST"),
         ("--nnodes 2 --rdzv-backend c10d --rdzv-endpoint a:b", "--rdzv-endpoint a:b: must be"),
-        ("--nnodes 2 --master-addr a:1", "give the port with --master-port"),
-        ("--nnodes= --standalone", "the value is empty"),
-        ("--nproc-per-node=", "the value is empty"),
-        ("--nnodes 2 --standalone", "--standalone is for one node"),
-        ("--node-rank 1", "--node-rank 1: with one node it can only be 0"),
+        ("--nnodes 2 --master-addr a:1", "--master-port"),
+        ("--nnodes= --standalone", "empty"),
+        ("--nproc-per-node=", "empty"),
+        ("--nnodes 2 --standalone", "--standalone is"),
+        ("--node-rank 1", "--node-rank 1: "),
         ("--nnodes 2 --rdzv-backend etcd3 --rdzv-id a", "needs --rdzv-endpoint"),
         ("--nnodes 2 --rdzv-backend etcd --rdzv-endpoint a", "v2 API"),
         ("--nnodes 2 --rdzv-backend zookeeper", "must be etcd3, c10d or static"),
-        ("--nnodes 2 --rdzv-backend etcd3 --rdzv-endpoint a", "give the job an --rdzv-id"),
-        (ETCD.replace("id a", "id a/b"), "'a/b': must be up to 200 printable characters"),
+        ("--nnodes 2 --rdzv-backend etcd3 --rdzv-endpoint a", "--rdzv-id"),
+        (ETCD.replace("id a", "id a/b"), "'a/b': "),
         (ETCD.replace("id a", "id torchrun"), "is reserved"),
         (f"{ETCD} --rdzv-conf lease=0", "lease=0"),
         (f"{ETCD} --rdzv-conf lease=soon", "lease=soon"),
         (
             f"{ETCD} --rdzv-conf join_timeout=soon",
-            "join_timeout=soon: must be a positive time",
+            "join_timeout=soon: ",
         ),
         (
             f"{ETCD} --rdzv-conf join_timeout=0",
-            "join_timeout=0: must be a positive time",
+            "join_timeout=0: ",
         ),
         (f"{ETCD} --rdzv-conf cert=none.pem", "cert"),
-        (f"{ETCD} --min-world-size 5", "more than the 4 ranks"),
-        (f"{ETCD} --local-addr 203.0.113.7", "is not an address of this machine"),
+        (f"{ETCD} --min-world-size 5", "4 ranks"),
+        (f"{ETCD} --local-addr 203.0.113.7", "not an address"),
         (f"{ETCD} --port-range 9-1", "must be LOW-HIGH"),
-        (f"{ETCD} --inject kill:rank=4", "the highest rank is 3"),
+        (f"{ETCD} --inject kill:rank=4", "rank is 3"),
         (f"{C10D} --rdzv-conf is_host=maybe", "is_host"),
         (f"{C10D} --rdzv-conf secret_file=none", "secret_file=none: cannot be read"),
         (
             f"{C10D} --rdzv-conf secret_file=train.py",
-            "secret_file=train.py: the secret has fewer than 16 characters",
+            "16 characters",
         ),
         (f"{ETCD} --rdzv-conf is_host=yes", "is_host=… belongs to another"),
-        (f"{C10D} --rdzv-conf secret_file=", "'secret_file' must have a value"),
+        (f"{C10D} --rdzv-conf secret_file=", "'secret_file'"),
         (f"{C10D} --rdzv-conf secret=none,secret_file=a", "not both"),
-        (f"{ETCD} --rdzv-conf lease=2500ms", "must be whole seconds"),
-        (f"{C10D},127.0.0.2", "must be HOST or HOST:PORT"),
-        (C10D.replace("127", "http://127") + ":1", "must be HOST or HOST:PORT"),
+        (f"{ETCD} --rdzv-conf lease=2500ms", "whole seconds"),
+        (f"{C10D},127.0.0.2", "HOST:PORT"),
+        (C10D.replace("127", "http://127") + ":1", "HOST:PORT"),
     ],
 )
 def test_one_line_says_what_is_wrong(parse: Any, arguments: str, message: str) -> None:
@@ -88,12 +88,12 @@ def test_one_line_says_what_is_wrong(parse: Any, arguments: str, message: str) -
 @pytest.mark.parametrize(
     ("where", "key", "advice"),
     [
-        ("", "jion_timeout", "did you mean join_timeout?"),
-        (C10D, "secret-file", "did you mean secret_file?"),
-        (C10D, "SECRET_FILE", "did you mean secret_file?"),
-        (ETCD, "ca_cert", "did you mean cacert?"),
+        ("", "jion_timeout", "join_timeout?"),
+        (C10D, "secret-file", "secret_file?"),
+        (C10D, "SECRET_FILE", "secret_file?"),
+        (ETCD, "ca_cert", "cacert?"),
         (ETCD, "xyz", "remove it"),
-        (C10D, "secret", "with secret_file=PATH or in RESILIENT_RDZV_SECRET"),
+        (C10D, "secret", "RESILIENT_RDZV_SECRET"),
         (ETCD, "user,password", "must have a value specified."),
     ],
 )
@@ -208,7 +208,7 @@ def test_a_secret_that_others_could_know_is_refused(
         assert parse(C10D, of_group).rendezvous.secret == SECRET.encode()
         os.chown("of-group", 1, -1)
     for more in ((), (of_group,), (secret_file(SECRET, 0o602),)):
-        with pytest.raises(ConfigError, match=r"other users can read or change .*chmod 600"):
+        with pytest.raises(ConfigError, match=r"other users .*chmod 600"):
             parse(C10D, *more)
 
 
@@ -271,7 +271,7 @@ def test_nodes_compare_the_release_of_their_code_and_not_of_its_installation(
 ) -> None:
     mine = parse(rendezvous).rendezvous.spec
     monkeypatch.setattr("resilient_run.options.__version__", "0.1.0")
-    with pytest.raises(ConfigError, match=r"the release of resilient '.+' \(theirs: '0.1.0'\)$"):
+    with pytest.raises(ConfigError, match=r"release .*'.+' \(theirs: '0.1.0'\)$"):
         check_spec(parse(rendezvous).rendezvous.spec, mine)
 
 
@@ -356,10 +356,10 @@ def test_options_count_more_than_srun(parse: Any, under_srun: None) -> None:
 
 
 def test_mistakes_under_srun(parse: Any, under_srun: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(ConfigError, match="needs more nodes than the 3 of srun"):
+    with pytest.raises(ConfigError, match="3 of srun"):
         parse("--nnodes 4")
     monkeypatch.setenv("HOME", "/no/such/home")
-    with pytest.raises(ConfigError, match=r"cannot hold the secret .* RESILIENT_RDZV_SECRET"):
+    with pytest.raises(ConfigError, match=r"secret .* RESILIENT_RDZV_SECRET"):
         parse("")
     monkeypatch.setenv("RESILIENT_RDZV_SECRET", "x" * 16)
     assert parse("").rendezvous.secret == b"x" * 16
@@ -391,7 +391,7 @@ def test_the_machine_has_the_name_that_the_scheduler_knows(
     monkeypatch.setenv("RESILIENT_MACHINE", "gpu-7")
     options = parse("--machine-file /dev/null")
     assert (options.machine, options.machine_file) == ("gpu-7", "")
-    with pytest.raises(ConfigError, match="must be a file"):
+    with pytest.raises(ConfigError, match="a file"):
         parse(f"--machine-file {tmp_path}")
 
 

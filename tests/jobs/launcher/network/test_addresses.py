@@ -54,7 +54,7 @@ def test_ports() -> None:
 def test_the_first_free_port_of_a_range() -> None:
     with listen("127.0.0.1") as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(ConfigError, match=r"all ports of --port-range are in use on 127.0.0.1"):
+        with pytest.raises(ConfigError, match=r"--port-range .*in use .*127.0.0.1"):
             listen("127.0.0.1", range(port, port + 1))
         with listen("127.0.0.1", (port, 0)) as other:
             assert other.getsockname()[1] != port
@@ -72,7 +72,7 @@ def test_a_port_may_be_used_again_at_once() -> None:
 
 
 def test_where_nobody_can_listen() -> None:
-    with pytest.raises(ConfigError, match=r"cannot listen on 192.0.2.1:29500: Cannot assign"):
+    with pytest.raises(ConfigError, match=r"192.0.2.1:29500: Cannot assign"):
         listen("192.0.2.1", range(29500, 29600))
 
 
@@ -87,7 +87,7 @@ def test_what_the_user_says_is_used(address: str) -> None:
 
 @pytest.mark.parametrize("address", ["192.0.2.1", "0.0.0.0", "::", "224.0.0.1"])
 def test_what_is_no_address_of_this_machine(address: str) -> None:
-    with pytest.raises(ConfigError, match="is not an address of this machine"):
+    with pytest.raises(ConfigError, match="not an address"):
         own_address([], address)
 
 

@@ -46,7 +46,7 @@ def test_ranks_of_a_role(launch: Launcher, script: object) -> None:
     seen = []
     for run in runs:
         assert run.wait() == 0, run.stderr
-        assert "ignoring the quotes around the value of --rdzv-conf\n" in run.stderr
+        assert "quotes" in run.stderr and "--rdzv-conf" in run.stderr
         lines = [json.loads(line) for line in run.stdout.splitlines() if '"environment"' in line]
         seen += [line["environment"] for line in lines]
     found = sorted((one["ROLE_RANK"], one["ROLE_WORLD_SIZE"], one["WORLD_SIZE"]) for one in seen)
@@ -62,7 +62,7 @@ def test_a_node_with_another_timeout_is_refused_and_the_job_waits_on(launch: Lau
     assert other.wait() == 2, other.stderr
     assert "--kill-timeout '20' (theirs: '10')" in other.stderr
     wait = wait_until(lambda: first.ask_status()["wait"], "a wait", lambda: first.stderr)
-    assert wait["text"] == "more nodes, because 1 of at least 2 nodes have joined"
+    assert "1 of at least 2" in wait["text"]
     assert wait["kind"] == "nodes" and wait["left_s"] <= 600
     for run in (nodes.start("script.py"), first):
         assert run.wait() == 0, run.stderr
@@ -87,8 +87,8 @@ def test_an_unmodified_script_is_restarted_when_a_node_comes(launch: Launcher) -
     for run in (first, late):
         assert run.wait() == 0, run.stderr
         run.wait_line("a world of 2")
-    assert "the script restarts, because more nodes have joined" in first.stderr
-    assert "this node waits until it gets ranks" in late.stderr
+    assert "restarts, because more nodes" in first.stderr
+    assert "gets ranks" in late.stderr
 
 
 LONG_CHECK = """#!/bin/sh

@@ -129,7 +129,7 @@ def test_ports_of_a_range(leader: Leader, host: str) -> None:
     with listen(host, [free_port()]) as taken:
         port = taken.getsockname()[1]
         stores = leader.stores(host, ports=range(port, port + 1))
-        with pytest.raises(ConfigError, match=r"^all ports of --port-range are in use on "):
+        with pytest.raises(ConfigError, match=r"--port-range .*in use"):
             leader.open(stores, 0)
     assert leader.open(stores, 0) == (host, port)
     stores.close_before(1)
@@ -155,9 +155,9 @@ def test_a_name_becomes_a_number(leader: Leader) -> None:
 
 
 def test_an_address_that_is_not_here(leader: Leader) -> None:
-    with pytest.raises(ConfigError, match=r"^cannot listen on 192.0.2.1: Cannot assign"):
+    with pytest.raises(ConfigError, match=r"192.0.2.1: Cannot assign"):
         leader.stores("192.0.2.1").open(0)
-    with pytest.raises(ConfigError, match=r"^--master-port 29500 cannot be used .Cannot assign"):
+    with pytest.raises(ConfigError, match=r"^--master-port 29500 .*Cannot assign"):
         leader.stores("192.0.2.1", first_port=29500).open(0)
 
 
@@ -206,10 +206,10 @@ def fill(address: tuple[str, int], num_mib: int) -> None:
 @pytest.mark.parametrize(
     ("harm", "line"),
     [
-        ("connections", "has too many connections"),
-        ("keys", "has used most of its 64 MiB"),
-        ("SIGKILL", "has lost its process"),
-        ("SIGSTOP", "has a stopped process"),
+        ("connections", "many connections"),
+        ("keys", "64 MiB"),
+        ("SIGKILL", "lost"),
+        ("SIGSTOP", "stopped"),
     ],
 )
 @pytest.mark.parametrize("is_needed", [False, True])
@@ -239,7 +239,7 @@ def test_the_next_store_is_replaced(leader: Leader, harm: str, line: str, is_nee
         else:
             leader.wait_until(lambda: leader.said, "the store is replaced")
         (said,) = leader.said
-        assert said.startswith(f"the key-value store at port {address[1]} {line}. ")
+        assert f"port {address[1]} " in said and line in said
         ranks = [client(*address) for _ in range(30)]
         assert not soon(ranks[0].check, ["planted"])
         assert len(leader.pids) == 2

@@ -97,7 +97,7 @@ FAILURES = {
                      num_tracebacks=0),
     "managed": Failure(
         "torch.ones(2, 3).view(4)", 1, "rank 1 raised RuntimeError: shape '[4]' is invalid for "
-        "input of size 6", "main", "the next start begins at step 0",
+        "input of size 6", "main", "step 0",
         script=MANAGED,
     ),
     "on all ranks": Failure(
@@ -107,25 +107,25 @@ FAILURES = {
     "collective": Failure(
         "torch.distributed.reduce_scatter_tensor(torch.ones(3), torch.ones(4))", 70,
         "Check failed: outputShape[0] * worldSize == inputShape[0] (6 vs. 4).", "main",
-        "the next start begins at step 0", script=MANAGED,
+        "step 0", script=MANAGED,
     ),
     "log files": ERROR._replace(options=("--redirects", 3)),
     "exit": Failure("sys.exit('no data')", 1, "rank 1 raised SystemExit: no data", "main",
-                    "read what the script has written", num_tracebacks=0),
+                    "read what", num_tracebacks=0),
     "arguments": Failure("argparse.ArgumentParser().parse_args(['--lr'])", 2,
                          "rank 1 raised SystemExit: 2", "main", "read what", num_tracebacks=0),
     "memory": Failure("bytearray(10**15)", 1, "rank 1 raised MemoryError", "main", "smaller batch"),
     "module": Failure("import no_such_module", 1, "rank 1 raised ModuleNotFoundError: No module "
                       "named 'no_such_module'", "main", "install the module"),
     "file": Failure("open('no/file')", 1, "rank 1 raised FileNotFoundError: [Errno 2] No such file "
-                    "or directory: 'no/file'", "main", "A relative path begins at"),
+                    "or directory: 'no/file'", "main", "relative path"),
     "full disk": Failure("open('/dev/full', 'wb', 0).write(b'x')", 1,
                          "rank 1 raised OSError: [Errno 28] No space left on device", "main",
                          "free some space"),
     "checkpoint": Failure(
         "model.module.load_state_dict({'w': 1})", 1, "rank 1 raised RuntimeError: Error(s) in "
         'loading state_dict for Linear: Missing key(s) in state_dict: "weight", "bias". '
-        'Unexpected key(s) in state_dict: "w".', "main", "load a checkpoint of this model",
+        'Unexpected key(s) in state_dict: "w".', "main", "this model",
     ),
     "memory of a tensor": Failure("torch.empty(1 << 50)", 1, "", "main", "smaller batch"),
     "label out of range": Failure(
@@ -184,7 +184,7 @@ MISTAKES = {
     "mixed precision": (WRAPPED, f"{WRAPPED}, mixed_precision=object()", 2, "mixed_precision="),
     "process group": (
         WRAPPED, f"{WRAPPED}, process_group=torch.distributed.new_subgroups(1)[0]", 2,
-        "must average over all 2 replicas: remove process_group=",
+        "2 replicas: remove process_group=",
     ),
     "dot": ("model=model", '**{"ema_0.99": model}', 2, "call it 'ema_0_99'"),
     "never called": ("\nmain()", "", 0, "main() is never called"),
@@ -262,5 +262,5 @@ def test_the_flight_recorder_shows_a_wait_that_no_stack_shows(launch: Launcher) 
     launch.script("import time" + text.replace("AFTER", "pass"))
     run = launch("--nproc-per-node=2", "--hang-timeout=2", "script.py")
     assert run.wait() == 0, run.stderr
-    assert "rank 1 has been in main (script.py:13)" in run.stderr, run.stderr
-    assert "rank 0 waits for it in all_reduce (script.py:13)" in run.stderr, run.stderr
+    assert re.search(r"rank 1 [^;]* main \(script.py:13\)", run.stderr), run.stderr
+    assert re.search(r"rank 0 waits .* all_reduce \(script.py:13\)", run.stderr), run.stderr

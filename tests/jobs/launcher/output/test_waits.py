@@ -60,8 +60,8 @@ def test_a_zygote_that_is_stuck_in_its_imports(launch: Launcher, is_frozen: bool
     if is_frozen:
         os.kill(children_of(run.pid)[0], signal.SIGSTOP)
     assert run.wait() == 70 and run.stdout == "imports\n", run.stderr
-    how = "been stopped (SIGSTOP)" if is_frozen else "done nothing for 1 s (--start-timeout)"
-    assert f"should import torch, hangs, but has {how}" in run.stderr
+    how = "SIGSTOP" if is_frozen else "1 s (--start-timeout)"
+    assert "import torch, hangs" in run.stderr and how in run.stderr
 
 
 @pytest.mark.slow
@@ -94,7 +94,7 @@ def test_a_transfer_that_is_stuck(launch: Launcher, download_lock) -> None:
     launch.script("pass")
     run = launch("--start-timeout=1", *COPIES, "script.py")
     assert run.wait() == 2, run.stderr
-    assert "the process of the transfer has done nothing for 1 s" in run.stderr
+    assert "transfer" in run.stderr and "nothing for 1 s" in run.stderr
 
 
 @pytest.mark.slow

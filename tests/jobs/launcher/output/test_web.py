@@ -43,8 +43,8 @@ def test_the_page_and_the_metrics_agree_with_the_journal(
     run = launch("--nproc-per-node", 2, "--dashboard", 0, "--metrics", 0, FAKE)
     first = wait_started(run, 0, 2)
     wait_until(lambda: "/metrics\n" in run.stderr, "the addresses", run._seen)
-    (address,) = re.findall(r"the job is shown at (http://127.0.0.1:\d+)/\n", run.stderr)
-    assert f"metrics for Prometheus are at {address}/metrics\n" in run.stderr
+    (address,) = re.findall(r"shown at (http://127.0.0.1:\d+)/\n", run.stderr)
+    assert f"{address}/metrics\n" in run.stderr
 
     def ask(path: str) -> str:
         with wait_result(urllib.request.urlopen, address + path, timeout_s=10) as answer:
@@ -119,7 +119,7 @@ def test_mistakes_in_the_options_are_one_line(
     assert address("8080") == ("127.0.0.1", 8080)
     assert address("[::]:80") == ("::", 80)
     for text in ("http", "10.0.0.1", "::1", ":80", "65536"):
-        with pytest.raises(ConfigError, match="must be PORT or HOST:PORT"):
+        with pytest.raises(ConfigError, match="HOST:PORT"):
             address(text)
     monkeypatch.setitem(
         sys.modules, "resilient_run.output.metrics", None

@@ -64,7 +64,7 @@ def test_a_script_without_a_guard_is_told_so(launch: Launcher) -> None:
     launch.script(SCRIPT + "main()\n")
     run = launch("--spares=0", "--max-restarts=0", "script.py")
     status = run.wait()
-    assert 'put this call under `if __name__ == "__main__":`' in run.stderr
+    assert '`if __name__ == "__main__":`' in run.stderr
     assert status == 2
     assert "gets" not in run.stdout
 

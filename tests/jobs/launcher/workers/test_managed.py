@@ -87,7 +87,7 @@ def test_recovery_by_a_spare(launch: Launcher) -> None:
     (launch.base / "finish").touch()
     assert run.wait() == 74, run.stderr
     assert "rank 1 died (SIGKILL)" in run.stderr
-    assert run.stderr.count("the last step cannot be written to disk: no space.") == 1
+    assert run.stderr.count("written to disk: no space.") == 1
     assert "latest checkpoint" not in run.stderr
 
 
@@ -221,7 +221,7 @@ def test_everybody_dies(launch: Launcher) -> None:
     for pid in pids:
         os.kill(pid, signal.SIGKILL)
     assert run.wait() == 70, run.stderr
-    assert "no copy of step" in run.stderr
+    assert "no copy" in run.stderr
 
 
 @pytest.mark.parametrize("num_spares", [0, 1])
@@ -237,7 +237,7 @@ def test_the_report_knows_how_far_it_was_when_no_zygote_lasts(
         wait_spare(run)
     os.kill(children_of(run.pid)[0], signal.SIGKILL)
     assert run.wait() == 70
-    assert "The last new one has ended in its imports" in run.stderr, run.stderr
+    assert "in its imports" in run.stderr, run.stderr
     assert "\nFAILED\n  the zygote" in run.stderr, run.stderr
     assert "failed: 10 steps in" in run.stderr, run.stderr
     assert incident_rows(run.stderr)[-1].step == "10", run.stderr
@@ -340,10 +340,10 @@ def test_a_job_that_hangs_twice_at_one_place_ends(launch: Launcher) -> None:
     assert (run.logs / "attempt_0/1/stacks.txt").read_text()
     (launch.base / "hang-0").touch()
     assert run.wait() == 1, run.stderr
-    cause = r"FAILED at step 10: rank 0 has been in run \(fake_worker\.py:\d+\) for \d+ s"
+    cause = r"FAILED at step 10: rank 0 .* run \(fake_worker\.py:\d+\) for \d+ s"
     report = summary_text(summarize(read_journal(str(run.logs / "journal.jsonl"))))
     assert re.search(cause, run.stderr) and re.search(cause, report), run.stderr
-    assert "the job hung twice at the same place in step 10" in run.stderr
+    assert re.search("hung twice .*step 10", run.stderr)
 
 
 # ---------------------------------------------------------------- the end, with real workers

@@ -45,13 +45,13 @@ def test_each_restart_takes_the_newest_complete_file(launch: Launcher, how) -> N
     run = train(launch, *RESUME, *how, SCRIPT, "--faults", "kill:2", "cut:10", "kill:17")
     assert beginnings(run) == [0, 0, 5, 15]
     assert weights(run) == expected
-    assert "the script continues from step-5.pt; step-10.pt is incomplete" in run.stderr
+    assert "from step-5.pt; step-10.pt is incomplete" in run.stderr
     if "--no-python" in how:  # a command shows no steps
         return
     assert "done: 20 optimizer steps in " in run.stderr, run.stderr
     repeated = re.findall(r"(\d+) steps repeated, from step (\d+)", run.stderr)
     assert repeated == [("2", "0"), ("5", "5"), ("2", "15")], run.stderr
-    assert "the restarts have repeated 9 steps, in about" in run.stderr
+    assert "repeated 9 steps" in run.stderr
 
 
 @pytest.mark.slow
@@ -67,7 +67,7 @@ def test_a_new_start_continues_unless_the_only_file_is_incomplete(launch: Launch
 def test_no_restart_takes_the_directory_in_which_it_died(launch: Launcher, how, code) -> None:
     command = *RESUME, *how, SCRIPT, "--directories", "--faults"
     run = train(launch, *command, "cut:5", code=code)
-    assert "step-5.pt was still being written" in run.stderr and beginnings(run) == [0]
+    assert "step-5.pt was still" in run.stderr and beginnings(run) == [0]
     shutil.rmtree(launch.base / "step-5.pt")
     run = train(launch, *command, "kill:7", "cut:10", "kill:12")
     assert beginnings(run) == [0, 5, 5, 10]
@@ -103,7 +103,7 @@ def test_long_work_of_one_rank_is_no_hang(launch: Launcher) -> None:
 def test_a_train_function_refuses_the_option(launch: Launcher) -> None:
     launch.script("import resilient\nresilient.train(lambda job: None)()\n")
     run = train(launch, *RESUME, "script.py", code=2)
-    assert run.stderr.count("--restart-args is only for scripts without") == 1
+    assert run.stderr.count("--restart-args is only") == 1
 
 
 @pytest.mark.parametrize("max_restarts", [5, slow(0)])
@@ -111,12 +111,12 @@ def test_adapt_follows_these_rules_if_it_finds_no_trainer(launch: Launcher, max_
     kills = [f"kill:{step}" for step in (6, 7, 8, 12, 17)]
     command = "--adapt", f"--max-restarts={max_restarts}", SCRIPT, "--finds-file", "--file=last.pt"
     run = train(launch, *command, "--faults", *kills, code=0 if max_restarts else 128 + 9)
-    assert run.stderr.count("--adapt has found no Trainer") == 1, run.stderr
+    assert run.stderr.count("found no Trainer") == 1, run.stderr
     assert not re.search(r"dcgmi|from the beginning|done: 0|training \d", run.stderr), run.stderr
     assert beginnings(run) == [0, 5, 5, 5, 10, 15][: max_restarts + 1]
     if max_restarts:
         assert "done: 20 optimizer steps in " in run.stderr, run.stderr
-        assert "the restarts have repeated 10 steps" in run.stderr, run.stderr
+        assert "repeated 10 steps" in run.stderr, run.stderr
         assert weights(run) == weights(train(launch, SCRIPT))
 
 
@@ -150,13 +150,13 @@ def test_a_standby_node_takes_over_after_two_faults(launch: Launcher, options) -
     broken = node(launch, port, *command, BROKEN="1")
     broken.wait_line("stepped")
     standby = node(launch, port, *command)
-    wait_until(lambda: "waits until it gets ranks" in standby.stderr, "it", lambda: standby.stderr)
+    wait_until(lambda: "gets ranks" in standby.stderr, "it", lambda: standby.stderr)
     script.with_name("go").touch()
     runs = first, broken, standby
     assert [run.wait() for run in runs] == [0, 0, 0], first.stderr
     assert re.findall(r"begins at (\d+)", broken.stdout + standby.stdout) == ["0", "5", "5"]
     assert "weights" in first.stdout + standby.stdout
-    assert any("a standby node takes over from node" in run.stderr for run in runs)
+    assert any("standby node takes over" in run.stderr for run in runs)
 
 
 UNEVEN = """

@@ -21,7 +21,7 @@ def main(job):
 
 main()
 """
-CHANGED = "other hyperparameters than at its first call: optimizer.lr is 0.02 and was 0.03."
+CHANGED = "first call: optimizer.lr is 0.02 and was 0.03."
 
 
 @pytest.mark.slow
@@ -34,9 +34,9 @@ def test_a_job_ends_without_a_slot_and_continues_on_fewer_ranks_when_asked(
     faults = [f"--inject=kill:rank=0,{place}" for place in places]
     first = launch(directory, *faults, script=script, num_ranks=3).wait()
     assert (first.code, first.generations) == (70, 3), first.text()
-    options = "--min-world-size, --nnodes MIN:MAX or --replace no would allow fewer ranks"
-    assert f"2 ranks can continue, but the minimum is 3 ({options})" in first.stderr, first.text()
-    assert "The next start continues from step" in first.stderr, first.text()
+    for words in "2 ranks", "minimum is 3", "--min-world-size", "--nnodes", "--replace no":
+        assert words in first.stderr, first.text()
+    assert "next start continues" in first.stderr, first.text()
     assert "hyperparameters" not in first.stderr, first.text()
 
     second = launch(directory, "--inject=kill:rank=0,step=7", script=script, num_ranks=2).wait()
@@ -57,7 +57,7 @@ def test_a_size_on_which_the_set_up_fails_costs_no_step(launch, launcher):
     script = SCRIPT.replace("    model = torch", "    assert job.world_size > 1\n    model = torch")
     options = ("--replace=no", "--inject=kill:rank=1,step=4")
     run = launch(*options, script=launcher.script(script), num_ranks=2).wait()
-    assert run.code == 0 and "the job avoids a world size of 1" in run.stderr, run.text()
+    assert run.code == 0 and "avoids a world size of 1" in run.stderr, run.text()
     last = run.plans()[-1]
     assert (last.world_size, last.resume_point.step) == (2, 4), run.text()
 

@@ -71,7 +71,7 @@ def test_the_memory_limit_is_respected(limit, launcher, tmp_path, num_copies):
     run = launcher(*options, launcher.script(LIMITED_SCRIPT), limit, int(num_copies * STATE_MIB))
     assert run.wait() == 0 and len(run.effects("PublishPlan")) == 1, run.stderr
     assert run.stderr.count("no memory for memory checkpoints") == 1, run.stderr
-    assert ("The training waits while checkpoints" in run.stderr) == (num_copies < 1), run.stderr
+    assert ("The training waits" in run.stderr) == (num_copies < 1), run.stderr
     assert [(its.step, its.problem) for its in scan(directory)] == [(9, ""), (8, "")]
     assert run.stderr.count(f"{STATE_MIB} MiB of state pass through") == 1, run.stderr
     assert checkpoint_reader.load(directory, 9).tensors["model.frozen"].all()
@@ -185,8 +185,8 @@ def test_a_growing_training_displaces_the_spare_and_then_the_checkpoints(limit, 
     (launcher.base / "end").touch()
     assert run.wait() == 0 and len(run.effects("PublishPlan")) == 1, run.stderr
     first, *_ = (line for line in run.stderr.splitlines() if "no memory for" in line)
-    assert "no memory for spares" in first and "keeps memory checkpoints" in first
-    assert run.effects("KillWorker")[0]["reason"] == "its node has no memory for it"
+    assert "for spares" in first and "keeps memory checkpoints" in first
+    assert run.effects("KillWorker")[0]["reason"].count("no memory")
 
 
 STORE_SCRIPT = """

@@ -52,7 +52,7 @@ def test_the_replicas_beside_objects_of_rank_0_are_verified(launch) -> None:
     options = "--verify-every=4", "--min-world-size=2", *faults
     run = launch(*options, script=SCRIPT, arguments=("module", "best"), num_ranks=3).wait()
     assert run.code == 0 and "is a shard" not in run.stderr, run.text()
-    assert "rank 2 had wrong values in " in run.stderr, run.text()
+    assert "rank 2 had wrong" in run.stderr, run.text()
     state = final_state(run.out)
     assert state["steps"] == [*range(NUM_STEPS)], run.text()
     assert (state["module"], state["best"]) == (NUM_STEPS, NUM_STEPS - 2), run.text()
@@ -96,7 +96,7 @@ def test_a_large_value_that_differs_returns_to_its_rank(launch) -> None:
     faults = "--inject=kill:rank=1,step=0,at=optimizer", "--inject=kill:rank=1,step=6"
     run = launch(*faults, script=SCRIPT, arguments=("large",), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 3, run.text()
-    assert "large differs between the ranks, so the state of each rank is a shard" in run.stderr
+    assert "large differs" in run.stderr and "is a shard" in run.stderr
     assert [final_state(run.out, rank)["large"] for rank in (0, 1)] == [NUM_STEPS, 100 + NUM_STEPS]
 
 

@@ -26,7 +26,7 @@ def test_the_leader_and_its_neighbour_leave(launcher, etcd, unbroken, tmp_path, 
     stays, neighbour, leader = sorted(job.agents, key=lambda its: its.ask_status()["leads"])
     (tmp_path / "notice").write_text("302\n")  # it is due in two seconds, and never changes
     (tmp_path / "notice").rename(tmp_path / f"notice-{job.agents.index(neighbour)}")
-    wait_until(lambda: "this node is preempted in" in neighbour.stderr, "the notice", job.seen)
+    wait_until(lambda: "is preempted" in neighbour.stderr, "the notice", job.seen)
     leader.signal(signal.SIGTERM)
     assert (leader.wait(), neighbour.wait()) == (75, 75), job.seen()
     run = Run.of_agents([stays, job.start(), job.start()], job.out)

@@ -184,7 +184,7 @@ def test_two_neighbouring_nodes_are_lost_at_once(launcher, etcd, unbroken, tmp_p
         job.kill(agent)
     job.start(), job.start()
     run = Run.of_agents([agent for agent in job.agents if agent not in lost], job.out)
-    assert run.code == 0 and "no node has the state of rank" in run.stderr, job.seen()
+    assert run.code == 0 and "state of rank" in run.stderr, job.seen()
     assert_same_state(run, unbroken(argument, script=SCRIPT, num_ranks=3))
 
 

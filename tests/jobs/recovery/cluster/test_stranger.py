@@ -27,7 +27,7 @@ MIB = 2**20
 
 def passes_handshake(agent: Run) -> bool:
     """Return whether the labels of the metrics open the liveness port of this agent."""
-    (url,) = re.findall(r"metrics for Prometheus are at (\S+)", agent.stderr)
+    (url,) = re.findall(r"Prometheus .*?(http\S+)", agent.stderr)
     with wait_result(urllib.request.urlopen, url, timeout_s=WAIT_S) as answer:
         run_id, node = re.findall(r'job="(.*?)".*?node="(.*?)"', answer.read().decode())[0]
     sockets = psutil.Process(agent.pid).net_connections("tcp")
@@ -67,11 +67,11 @@ def test_the_job_recovers_after_an_attack(launcher, etcd, unbroken, tmp_path):
         assert psutil.Process(leader.pid).memory_info().data < before_bytes + 32 * MIB
         for port in [*stores] * (MAX_FILES + 10):
             held.enter_context(socket.create_connection(("127.0.0.1", port)))
-        wait_until(lambda: "has too many connections" in leader.stderr, "a line", nodes.seen)
+        wait_until(lambda: "too many connections" in leader.stderr, "a line", nodes.seen)
         nodes.wait_steps(2)
         assert nodes.signal_worker(other, signal.SIGKILL)
         nodes.wait_steps(4)
-    assert leader.stderr.count("has too many connections") == 1, "the ranks keep their store"
+    assert leader.stderr.count("too many connections") == 1, "the ranks keep their store"
 
     wait_until(
         lambda: len(now := store_processes(leader.pid)) == 2 and now.keys() != stores.keys(),

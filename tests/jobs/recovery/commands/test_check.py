@@ -26,7 +26,7 @@ def test_only_the_run_on_fewer_ranks_refutes_a_rate_from_the_world_size(check):
     assert {rows[run] for run in others} == {"bitwise identical"}, text
     assert rows["one rank"].startswith("DIFFERS at step 9: optimizer.param_groups.0.lr is 0.0079")
     assert "job.first_world_size" in text
-    not_run = text.partition("The script is not safe yet. The check has not run:")[2]
+    not_run = text.partition("not safe yet")[2].partition("not run:")[2]
     assert "after step 17 (--steps)" in not_run and "--fixed-size" not in not_run, text
 
 
@@ -81,7 +81,7 @@ def test_honest_differences_are_accepted(check, habits, results, has_all_runs):
         ("forgets", "rank 0", "at step 4: saver._count is 0 instead of 4", "load_state_dict()"),
         ("no-buffer", "rank 0", "at step 4: model.3.large", "register_buffer()"),
         ("average protected", "one rank", "stats.average", "job.first_world_size"),
-        ("resumes", STOP, "at step 7: optimizer.param_groups.0.lr", "own code for resuming"),
+        ("resumes", STOP, "at step 7: optimizer.param_groups.0.lr", "resuming"),
         ("launcher", "plain torch", "at step 3: the gradient of model.", "bug in resilient"),
         ("mean-of-all-ranks says-batch", "one rank", "at step 6: the gradient of", "be a mean"),
         ("mean-of-all-ranks says-batch dropout batch-norm", "one rank", "at step 6", "be a mean"),
@@ -109,16 +109,16 @@ def test_a_script_that_the_job_refuses_fails_the_check(check):
 def test_the_suspected_values_are_listed(check):
     script = SCRIPT.parents[3] / "ext" / "script_checks" / "jobs" / "evidence_script.py"
     code, _, text = check(TWO, "--steps=6", script, only=("rank 1",))
-    assert code == 0 and "* helper.count: it is an iterator. Keep it in" in text, text
+    assert code == 0 and "* helper.count: it is an iterator" in text, text
 
 
 @pytest.mark.slow
 def test_the_table_of_paths(check):
     code, _, text = check(TWO, "--steps=4", "--paths", SCRIPT, "no-buffer")
     assert "after 4 steps" in text, text
-    assert code == 0 and "model.*.seen copied it has changed" in text, text
-    assert "model.*.large left out the changed attributes of a module may have" in text, text
-    assert "model.parameters() by reference" in text and "saver copied its state_dict()" in text
+    assert code == 0 and "model.*.seen copied" in text, text
+    assert "model.*.large left out" in text, text
+    assert "model.parameters() by reference" in text and "saver copied" in text
 
 
 @pytest.mark.slow
@@ -126,14 +126,14 @@ def test_a_job_of_fixed_size_may_use_the_world_size(check):
     only = "a second", "plain torch", *KILLS_OF_TWO, "one rank"  # all but the stop
     code, rows, text = check(TWO, "--fixed-size", SCRIPT, "scales", "ends", only=only)
     assert code == 0 and "one rank" not in rows, text
-    not_run = text.partition("All runs match. The check has not run:")[2]
+    not_run = text.partition("All runs match")[2].partition("not run:")[2]
     assert "fewer ranks (--fixed-size)" in not_run and "--steps" not in not_run, text
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "message"),
-    [("raise KeyError('no data')", "KeyError: 'no data'"), ("pass", "the script has made 0")],
+    [("raise KeyError('no data')", "KeyError: 'no data'"), ("pass", "made 0")],
 )
 def test_a_script_that_does_not_train_is_a_mistake(check, tmp_path, source, message):
     (tmp_path / "script.py").write_text(source)

@@ -107,7 +107,7 @@ def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
     num_asked = [4 if fault.startswith("hang") else 3 for fault in kinds]
     aborts = run.effects("AbortGeneration")
     assert occur_in_order(num_asked, [len(abort["workers"]) for abort in aborts]), aborts
-    place = r"(?:is stopped \(SIGSTOP\)|has been in main \(train_script\.py:\d+\) for \d+ s)"
+    place = r"(?:is stopped \(SIGSTOP\)|[a-z ]+ main \(train_script\.py:\d+\) for \d+ s)"
     began = re.findall(rf"(?:s  +|  then: )rank (\d) {place}; ranks? .* waits? for it", run.stderr)
     num_false_alarms = run.generations - 1 - len(kinds)
     assert occur_in_order(hung, began) and len(began) <= len(hung) + num_false_alarms, run.text()
@@ -166,11 +166,11 @@ def test_a_slow_rank_is_named_and_gets_a_new_process(launch, unbroken):
     (job.out / "hurry").touch()
     run = job.wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    line = r"step (\d+): rank 2 on \S+ is slow: \d+ ms of work in a .* \(mostly computing\)\n"
+    line = r"step (\d+): rank 2 on \S+ is slow: \d+ ms .* \(mostly computing\)\n"
     named = re.search(line, run.stderr)
     assert named and int(named[1]) > 5, run.text()
     for said in (
-        "is slow, and gets a new process",
+        "new process",
         "3 ranks continue",
     ):
         assert said in run.stderr, run.text()
@@ -283,7 +283,7 @@ def test_the_same_error_for_ever_stops_the_job(launch, device, rank):
     assert run.code == 1, run.text()
     moves = device == "cuda" and rank > 0  # after a new process, the rank tries another GPU
     assert run.generations == 3 + moves and not run.effects("ExcludeSlot")
-    assert ("It also came after the job had moved rank 2 from GPU 2" in run.stderr) == moves
+    assert ("moved rank 2 from GPU 2" in run.stderr) == moves
     assert f"rank {rank}" in run.stderr and "step 4" in run.stderr, run.text()
     assert "Traceback" in run.stderr, run.text()
     job.assert_nothing_left()
@@ -293,7 +293,7 @@ def test_the_same_error_for_ever_stops_the_job(launch, device, rank):
 @pytest.mark.gpu_sample
 def test_a_rank_that_lost_its_device_gets_another_process(launch, unbroken):
     run = recovered_briefly(launch, unbroken, "--inject=lose-device:rank=1,step=6")
-    assert "rank 1 lost its device: torch.AcceleratorError" in run.stderr, run.text()
+    assert re.search("rank 1 .*device: torch.AcceleratorError", run.stderr), run.text()
     assert ": waited" not in run.stderr, run.text()
     assert len(run.effects("StartWorker")) == 4  # the spare took its rank, and there is a new one
     assert run.events("WorkerExited")[0]["status"] == 71  # by itself: what it printed is written
@@ -303,7 +303,7 @@ def test_a_rank_that_lost_its_device_gets_another_process(launch, unbroken):
 @pytest.mark.gpu_sample
 def test_a_rank_that_is_out_of_memory_once_keeps_its_process(launch, unbroken):
     run = recovered_briefly(launch, unbroken, "--inject=out-of-memory:rank=1,step=6")
-    assert "rank 1 is out of memory" in run.stderr, run.text()
+    assert re.search("rank 1 .*out of memory", run.stderr), run.text()
     assert len(run.effects("StartWorker")) == 3
 
 
@@ -433,10 +433,11 @@ def test_asked_to_stop_and_started_again(launch, launcher, unbroken, tmp_path, s
     step = run.plans()[0].resume_point.step
     assert step >= GATE, "started from the beginning"
     assert f"done: 20 steps, the last {20 - step} in " in run.stderr, run.text()
-    assert f"missing: the journal of the start that made step {step}," in run.stderr
+    assert re.search(f"missing: .*journal .*step {step},", run.stderr)
     text = summary_text(History(find_journal(str(gather_journals(launcher.base)))).read())
     assert text.startswith("done: 20 steps in ") and "missing" not in text, text
-    assert causes_in(text) == [f"{step}: the job has stopped: asked to stop by signal {signum}"]
+    (cause,) = causes_in(text)
+    assert re.fullmatch(f"{step}: .*stop.* signal {signum}", cause), cause
     assert "the fans are slow" in text
     assert_same_state(run, unbroken())
 

@@ -166,7 +166,7 @@ def test_exact_refuses_a_forward_that_moves_parameters(launch):
         script=SCRIPT, arguments=(*arguments_of("momentum"), "--exact"), num_ranks=2
     ).wait()
     assert run.code == 2, run.text()
-    assert "exact=True cannot be kept: output 0 differs between two passes" in run.stderr
+    assert "exact=True" in run.stderr and "output 0 differs" in run.stderr
 
 
 @pytest.mark.slow

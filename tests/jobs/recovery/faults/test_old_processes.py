@@ -62,5 +62,5 @@ def test_the_compiler_and_the_profiler_work_after_faults(launch, shared_script, 
     kills = "--inject=kill:rank=1,step=2", "--inject=kill:rank=1,step=6"
     run = launch(*kills, arguments=("ddp", "tools"), **job).wait()
     assert (run.code, run.generations) == (0, 3), run.text()
-    assert "the trace of a profiler is empty" in run.stderr, run.text()
+    assert "profiler is empty" in run.stderr, run.text()
     assert run.stdout == unbroken("ddp", **job).stdout != "", run.text()

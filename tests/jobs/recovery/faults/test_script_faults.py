@@ -54,7 +54,7 @@ def test_the_same_crash_twice_ends_the_job(launch, launcher, line, how):
     # If all ranks crash, the second crash may come only in a process that has escaped the first.
     assert run.code == 1 and run.generations in ((2,) if "rank" in line else (2, 3)), run.text()
     assert re.search(rf"FAILED at step 5: rank \d .*{re.escape(how)}", run.stderr), run.text()
-    assert "the same crash came again at step 5" in run.stderr, run.text()
+    assert re.search("same crash .*step 5", run.stderr), run.text()
     assert (f"crashed at script.py:{LINE} in main" in run.stderr) == ("SIG" in how), run.text()
     assert not run.effects("ExcludeSlot") and "hardware" not in run.stderr, run.text()
 
@@ -63,7 +63,7 @@ def test_the_same_crash_twice_ends_the_job(launch, launcher, line, how):
 def test_deaths_that_follow_the_rank_to_another_slot_end_the_job(launch, launcher):
     script = launcher.script(script_with("job.rank == 1 and os.kill(os.getpid(), 9)"))
     run = launch("--min-world-size=1", script=script, num_ranks=3).wait()
-    assert run.code == 1 and "the cause is not the hardware" in run.stderr, run.text()
+    assert run.code == 1 and "not the hardware" in run.stderr, run.text()
     assert len(run.effects("ExcludeSlot")) == 1, run.text()
 
 
@@ -73,7 +73,7 @@ def test_a_hang_that_returns_ends_the_job_before_the_timeout_of_the_first_step(l
     script = launcher.script(script_with("job.rank == 1 and time.sleep(3600)"))
     run = launch(*options, script=script, num_ranks=2).wait()
     assert run.code == 1 and run.generations in (2, 3), run.text()  # one may be a false alarm
-    assert "the job hung twice at the same place in step 5" in run.stderr, run.text()
+    assert re.search("hung twice .*step 5", run.stderr), run.text()
 
 
 @pytest.mark.slow

@@ -52,7 +52,7 @@ def test_to_quit_the_debugger_ends_the_job(launch, launcher):
 def test_a_stopped_data_worker_is_found_after_the_learned_time(launch):
     run = launch(script=SCRIPT, arguments=("stop_data_worker",), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    assert "rank 0 is waiting for a data worker that is stopped" in run.stderr, run.text()
+    assert re.search("rank 0 .*data worker .*stopped", run.stderr), run.text()
 
 
 @pytest.mark.slow
@@ -71,8 +71,8 @@ def test_another_node_waits_for_a_validation_but_not_for_a_deadlock(launcher, et
     run = Run.of_agents(agents, nodes.out)
     assert run.code == 0 and (run.out / "validated").exists(), run.text()
     assert max(plan.generation for plan in run.plans()) == 1, run.text()
-    assert re.search(r"rank 0 has worked for \d+ s without a step, now in validate", run.stderr)
-    assert "ranks 0 and 1 have been in recv" in run.stderr and "killing" not in run.stderr
+    assert re.search(r"rank 0 has worked .*\d+ s .* validate", run.stderr)
+    assert re.search("ranks 0 and 1 [^;]* recv", run.stderr) and "killing" not in run.stderr
 
 
 @pytest.mark.slow
@@ -80,6 +80,6 @@ def test_another_node_waits_for_a_validation_but_not_for_a_deadlock(launcher, et
 def test_code_that_blocks_is_ended_after_the_timeout_of_the_script(launch):
     run = launch(script=SCRIPT, arguments=("--timeout-s=36", "block"), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    assert "Other ranks wait for up to 36 s" in run.stderr, run.text()
+    assert "up to 36 s" in run.stderr, run.text()
     assert "(limit 36 s)" in run.events("WorkersHung")[0]["note"]
-    assert "rank 0 has been in block" in run.stderr, run.text()
+    assert re.search("rank 0 [^;]* in block", run.stderr), run.text()

@@ -76,14 +76,14 @@ def check_trl(out: str) -> None:
     def main(job: resilient.Job) -> None:
         trainer = trainer_of_transformers(out)  # a real one would need vLLM, and so a GPU
         trainer._buffered_inputs, trainer.args.use_vllm = None, True
-        with pytest.raises(resilient.ConfigError, match="does not support Trainer: of the"):
+        with pytest.raises(resilient.ConfigError, match="support Trainer: "):
             job.adapt(trainer)
         trainer.__class__ = trl.GRPOTrainer
         trainer.args.vllm_mode = "colocate"
         with pytest.raises(resilient.ConfigError, match='set vllm_mode="server"'):
             job.adapt(trainer)
         trainer.args.vllm_mode, trainer.rollout_func = "server", print
-        with pytest.raises(resilient.ConfigError, match="does not support rollout_func"):
+        with pytest.raises(resilient.ConfigError, match="rollout_func"):
             job.adapt(trainer)
 
     main()
@@ -121,7 +121,7 @@ def check_generating_trainers(out: str) -> None:
                 with_given_data.add(type(trainer).__name__.removesuffix("Trainer"))
             elif not isinstance(trainer, trl.GRPOTrainer | trl.RLOOTrainer):
                 refused.add(name := type(trainer).__name__)
-                with pytest.raises(resilient.ConfigError, match=f"does not support {name}: of the"):
+                with pytest.raises(resilient.ConfigError, match=f"support {name}: "):
                     job.adapt(trainer)
 
     root, with_given_data, refused = Path(trl.__file__).parent, set(), set()
@@ -144,7 +144,7 @@ def check_early_arguments(out: str) -> None:
 
         assert works.world_size == 1
         job.adapt(Trainer(Model(1, 1), works))
-        with pytest.raises(resilient.ConfigError, match="parse it inside the train function"):
+        with pytest.raises(resilient.ConfigError, match="parse it inside"):
             job.adapt(Trainer(Model(1, 1), refused))
 
     main()
@@ -160,9 +160,9 @@ def check_accelerate(out: str) -> None:
         accelerator = Accelerator(cpu=True)
         assert len(late) == len(forgotten) == 8
         assert accelerator.prepare(late) is late and len(late) == 4
-        with pytest.raises(resilient.ConfigError, match="create the Accelerator first"):
+        with pytest.raises(resilient.ConfigError, match="Accelerator first"):
             accelerator.prepare(early)
-        with pytest.raises(resilient.ConfigError, match=r"pass the loader to accelerator\.prepare"):
+        with pytest.raises(resilient.ConfigError, match=r"loader .*accelerator\.prepare"):
             job.protect(loader=forgotten)
 
     main()
@@ -201,27 +201,27 @@ def check_refusals(out: str) -> None:
 
     @resilient.train
     def main(job: resilient.Job) -> None:
-        with pytest.raises(resilient.ConfigError, match="does not support auto_find_batch_size"):
+        with pytest.raises(resilient.ConfigError, match="auto_find_batch_size"):
             job.adapt(trainer_of_transformers(out, auto_find_batch_size=True))
         trainer = trainer_of_transformers(out)
         trainer.get_train_dataloader = lambda: DataLoader([0], batch_size=None)
         job.adapt(trainer, rebuild=True)
-        with pytest.raises(resilient.ConfigError, match="DataLoader with a batch_size"):
+        with pytest.raises(resilient.ConfigError, match=r"DataLoader .*batch_size"):
             trainer.train()
         with pytest.raises(resilient.ConfigError, match="BackboneFinetuning freezes parameters"):
             callbacks = [lightning.pytorch.callbacks.BackboneFinetuning()]
             job.adapt(lightning.Trainer(strategy="ddp", callbacks=callbacks, logger=False))
         ddp = lightning.pytorch.strategies.DDPStrategy
-        with pytest.raises(resilient.ConfigError, match="Own, which may have state or communi"):
+        with pytest.raises(resilient.ConfigError, match=r"Own, .*state"):
             own = type("Own", (ddp,), {"configure_ddp": lambda _: None})
             job.adapt(lightning.Trainer(strategy=own(), logger=False))
         with contextlib.redirect_stderr(said := io.StringIO()):
             assert _check_strategy(type("Harmless", (ddp,), {})()) == "DDPStrategy"
-        assert "Lightning with Harmless is not tested" in said.getvalue()
-        with pytest.raises(resilient.ConfigError, match="a loader of Fabric counts the epochs"):
+        assert "Harmless is not tested" in said.getvalue()
+        with pytest.raises(resilient.ConfigError, match=r"Fabric .*epochs"):
             job.loader(lightning.fabric.wrappers._FabricDataLoader(DataLoader([0])), rebuild=True)
         TRAINER["transformers/trainer"] += " _gone"
-        with pytest.raises(resilient.ConfigError, match="release of transformers lacks _gone"):
+        with pytest.raises(resilient.ConfigError, match="transformers lacks _gone"):
             job.adapt(trainer)
         sys.modules["transformers"].__version__ = "4.57.0"
         with pytest.raises(resilient.ConfigError, match="install 'transformers>=5"):

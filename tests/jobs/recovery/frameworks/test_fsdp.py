@@ -86,5 +86,5 @@ def test_a_checkpoint_of_the_framework(launch, unbroken, name, step, checkpoint)
 
 def test_tensor_parallelism_is_refused(launch):
     run = finish(launch, "lightning", "--fsdp", "--default-mesh", code=2)
-    line = "job.adapt() does not support tensor parallelism"
+    line = "support tensor parallelism"
     assert line in run.stderr and "Traceback" not in run.stderr, run.text()

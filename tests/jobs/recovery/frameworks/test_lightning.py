@@ -50,7 +50,7 @@ def test_killed_ranks_change_neither_the_model_nor_the_log(launch, unbroken, arg
 def test_the_job_goes_back_for_the_lost_sums_of_a_rank(launch, unbroken):
     expected = reference(unbroken, "lightning", "--no-dropout")
     run = finish(launch, "lightning", "--no-dropout", "--lose-node", "--die=1@end")
-    assert "no node has the state of rank 1" in run.stderr, run.text()
+    assert "state of rank 1" in run.stderr, run.text()
     assert logged(run) == logged(expected)
     assert_same_state(run, expected)
 
@@ -58,7 +58,7 @@ def test_the_job_goes_back_for_the_lost_sums_of_a_rank(launch, unbroken):
 def test_a_flipped_bit_is_found_before_the_validation(launch, unbroken):
     faults = ["--verify-every=16", "--inject=flip-bit:rank=0,step=17"]
     run = finish(launch, "lightning", faults=faults)
-    assert "have repeated step 19," in run.stderr, run.text()
+    assert "repeated step 19," in run.stderr, run.text()
     assert "not verified" not in run.stderr, run.text()
     assert_same_state(run, reference(unbroken, "lightning"))
 

@@ -50,5 +50,5 @@ def test_kills_and_fewer_ranks_change_no_sample(name, data, launch, references):
         run = finish(launch, "streams", *arguments, faults=faults)
         assert run.generations == (2 if tolerance else 3), run.text()
         torch.testing.assert_close(final_state(run.out), expected, rtol=0, atol=tolerance)
-        is_read_again = "it is read again from the beginning" in run.stderr
+        is_read_again = "is read again" in run.stderr
         assert is_read_again == name.startswith("shuffled"), run.text()

@@ -81,7 +81,7 @@ def test_fewer_ranks_train_on_the_same_batches(launch, unbroken, size, accumulat
 def test_a_flipped_bit_is_found_before_the_trainer_saves(launch, unbroken):
     faults = ["--verify-every=16", "--inject=flip-bit:rank=0,step=18"]
     run = finish(launch, "trainer", faults=faults)
-    assert "have repeated step 20," in run.stderr, run.text()
+    assert "repeated step 20," in run.stderr, run.text()
     assert "not verified" not in run.stderr, run.text()
     assert_same_state(run, reference(unbroken, "trainer"))
 

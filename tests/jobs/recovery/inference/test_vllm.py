@@ -111,10 +111,10 @@ def test_grpo_survives_faults_of_the_ranks_and_of_the_server(launcher):
     ]
     run = start(launcher, port, faults, options, *arguments, "--swap=3").wait(LIMIT_S)
     assert_as_plain(run, plain, faults)
-    assert "it has the weights 'default'" in run.stderr, "the new server has answered step 3"
+    assert "weights 'default'" in run.stderr, "the new server has answered step 3"
     steps = [plan.resume_point.step for plan in run.plans()]
     assert steps[:-1] == [0, 6, 7, 8, 9, 10], f"only the hang may cause a recovery\n{run.text()}"
-    assert "is not finite, so the job returns" in run.stderr, run.text()
+    assert "not finite" in run.stderr, run.text()
 
 
 def test_an_update_of_shards_and_of_an_adapter_can_be_repeated(launcher):

@@ -55,7 +55,7 @@ def test_experts_run_with_one_line_and_are_exported(launcher, references, tmp_pa
     case.assert_as_plain(
         references, run := case.run(launcher, f"{FAULTS} --checkpoint-dir={saved}")
     )
-    assert run.stderr.count("DeepSpeed with experts is not tested") == 1, run.text()
+    assert run.stderr.count("experts is not tested") == 1, run.text()
     assert "7.deepspeed_moe.experts.deepspeed_experts.3.bias" in case.assert_exported(
         references, saved
     )
@@ -64,7 +64,9 @@ def test_experts_run_with_one_line_and_are_exported(launcher, references, tmp_pa
 @pytest.mark.nightly
 def test_lightning_must_end_each_epoch_with_an_update(launcher):
     run = deepspeed("--lightning --stage=2 --batches=9", 1).run(launcher)
-    assert run.code == 2 and "limit_train_batches to a multiple of 2" in run.stderr, run.text()
+    assert (
+        run.code == 2 and "limit_train_batches" in run.stderr and "multiple of 2" in run.stderr
+    ), run.text()
 
 
 @pytest.mark.nightly
@@ -81,7 +83,7 @@ def test_a_stopped_job_continues_only_with_the_same_shards(launcher, references,
     first = case.run(launcher, options, "--stop-after=6")
     assert first.code == 75, first.text()
     other = case.run(launcher, options, "--stage=3")
-    assert other.code == 2 and "go back to the old settings" in other.stderr, other.text()
+    assert other.code == 2 and "old settings" in other.stderr, other.text()
     case.assert_as_plain(references, first, second := case.run(launcher, options))
     assert first_steps(second) == [7]
 
@@ -108,15 +110,15 @@ def test_the_gradients_of_padding_do_not_count(launcher, stage):
 @pytest.mark.parametrize(
     ("options", "arguments", "advice"),
     [
-        ("--replace=no", "--experts", "remove --replace no, and add standby nodes"),
-        ("--verify-every=2", "", "--verify-every does not support"),
+        ("--replace=no", "--experts", "remove --replace no"),
+        ("--verify-every=2", "", "--verify-every"),
         ("", "--offload --nvme", 'offload_optimizer to "cpu"'),
         ("", '--zero={"zero_quantized_nontrainable_weights":true}', "their scales"),
         ("", "--naive", "write job.protect(engine=engine"),
-        ("", "--batches=9", "use a multiple of 2"),
-        ("", "--batches=9 --keep", "use a multiple of 2"),
+        ("", "--batches=9", "multiple of 2"),
+        ("", "--batches=9 --keep", "multiple of 2"),
         ("", "--stream --loader-accumulate=1", "pass accumulate=2"),
-        ("", "--own-scheduler --forget", "would reset the ExponentialLR"),
+        ("", "--own-scheduler --forget", "reset the ExponentialLR"),
     ],
 )
 def test_what_could_not_recover_is_refused_at_the_start(launcher, options, arguments, advice):

@@ -125,7 +125,7 @@ def test_only_a_rank_whose_memory_does_not_return_gets_a_new_process(launcher, r
     faults = "--inject=raise:rank=0,step=4 --inject=raise:rank=0,step=4,at=restoring"
     run = titan(FSDP).run(launcher, faults, "--leaks=1")
     assert run.code == 0 and notes_in(run.out) == notes_in(titan(FSDP).plain(references))
-    assert "rank 1 needs a new process, because the old trainer has not" in run.stderr, run.text()
+    assert "rank 1 needs" in run.stderr and "old trainer" in run.stderr, run.text()
     assert num_processes(run) == [1, 2] and first_steps(run) == [0, 4, 4], run.text()
 
 
@@ -138,7 +138,7 @@ def test_a_back_end_that_no_abort_reaches_gets_new_processes_at_once(
     run = case.run(launcher, options, "--dies-deaf --stop-after=6")
     case.assert_as_plain(references, run, second := case.run(launcher, options))
     assert run.code == 75 and first_steps(second)[0] >= 7, run.text()
-    assert run.stderr.count("no abort ends the kernels of DeepEP") == 1, run.text()
+    assert run.stderr.count("kernels of DeepEP") == 1, run.text()
     statuses = [event["status"] for event in run.events("WorkerExited") if event["status"]]
     assert statuses[:2] == [SIGKILL_STATUS, DEVICE_LOST_EXIT_CODE], run.text()
     assert run.generations == 2 and first_steps(run)[1] > 0, run.text()

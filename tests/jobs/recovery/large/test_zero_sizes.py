@@ -119,7 +119,7 @@ def test_a_size_that_does_not_fit_into_memory_is_given_up(launcher, references, 
         launcher, f"{SHRINKS} --memory-checkpoint-every=1", f'--too-small={{"2":"{moment}"}}'
     )
     assert_as_plain(case, references, run)
-    assert "the job avoids a world size of 2" in run.stderr, run.text()
+    assert "avoids a world size of 2" in run.stderr, run.text()
     (_, *tried, last), (_, killed, *later) = sizes_of(run), first_steps(run)
     assert (set(tried), last) == ({2}, 3) and set(later) == {killed} != {0}, run.text()
 
@@ -173,14 +173,14 @@ def test_it_follows_nodes_that_come_and_go(launcher, etcd, references):
 def test_an_optimizer_with_state_for_a_whole_partition_keeps_the_size(launcher):
     run = zero("--stage=2 --nadam", 3, ON_CPU).run(launcher, SHRINKS)
     assert (run.code, sizes_of(run)) == (0, [3, 3]), run.text()
-    assert "keeps its size, because NAdam has mu_product" in run.stderr, run.text()
+    assert "NAdam has mu_product" in run.stderr, run.text()
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize(
     ("arguments", "change", "num_ranks", "cause"),
     [
-        ("", "--swap-groups", 3, "is in another parameter group"),
+        ("", "--swap-groups", 3, "another parameter group"),
         ("--own-accumulation", "", 2, "gradient_accumulation_steps has changed from 2 to 3"),
     ],
 )

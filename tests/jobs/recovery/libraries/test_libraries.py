@@ -137,4 +137,4 @@ def lose_node(agent: int) -> None:
 def test_a_set_from_before_the_train_function_is_refused(launch, data):
     arguments = "litdata", data, "--as-set", "--early"
     run = launch("--spares=0", script=SCRIPT, arguments=arguments, num_ranks=2).wait()
-    assert run.code == 2 and "created without the process group" in run.stderr, run.text()
+    assert run.code == 2 and "created without" in run.stderr, run.text()

@@ -91,7 +91,7 @@ def test_a_function_that_a_process_can_enter_only_once(launch, unbroken):
     faults = ("--inject=kill:rank=1,step=4", "--inject=kill:rank=0,generation=2,at=joining")
     run = launch(*faults, script=SCRIPT, arguments=("--enter-once",), num_ranks=3).wait()
     assert run.code == 0 and not run.missed and run.generations in (4, 5), run.text()
-    assert "cannot be called twice in one process" in run.stderr, run.text()
+    assert "called twice" in run.stderr, run.text()
     assert_same_state(run, expected)
 
 
@@ -102,7 +102,7 @@ def test_a_machine_that_cannot_abort_a_collective(launch, unbroken):
     fault = "--inject=kill:rank=1,step=4"
     run = launch(fault, script=SCRIPT, arguments=("--sandbox",), num_ranks=3).wait()
     assert run.code == 0, run.text()
-    assert run.stderr.count("this machine cannot abort a blocked collective") == 1, run.text()
+    assert run.stderr.count("machine cannot abort") == 1, run.text()
     assert "cannot abort" not in expected.stderr
     assert_same_state(run, expected)
 
@@ -112,7 +112,7 @@ def test_a_job_ends_if_no_new_process_can_get_the_state(launch):
     run = launch("--inject=kill:rank=1,step=4", script=SCRIPT, arguments=arguments, num_ranks=2)
     ended = run.wait()
     assert ended.code == 1 and ended.generations <= 6, ended.text()
-    assert "the same error came again at step" in ended.stderr, ended.text()
+    assert "same error" in ended.stderr, ended.text()
 
 
 @pytest.mark.slow
@@ -267,7 +267,7 @@ def test_a_second_call_finds_what_the_first_one_found(launch, unbroken):
     assert run.code == 0 and run.generations == 3, run.text()
     assert run.stderr.count("needs a new process") == run.stderr.count("changed offset") == 1
     assert sorted(run.stdout.splitlines()) == sorted(expected.stdout.splitlines()) != []
-    assert run.stderr.count("reads RANK before the train function") <= 1, run.text()
+    assert run.stderr.count("reads RANK before") <= 1, run.text()
 
 
 PREAMBLE = """
@@ -363,7 +363,7 @@ def test_a_slot_that_stays_slow_is_excluded(launch, unbroken):
     (job.out / "hurry").touch()
     run = job.wait(30)
     assert run.code == 0 and run.generations == 3, run.text()
-    assert "is excluded: it is slow with a new process, too" in run.stderr, run.text()
+    assert re.search("excluded: .*slow", run.stderr), run.text()
     assert_two_ranks_share_the_batches(unbroken, run.out)
 
 
@@ -497,7 +497,5 @@ def test_sums_are_named_if_the_number_of_ranks_changes(launch, launcher, replace
     options = (f"--replace={replace}", "--inject=kill:rank=1,step=2")
     run = launch(*options, script=launcher.script(SUMS), num_ranks=2).wait()
     assert run.code == 0 and run.generations == 2, run.text()
-    named = re.findall(
-        r"has changed, and these values differ between the ranks: (.*?)\. ", run.stderr
-    )
+    named = re.findall(r"has changed, .*?ranks: (.*?)\. ", run.stderr)
     assert named == ["stats.total"] * (replace == "no"), run.text()

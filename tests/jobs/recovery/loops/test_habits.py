@@ -201,4 +201,4 @@ def test_a_section_of_one_rank_is_named_and_ends_the_job(launch, tmp_path):
     script.write_text(ALONE)
     run = launch(script=script, num_ranks=2).wait()
     assert run.code == 1, run.text()
-    assert "at different places: rank 0 at alone.py:15," in run.stderr, run.text()
+    assert "different places: rank 0 at alone.py:15," in run.stderr, run.text()

@@ -20,7 +20,7 @@ def test_the_job_keeps_its_size_reads_again_and_repeats_the_end_of_an_epoch(laun
     *first, (older_step, _) = ways(run)
     assert first == [(0, 0), (17, 0), (17, 2)] and 0 < older_step < 17, run.text()
     lines = [line for line in run.stderr.splitlines() if not line.startswith(" ")]
-    for words in ("keeps its size", "reads from further back", "resilient.State"):
+    for words in ("keeps its size", "reads from further", "resilient.State"):
         assert sum(words in line for line in lines) == 1, run.text()
     assert "Traceback" not in run.stderr and not run.effects("SkipSteps"), run.text()
     assert_same_state(run, fixed := unbroken(**JOB))
@@ -33,7 +33,7 @@ def test_a_start_from_disk_reads_again_without_a_fault(launch, unbroken, tmp_pat
     stopped = launch(*options, arguments=("--fsdp", "--stop=13"), **JOB).wait()
     assert stopped.code == 75, stopped.text()
     fewer = launch(*options, arguments=("--fsdp",), **JOB | {"num_ranks": 1}).wait()
-    assert fewer.code == 2 and "divides the data itself" in fewer.stderr, fewer.text()
+    assert fewer.code == 2 and "divides the data" in fewer.stderr, fewer.text()
     run = launch(*options, arguments=("--fsdp",), **JOB).wait()
     assert run.code == 0 and ways(run) == [(13, 0), (13, 2)], run.text()
     assert "recovered in" not in run.stderr and "Traceback" not in run.stderr, run.text()

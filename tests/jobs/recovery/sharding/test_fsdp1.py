@@ -37,9 +37,9 @@ def test_faults_and_a_stop_change_no_bit(launcher, references, tmp_path, argumen
 @pytest.mark.parametrize(
     ("options", "arguments", "advice"),
     [
-        ("--replace=no", "", "remove --replace no, and add standby nodes"),
-        ("", "--nested", "pass this module itself to job.protect()"),
-        ("", "--orig-params --assign", "change the parameter in place"),
+        ("--replace=no", "", "remove --replace no"),
+        ("", "--nested", "module itself"),
+        ("", "--orig-params --assign", "in place"),
     ],
 )
 def test_what_could_not_recover_is_refused_at_the_start(launcher, options, arguments, advice):

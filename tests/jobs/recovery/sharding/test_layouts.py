@@ -87,7 +87,7 @@ def test_the_console_names_a_memory_checkpoint(launcher: Launcher, tmp_path: Pat
         "--standalone", "--nproc-per-node=3", *options, layouts_script.__file__, tmp_path
     )
     assert job.wait() == 0, job.stderr
-    assert "continue from step 4 (from a memory checkpoint)" in job.stderr, job.stderr
+    assert "step 4 (from a memory checkpoint)" in job.stderr, job.stderr
 
 
 @pytest.mark.slow

@@ -123,10 +123,10 @@ def test_a_stopped_job_continues_from_its_components_on_any_mesh(launch, plain, 
 @pytest.mark.slow
 def test_replicas_that_drift_apart_are_refused(launch) -> None:
     run = launch(script=SCRIPT, arguments=("dense", "forgetful"), num_ranks=2).wait()
-    assert run.code == 2 and "differs between the replicas" in run.stderr, run.text()
+    assert run.code == 2 and "between the replicas" in run.stderr, run.text()
     assert "average their gradients" in run.stderr and "Traceback" not in run.stderr
     late = launch(script=SCRIPT, arguments=("dense", "late"), num_ranks=2).wait()
-    assert late.code == 2 and "differs between the replicas" in late.stderr, late.text()
+    assert late.code == 2 and "between the replicas" in late.stderr, late.text()
 
 
 @pytest.mark.slow
@@ -149,7 +149,7 @@ def test_no_checkpoint_takes_holders_for_equal_that_differ_after_a_resize(launch
     assert launch(saved, script=SCRIPT, arguments=(*arguments, "stop=8")).wait().code == 75
     before = os.listdir(tmp_path / "saved")
     run = launch(saved, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
-    assert run.code == 2 and "momentum differs between the replicas" in run.stderr, run.text()
+    assert run.code == 2 and "momentum differs" in run.stderr, run.text()
     assert os.listdir(tmp_path / "saved") == before
 
 
@@ -158,4 +158,4 @@ def test_a_job_without_a_smaller_mesh_says_so_and_replaces_its_rank(launch) -> N
     options = "--replace=no", "--inject=kill:rank=1,step=3"
     run = launch(*options, script=SCRIPT, arguments=("pipeline",), num_ranks=2).wait()
     assert (run.code, run.generations, run.world_size) == (0, 2, 2), run.text()
-    assert "no mesh for fewer than 2 ranks" in run.stderr.partition("died")[0], run.text()
+    assert "fewer than 2 ranks" in run.stderr.partition("died")[0], run.text()

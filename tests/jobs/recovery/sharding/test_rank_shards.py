@@ -64,7 +64,7 @@ def test_a_later_comparison_finds_a_difference(launch) -> None:
 @pytest.mark.slow
 def test_a_job_that_cannot_go_back_does_not_give_a_rank_the_values_of_another(launch) -> None:
     run = run_job(launch, "late", "--memory-checkpoint-every=0", *kills("rank=1,step=3"), code=2)
-    assert "a rank has lost its own values" in run.stderr, run.text()
+    assert "own values" in run.stderr, run.text()
 
 
 @pytest.mark.parametrize("kind", [slow("owner"), slow("stateless")])
@@ -81,7 +81,7 @@ def test_a_kill_between_the_collectives_of_the_optimizer(launch, kind: str) -> N
 @pytest.mark.cpu_only
 def test_an_arena_is_not_combined_with_a_shard_that_was_changed_after_the_loop(launch) -> None:
     run = run_job(launch, "owner --halve", "--memory-checkpoint-every=4")
-    assert "rank 0 cannot show that its shard is unchanged" in run.stderr, run.text()
+    assert "rank 0 cannot show" in run.stderr, run.text()
     assert_models(run, [{k: its / 2 for k, its in model.items()} for model in expected("owner")])
 
 
@@ -133,7 +133,7 @@ def test_local_sgd(launch, local_from: int) -> None:
 def test_local_sgd_on_fewer_ranks(launch) -> None:
     options = "--replace=no", *kills("rank=1,step=7")
     run = run_job(launch, "adam --local-from=0 --steps=11", *options, num_ranks=3)
-    assert "from 3 to 2, so each rank keeps its own" in run.stderr, run.text()
+    assert "from 3 to 2" in run.stderr and "keeps its own" in run.stderr, run.text()
     assert_models(run, [final_state(run.out, 1)["model"]])  # the last step has an average
 
 

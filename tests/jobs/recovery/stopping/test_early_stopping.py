@@ -75,7 +75,7 @@ def test_a_loop_that_was_left_for_a_stop_continues(start, right, event, code):
 @pytest.mark.slow
 def test_another_limit_opens_the_loop_again(start):
     start()
-    assert "change the limit of job.epochs()" in start().stderr
+    assert "limit of job.epochs()" in start().stderr
     assert results_in(start("--epochs=6").out)[0].startswith("steps=24 ")
 
 

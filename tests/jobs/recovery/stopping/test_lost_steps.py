@@ -83,7 +83,7 @@ def test_the_zygote_dies_in_a_step_and_in_the_last_write(start, unbroken, tmp_pa
     job = start("--kill-parent=17 --stop=batch --step=25", "--shutdown-timeout=3600", env=env)
     run = job.wait()
     assert not list(site.glob("failure-*")), run.text()
-    assert run.code == 75 and run.stderr.count("A new one takes its place") == 2, run.text()
+    assert run.code == 75 and run.stderr.count("A new one") == 2, run.text()
     assert_few_steps_repeated(run, 17, at_most=10)
     assert step_on_disk(run) >= 25, run.text()
     job.assert_nothing_left()

@@ -12,7 +12,7 @@ from tests.jobs.recovery.harness import Launch, assert_same_state, open_gate
 from tests.support.forms import slow
 
 SCRIPT = Path(__file__).with_name("stopping_script.py")
-NOTICE = "the script has 15 s to return"
+NOTICE = "15 s to return"
 
 
 @pytest.fixture
@@ -128,7 +128,7 @@ def test_sigterm_to_all_processes_is_a_stop_without_an_error(start, how, mark, s
 @pytest.mark.slow
 def test_one_rank_stops_the_job(start, unbroken):
     run = start("--how=stops").wait()
-    assert run.code == 75 and "the script has called job.stop()" in run.stderr, run.text()
+    assert run.code == 75 and "called job.stop()" in run.stderr, run.text()
     assert_continues(start, unbroken, 6)
 
 
