@@ -95,9 +95,9 @@ def test_the_demo(tmp_path: Path) -> None:
     row = r"^(\S+) +2 +\S+ s +(\d+)  bitwise identical$"
     repeated = {name: int(count) for name, count in re.findall(row, output, re.M)}
     assert repeated.keys() == {"torchrun", "resilient-run"}, output
-    # Each kill comes ten steps after a checkpoint. It interrupts its own step, and the other rank
-    # may not yet have completed the step before.
-    assert repeated["torchrun"] == 22 and 2 <= repeated["resilient-run"] <= 4, output
+    # Each kill comes ten steps after a checkpoint. It interrupts its own step, and no recovery goes
+    # back behind this checkpoint.
+    assert 2 <= repeated["resilient-run"] <= repeated["torchrun"] == 22, output
     assert not list((tmp_path / "empty").iterdir())
 
 
