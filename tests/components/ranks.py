@@ -63,14 +63,17 @@ def run_ranks(
     finally:
         statuses = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
         store_path.unlink(missing_ok=True)
-    results = []
+    results, errors = [], []
     for rank, status in enumerate(statuses):
         if not outputs[rank]:
             results.append(status)
             continue
         ok, value = pickle.loads(outputs[rank])
-        assert ok, f"rank {rank} raised:\n{value}"
         results.append(value)
+        if not ok:
+            errors.append(f"rank {rank} raised:\n{value}")
+    # The error of the first rank may only be that another one has closed its connection.
+    assert not errors, "\n".join(errors)
     assert not timed_out, f"ranks {timed_out} did not end within {timeout_s} s"
     return results
 

@@ -8,7 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.mutants.mutants import MUTANTS
-from tests.mutants.runner import FAILED_AT_OWN_ASSERTION, PASSED, copy_repository, run_tests
+from tests.mutants.runner import (
+    FAILED_AT_OWN_ASSERTION,
+    PASSED,
+    copy_repository,
+    replace_file,
+    run_tests,
+)
 from tests.support.warm import ROOT, WarmServer
 
 
@@ -32,7 +38,7 @@ def test_a_mutant_fits_the_product_and_its_killer_exists(name: str) -> None:
 def test_a_mutant_is_killed(name: str, copy: Path, warm: WarmServer) -> None:
     mutant = MUTANTS[name]
     path = copy / mutant.path
-    path.write_text(mutant.applied_to(path.read_text()))
+    replace_file(path, mutant.applied_to(path.read_text()))
     outcomes, output = run_tests(warm, copy, [mutant.killer])
     assert outcomes == {mutant.killer: FAILED_AT_OWN_ASSERTION}, output
 
@@ -47,24 +53,34 @@ def test_the_killers_pass_in_a_copy_without_a_mistake(copy: Path, warm: WarmServ
 
 FALSE_KILLERS = """
 import pytest
+from tests.components.ranks import run_ranks
 from tests.support.waiting import wait_until
 
 @pytest.fixture
 def broken(): assert False
 
+def asserts(rank): assert rank == 0
+def crashes(rank): raise NameError
+def waits_in_vain(rank): wait_until(lambda: False, "nothing", timeout_s=0)
+
 def test_asserts(): assert False
-def test_fails_in_its_set_up(broken): pass
-def test_crashes(): raise NameError
-def test_waits_in_vain(): wait_until(lambda: False, "nothing", timeout_s=0)
-def test_is_skipped(): pytest.skip()
 @pytest.mark.slow
-def test_is_slow(): assert False
+def test_asserts_slowly(): assert False
+def test_asserts_on_a_rank(tmp_path): run_ranks(tmp_path, 2, asserts)
+
+def test_fails_in_its_set_up(broken): pass
+def test_crashes(): crashes(0)
+def test_crashes_on_a_rank(tmp_path): run_ranks(tmp_path, 1, crashes)
+def test_waits_in_vain(): waits_in_vain(0)
+def test_waits_in_vain_on_a_rank(tmp_path): run_ranks(tmp_path, 1, waits_in_vain)
+def test_is_skipped(): pytest.skip()
 """
 
 
 @pytest.mark.slow
-def test_only_an_assertion_of_a_quick_test_kills(copy: Path, warm: WarmServer) -> None:
+def test_only_an_assertion_of_the_test_itself_kills(copy: Path, warm: WarmServer) -> None:
     (copy / "tests/test_false.py").write_text(FALSE_KILLERS)
     outcomes, output = run_tests(warm, copy, ["tests/test_false.py"])
-    killing = [test for test, outcome in outcomes.items() if outcome == FAILED_AT_OWN_ASSERTION]
-    assert killing == ["tests/test_false.py::test_asserts"] and len(outcomes) == 5, output
+    assert len(outcomes) == 9, output
+    for test, outcome in outcomes.items():
+        assert (outcome == FAILED_AT_OWN_ASSERTION) == ("::test_asserts" in test), output
