@@ -1,11 +1,12 @@
-"""Mistakes that are put into the data plane on purpose. `make test` must notice each of them.
+"""Mistakes that are put into the data plane on purpose. The gate must notice each of them.
 
-A mutant replaces one piece of text in one file of the product. It names its *killer*, the test of
-`make test` that fails because of this mistake. test_mutants.py checks both.
+A mutant replaces one piece of text in one file of the product. It names its *killer*, the cheapest
+test that fails because of this mistake. test_mutants.py checks both. The gate, `make test-all`,
+runs each killer.
 
 A killer must fail each time, so it forces the order of events and never depends on a race. It must
-also fail at an assertion in its own file. Any mistake can cause a crash or a timeout, so these do
-not show that the test looks at the right thing.
+also fail at an assertion in its own file, which may run on one of its ranks. Any mistake can cause
+a crash or a timeout, so these do not show that the test looks at the right thing.
 
 tests/simulation/mutants.py has the mutants of the control plane.
 """
@@ -34,17 +35,22 @@ class Mutant(NamedTuple):
         return source.replace(self.old, self.new)
 
 
+BESIDE = "tests/components/data/test_beside.py::"
 BODY = "tests/components/loop/test_body.py::"
+CHECKPOINTS = "tests/components/state/copies/test_memory_checkpoint.py::"
+DATA = "tests/components/data/test_loader.py::"
 DISK = "tests/ext/storage/components/test_checkpoint_writer.py::"
+ENCODING = "tests/components/state/test_encoding.py::"
+EXACT = "tests/ext/exact/components/test_averaging.py::"
+EXCHANGE = "tests/components/gradients/test_allreduce.py::"
+GENERATORS = "tests/components/state/test_rng.py::"
+MIGRATION = "tests/unit/test_migration.py::"
 OPTIMIZERS = "tests/components/state/objects/test_optimizers.py::"
 PROTECT = "tests/components/state/test_protect.py::"
 PROVISIONAL = "tests/components/loop/test_steps_provisional.py::"
 RANK_STATE = "tests/components/state/test_rank_state.py::"
-SHARDED = "tests/components/state/test_protect_sharded.py::"
-BESIDE = "tests/components/data/test_beside.py::"
-DATA = "tests/components/data/test_loader.py::"
-EXCHANGE = "tests/components/gradients/test_allreduce.py::"
 SAMPLERS = "tests/components/data/test_sampling.py::"
+SHARDED = "tests/components/state/test_protect_sharded.py::"
 STEPS = "tests/components/loop/test_steps.py::"
 STREAMS = "tests/components/data/test_stream.py::"
 
@@ -138,6 +144,134 @@ MUTANTS = {
         killer="tests/ext/arena/components/test_arena.py::"
         "test_a_forked_child_has_the_values_of_its_moment_or_none[no_hooks]",
     ),
+    # ------------------------------------------------------------ memory checkpoints
+    "a checkpoint is whole when the fastest rank has sent it": Mutant(
+        "resilient/core/state/copies/schedule.py",
+        old="progress=min(a.progress, b.progress)",
+        new="progress=max(a.progress, b.progress)",
+        killer=CHECKPOINTS + "test_the_training_waits_only_once_for_a_node_that_does_not_answer",
+    ),
+    "a checkpoint that has failed replaces the whole one": Mutant(
+        "resilient/core/state/copies/schedule.py",
+        old="if progress != FAILED:",
+        new="if True:",
+        killer=CHECKPOINTS + "test_a_step_stays_if_one_rank_has_no_copy_of_the_next_one",
+    ),
+    "a shard overwrites its last whole checkpoint": Mutant(
+        "resilient/core/state/copies/memory_checkpoint.py",
+        old="free -= order.keys()",
+        new="pass",
+        killer=CHECKPOINTS + "test_a_shard_never_overwrites_the_only_whole_step",
+    ),
+    "an older checkpoint is taken for the one that has failed": Mutant(
+        "resilient/core/state/copies/memory_checkpoint.py",
+        old="if newest is None or newest.turn < self.schedule.pending:",
+        new="if newest is None:",
+        killer=CHECKPOINTS + "test_a_step_stays_if_one_rank_has_no_copy_of_the_next_one",
+    ),
+    "a slot keeps its label while it is overwritten": Mutant(
+        "resilient/core/state/copies/memory_checkpoint.py",
+        old="self.memory.erase(slot)",
+        new="pass",
+        killer=CHECKPOINTS + "test_a_slot_is_no_checkpoint_while_it_is_overwritten",
+    ),
+    # ------------------------------------------------------------ the small state
+    "the spare value of random.gauss is lost": Mutant(
+        "resilient/core/state/small_state/rng.py",
+        old=".tobytes(), gauss])",
+        new=".tobytes(), None])",
+        killer=GENERATORS + "test_read_and_write",
+    ),
+    "the spare normal value of numpy is drawn twice": Mutant(
+        "resilient/core/state/small_state/rng.py",
+        old='None if state["has_gauss"] else words',
+        new="words",
+        killer=GENERATORS + "test_every_draw_is_seen[standard_normal]",
+    ),
+    "all new ranks draw the same numbers": Mutant(
+        "resilient/core/state/small_state/rng.py",
+        old='f"{rank}:{step}"',
+        new='f"{step}"',
+        killer=GENERATORS + "test_seeding_is_a_function_of_rank_and_step",
+    ),
+    "a restored deque has no limit": Mutant(
+        "resilient/core/state/encoding.py",
+        old="[_DEQUE, value.maxlen, *items]",
+        new="[_DEQUE, None, *items]",
+        killer=ENCODING + "test_containers_of_collections",
+    ),
+    "a transposed array is stored by columns": Mutant(
+        "resilient/core/state/encoding.py",
+        old="list(value.shape), value.tobytes()]",
+        new='list(value.shape), value.tobytes("A")]',
+        killer=ENCODING + "test_a_transposed_array_keeps_its_values",
+    ),
+    "a field that an abandoned step has added stays": Mutant(
+        "resilient/core/state/small_state/fields.py",
+        old=" and current.keys() <= own.keys()",
+        new="",
+        killer=RANK_STATE + "test_an_object_that_outlives_the_call_forgets_the_interrupted_step",
+    ),
+    "a record from after a section meets the state from before it": Mutant(
+        "resilient/core/state/moving/restore.py",
+        old="if outline_of(data).num_sections <= num_sections",
+        new="if True",
+        killer=PROTECT + "test_a_second_section_counts_only_if_some_rank_has_ended_it[True-False]",
+    ),
+    # ------------------------------------------------------------ other meshes and sizes
+    "two heirs of a rank draw the same numbers": Mutant(
+        "resilient/core/state/moving/restore.py",
+        old="data if is_first else without_generators(data)",
+        new="data",
+        killer=SHARDED
+        + "test_two_ranks_that_continue_with_the_state_of_one_draw_different_numbers",
+    ),
+    "a box in the second span of a shard lands in the first": Mutant(
+        "resilient/core/state/boxes.py",
+        old="before += last - first",
+        new="pass",
+        killer="tests/components/state/copies/test_part_files.py::"
+        "test_a_tensor_may_have_several_boxes_on_a_rank",
+    ),
+    "the end of a flat partition keeps its uninitialized memory": Mutant(
+        "resilient/core/state/moving/flat.py",
+        old="tensor[end:].zero_()",
+        new="pass",
+        killer="tests/components/state/test_flat.py::"
+        "test_the_padding_before_between_and_after_the_ranges_is_cleared",
+    ),
+    "the kept gradients on a new mesh are those of another stage": Mutant(
+        "resilient/core/state/moving/assembly.py",
+        old="_with_gradients(new.metadata, reports, old)",
+        new="new.metadata",
+        killer=OPTIMIZERS + "test_views_from_the_set_up_follow_a_pipeline_to_another_mesh",
+    ),
+    # ------------------------------------------------------------ optimizers and schedulers
+    "a learning rate that is a tensor is not restored": Mutant(
+        "resilient/core/state/objects/optimizers.py",
+        old="old.fill_(value)",
+        new="pass",
+        killer=OPTIMIZERS + "test_a_rate_that_is_a_tensor_continues_with_its_newest_value",
+    ),
+    "a hyperparameter that changes in place is read only once": Mutant(
+        "resilient/core/state/objects/optimizers.py",
+        old="values if immutable else None",
+        new="values",
+        killer=OPTIMIZERS + "test_a_rate_that_is_a_tensor_continues_with_its_newest_value",
+    ),
+    "the optimizer keeps the state that an abandoned step has created": Mutant(
+        "resilient/core/state/objects/optimizers.py",
+        old="(state := self.state).clear()",
+        new="state = self.state",
+        killer=OPTIMIZERS + "test_state_from_the_set_up_that_the_training_deletes_stays_deleted",
+    ),
+    "a restored scheduler no longer shares a list with the script": Mutant(
+        "resilient/core/state/objects/schedulers.py",
+        old="else fill(made, value)",
+        new="else value",
+        killer=PROTECT + "test_a_scheduler_is_restored_into_the_objects_that_it_still_had",
+    ),
+    # ------------------------------------------------------------ checkpoints on disk
     "the files of a checkpoint get no fsync": Mutant(
         "resilient/ext/storage/places/disk.py",
         old="os.fsync(file.fileno())",
@@ -169,6 +303,79 @@ MUTANTS = {
         new="pass",
         killer="tests/jobs/recovery/stopping/test_starts.py::"
         "test_a_checkpoint_has_the_sections_that_all_ranks_have_completed",
+    ),
+    "a job loads tensors without their checksum": Mutant(
+        "resilient/ext/storage/checkpoint_reader.py",
+        old="checksum.measures[1] if only is None else None",
+        new="None",
+        killer=DISK
+        + "test_damage_is_found_and_the_older_one_used[shard-00000.safetensors-_flip-damaged]",
+    ),
+    "the checkpoint with the fewest sections counts": Mutant(
+        "resilient/ext/storage/checkpoint_catalog.py",
+        old="key=_num_sections, reverse=True",
+        new="key=_num_sections",
+        killer=DISK + "test_a_checkpoint_with_a_further_section_replaces_the_one_of_the_same_step",
+    ),
+    "a damaged checkpoint supersedes a good one": Mutant(
+        "resilient/ext/storage/checkpoint_retention.py",
+        old="count - sum(place_of(directory).each(is_complete, newer[:count]))",
+        new="0",
+        killer=DISK + "test_a_damaged_checkpoint_between_two_good_ones_supersedes_none",
+    ),
+    "a job that another start has replaced still publishes": Mutant(
+        "resilient/ext/storage/checkpoint_writer.py",
+        old="fence.check(request.directory, request.start_id)\n        folder.publish",
+        new="folder.publish",
+        killer="tests/ext/storage/components/test_claims.py::"
+        "test_a_job_that_is_frozen_while_it_writes_publishes_nothing",
+    ),
+    "a short answer of a bucket is taken for damage": Mutant(
+        "resilient/ext/storage/places/bucket.py",
+        old="!= end - start:",
+        new="> end - start:",
+        killer="tests/ext/storage/components/test_place.py::"
+        "test_a_short_answer_is_not_taken_for_damage",
+    ),
+    "the ranks of format 5 draw their own orders": Mutant(
+        "resilient/migration.py",
+        old="[*start, False], True]",
+        new="[*start, False], False]",
+        killer=MIGRATION + "test_the_ranks_of_format_5_go_on_drawing_their_order_together",
+    ),
+    "an old record of an interrupted rank stays incomplete": Mutant(
+        "resilient/migration.py",
+        old="if not value[4]:",
+        new="if False:",
+        killer=MIGRATION
+        + "test_a_rank_that_had_not_ended_its_step_takes_the_values_that_were_equal",
+    ),
+    "an export does not compare the replicas": Mutant(
+        "launcher/resilient_run/commands/export.py",
+        old="self._check_unique(list(self._false_replicas_in(fitting, tensors)))",
+        new="pass",
+        killer="tests/components/commands/test_export.py::"
+        "test_different_parameters_with_one_place_are_refused[one name]",
+    ),
+    # ------------------------------------------------------------ sparse commits and votes
+    "the step before a skipped one is only counted": Mutant(
+        "resilient/ext/nan/skipping.py",
+        old="return step in self._skipped\n",
+        new="return False\n",
+        killer="tests/ext/nan/jobs/test_skips.py::"
+        "test_a_skipped_step_between_two_checkpoints_takes_back_only_its_own_statistics",
+    ),
+    "ranks at different places pass a vote": Mutant(
+        "resilient/core/loop/votes.py",
+        old="if is_spoiled or largest != -minus_smallest:",
+        new="if is_spoiled:",
+        killer=STEPS + "test_each_host_hears_of_the_flag_and_the_place_of_one_rank[2]",
+    ),
+    "a vote loses the flags of the ranks": Mutant(
+        "resilient/core/loop/votes.py",
+        old="return flag | request",
+        new="return request",
+        killer=STEPS + "test_each_host_hears_of_the_flag_and_the_place_of_one_rank[2]",
     ),
     # ------------------------------------------------------------ steps and epochs
     "a step counts as finished during its section": Mutant(
@@ -210,6 +417,27 @@ MUTANTS = {
         new="pass",
         killer=STEPS + "test_the_code_before_the_batches_changes_the_model_only_once",
     ),
+    "a section within a step changes the generators": Mutant(
+        "resilient/core/loop/sections.py",
+        old="section.rewind_random()",
+        new="pass",
+        killer=BODY + "test_a_section_before_the_optimizer_leaves_the_generators_as_they_are",
+    ),
+    # ------------------------------------------------------------ the repeated setup
+    "a repeated setup replaces a file with os.rename": Mutant(
+        "resilient/core/setup/repeated_saves.py",
+        old='patch(os, "rename", around(rename), until=until)',
+        new="pass",
+        killer="tests/components/setup/test_repeated_saves.py::"
+        "test_no_way_to_move_a_saved_file_replaces_an_older_one[rename]",
+    ),
+    "a new node sets up with another seed": Mutant(
+        "resilient/core/setup/first_call.py",
+        old="self.seed = int(store.get(_SEED_KEY))",
+        new="pass",
+        killer="tests/components/setup/test_first_call.py::"
+        "test_a_new_node_takes_the_seed_of_a_rank_that_has_the_state",
+    ),
     # ------------------------------------------------------------ the data
     "a short round has the wrong weight": Mutant(
         "resilient/core/data/indexed.py",
@@ -248,6 +476,46 @@ MUTANTS = {
         new="self._lacks_earlier = 0,",
         killer=BESIDE + "test_each_step_has_the_batches_of_plain_torch[cycled-True]",
     ),
+    "a shard is padded with the last sample": Mutant(
+        "resilient/core/data/sampling.py",
+        old="whole[place % length]",
+        new="whole[min(place, length - 1)]",
+        killer=SAMPLERS
+        + "test_the_ranks_take_turns_with_the_indices_or_batches_of_any_other_sampler",
+    ),
+    "drop_last drops a full last batch": Mutant(
+        "resilient/core/data/order/draws.py",
+        old="(1 if drop_last else size)",
+        new="(0 if drop_last else size)",
+        killer=SAMPLERS + "test_a_draw_has_the_items_of_its_sampler_with_their_types[items1]",
+    ),
+    "a repeated step gets the batch that the script has changed": Mutant(
+        "resilient/core/data/streams/shards.py",
+        old=" and self._kept[index].is_unchanged()",
+        new="",
+        killer=STREAMS
+        + "test_a_batch_that_the_loop_has_changed_is_given_again_as_it_was[write-dict]",
+    ),
+    "a stream changes the generators of the training": Mutant(
+        "resilient/core/data/streams/stream.py",
+        old="self._generators.write(state)",
+        new="pass",
+        killer=STREAMS + "test_what_is_drawn_depends_on_the_batch_and_the_training_is_left_alone",
+    ),
+    "the generators in the data set of a worker begin again": Mutant(
+        "resilient/core/data/order/worker_generators.py",
+        old="watch.fill_generators(given.of_data)",
+        new="pass",
+        killer="tests/components/data/test_kept.py::"
+        "test_a_recovery_reads_one_epoch_of_persistent_workers_that_draw[<lambda>-Augmented]",
+    ),
+    "a sampler may have other indices after a fault": Mutant(
+        "resilient/core/data/samples.py",
+        old="[_of_column(column, hasher) for column in columns]",
+        new="[]",
+        killer="tests/components/data/test_samples.py::"
+        "test_another_order_or_split_is_refused_after_a_fault[a sampler]",
+    ),
     # ------------------------------------------------------------ the gradients
     "the gradients of a mesh are summed": Mutant(
         "resilient/core/gradients/allreduce.py",
@@ -261,5 +529,67 @@ MUTANTS = {
         new="local * self._factor",
         killer=EXCHANGE
         + "test_padding_whose_loss_is_not_finite_does_not_reach_the_gradients[3-usual]",
+    ),
+    "the weight of a short batch outlives its step": Mutant(
+        "resilient/core/gradients/weights.py",
+        old="self._factor, self._has_missed = 1.0, False",
+        new="self._has_missed = False",
+        killer=EXCHANGE
+        + "test_a_backward_pass_after_the_commit_does_not_get_the_weight_of_the_last_batch",
+    ),
+    "a repeated microbatch counts in full each time": Mutant(
+        "resilient/core/gradients/batches.py",
+        old="(end - begin) / len(counted)",
+        new="end - begin",
+        killer="tests/unit/gradients/test_batches.py::"
+        "test_ranks_with_as_many_microbatches_each_weigh_every_sample_once[100]",
+    ),
+    "a gradient penalty gets the weight of its batch twice": Mutant(
+        "resilient/core/gradients/weights.py",
+        old="if not accumulates:",
+        new="if False:",
+        killer="tests/components/gradients/test_weights.py::"
+        "test_a_gradient_penalty_gets_the_weight_of_its_batch_once",
+    ),
+    # ------------------------------------------------------------ other extensions
+    "a negative infinity counts as finite": Mutant(
+        "resilient/ext/nan/finite.py",
+        old="(math.isfinite(low) and math.isfinite(high))",
+        new="math.isfinite(high)",
+        killer="tests/ext/nan/components/test_finite.py::"
+        "test_a_scan_sees_every_element_and_does_not_overflow[dtype3]",
+    ),
+    "a new start forgets the skipped steps of its checkpoint": Mutant(
+        "resilient/ext/nan/skips.py",
+        old="self.steps = joined_steps(self.steps, self.loaded)",
+        new="pass",
+        killer="tests/ext/nan/components/test_skips.py::"
+        "test_a_start_skips_its_own_steps_and_those_of_its_checkpoint",
+    ),
+    "exact mode multiplies the gradients of padding by 0": Mutant(
+        "resilient/ext/exact/averaging.py",
+        old="is_absent=not self._weight",
+        new="is_absent=False",
+        killer=EXCHANGE
+        + "test_padding_whose_loss_is_not_finite_does_not_reach_the_gradients[1-exact]",
+    ),
+    "exact mode drops the gradients of earlier batches": Mutant(
+        "resilient/ext/exact/averaging.py",
+        old="total if base is None else total.add_(base)",
+        new="total",
+        killer=EXACT + "test_a_microbatch_without_a_backward_counts_as_zeros[1]",
+    ),
+    "exact mode lets a microbatch see the buffers of the one before": Mutant(
+        "resilient/ext/exact/averaging.py",
+        old="self._buffers.go_to_start()",
+        new="pass",
+        killer=EXACT + "test_other_loops[6-gan-True]",
+    ),
+    "the outer momentum moves a frozen parameter": Mutant(
+        "resilient/ext/diloco/rounds.py",
+        old="if param.requires_grad or part.any():",
+        new="if True:",
+        killer="tests/ext/diloco/jobs/test_diloco.py::"
+        "test_the_outer_momentum_does_not_move_a_frozen_parameter",
     ),
 }

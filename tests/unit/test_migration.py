@@ -6,7 +6,7 @@ import pytest
 
 import resilient
 from resilient import migration
-from resilient.core.state.encoding import encode
+from resilient.core.state.encoding import decode, encode
 from resilient.core.state.small_state.record import record_of
 from resilient.errors import UnsupportedFormat
 
@@ -44,3 +44,12 @@ def test_a_rank_that_had_not_ended_its_step_takes_the_values_that_were_equal():
     expected = after | {"total": b"of 1", "constant": b"of 1"}
     assert (record.rank, record.values, record.differing) == (1, expected, {"total"})
     assert record.generators.torch == b"torch of 1"
+
+
+def test_the_ranks_of_format_5_go_on_drawing_their_order_together():
+    """A sampler without a generator of its own would otherwise give each rank another order."""
+    loader = {"num_taken": 3, "global_batch_size": 4, "accumulate": 1}
+    old = {"objects": {"loader": loader | {"sampler": encode([{}, None])}}, "record": b""}
+    new = decode(migration.metadata(encode(old), 5))["objects"]["loader"]
+    *_, was_moved = decode(new["sampler"])
+    assert was_moved

@@ -68,6 +68,20 @@ def test_the_last_step_of_an_epoch_is_finished_with_the_epoch(ending):
     assert [its for its in seen if its != "tail"] == expected
 
 
+def test_a_section_before_the_optimizer_leaves_the_generators_as_they_are():
+    """So the ranks keep their random numbers, however they divide an evaluation."""
+    with Process().enter() as job:
+        training = protect(job, loader=(loader := job.loader(DATA, 4)))
+        for _ in job.epochs(1):
+            for x in loader:
+                before = torch.get_rng_state()
+                with job.section("evaluation"):
+                    torch.rand(3)
+                assert torch.equal(torch.get_rng_state(), before)
+                train_on(x, *training)
+        assert job.step == 3
+
+
 def commit_last(job: resilient.Job, seen: list[str]) -> None:
     for _ in range(1):
         seen.append("body")

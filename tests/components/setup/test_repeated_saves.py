@@ -67,6 +67,16 @@ def test_a_temporary_file_replaces_no_file(tmp_path, left, exists):
     assert torch.load(path) == (1 if exists else 2)
 
 
+@pytest.mark.parametrize("move", [Path.rename, Path.replace, shutil.move])
+def test_no_way_to_move_a_saved_file_replaces_an_older_one(tmp_path, move):
+    torch.save(1, path := tmp_path / "best.pt")
+    with ExitStack() as repetition:
+        repeated_saves.skip(until=repetition)
+        torch.save(2, temporary := tmp_path / "best.tmp")
+        move(temporary, path)
+    assert torch.load(path) == 1 and not temporary.exists()
+
+
 def test_the_best_file_is_no_copy_of_a_file_that_was_not_replaced(tmp_path):
     """The code before the batches ends its skip while the steps of a recomputation go on."""
     last, best = tmp_path / "last.pt", tmp_path / "best.pt"

@@ -82,6 +82,10 @@ def test_numpy_values():
     assert type(back["s"]) is numpy.int64 and back["s"] == 7
 
 
+def test_a_transposed_array_keeps_its_values():
+    assert round_trip(numpy.arange(6).reshape(2, 3).T).tolist() == [[0, 3], [1, 4], [2, 5]]
+
+
 def test_generator_states():
     generator = numpy.random.default_rng(3)
     state = round_trip(generator.bit_generator.state)  # integers of 128 bits

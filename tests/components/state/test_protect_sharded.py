@@ -440,6 +440,25 @@ def test_ranks_that_become_tensor_parallel_draw_the_same_numbers(tmp_path: Path)
     assert before[0] != before[1] and after == (before[0], before[0])
 
 
+def draw_after_a_move_of_an_object(rank: int) -> float:
+    """The first stage has an object, which belongs to the other rank on the new mesh."""
+    entries, point = Entries(rank), BEGINNING
+    torch.manual_seed(rank)
+    for mesh, stages, owner in ((2, 1, 1), [rank], 0), ((1, 2, 1), [0, 1], 1):
+        model = nn.ModuleDict({str(stage): nn.Linear(2, 2) for stage in stages})
+        own = {"losses": [1.0] * (1 - owner)} if rank == owner else {}
+        if entries.enter(mesh, point, model=model, **own) == 0:
+            entries.state.commit(1)
+        point = entries.leave()
+    assert own in ({}, {"losses": [1.0]})
+    return torch.rand(()).item()
+
+
+def test_two_ranks_that_continue_with_the_state_of_one_draw_different_numbers(tmp_path: Path):
+    first, second = run_ranks(tmp_path, 2, draw_after_a_move_of_an_object)
+    assert first != second
+
+
 def change_the_order(rank: int) -> None:
     """The optimizer gets its parameters in another order in each call, as from a set."""
     entries, resume_point, plain = Entries(rank), BEGINNING, net()

@@ -26,6 +26,7 @@ def draws():
 
 def test_read_and_write():
     state = RandomState()
+    random.seed(0), numpy.random.seed(0)  # an earlier test may have left spare values
     random.gauss(0, 1)  # leaves a spare one behind
     numpy.random.standard_normal()
     data = state.read()

@@ -103,6 +103,21 @@ def test_a_writer_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(warm
     memory.close()
 
 
+def test_a_slot_is_no_checkpoint_while_it_is_overwritten(monkeypatch):
+    checkpoints, seen = ready(NodeMemory.create()), []
+    copy = copier.Copy._copy_on_cpu
+
+    def look_and_copy(self) -> None:
+        seen.append(checkpoints.steps())
+        copy(self)
+
+    monkeypatch.setattr(copier.Copy, "_copy_on_cpu", look_and_copy)
+    for step in 1, 2, 3:
+        begin(checkpoints, step)
+        checkpoints.copier.join()
+    assert seen == [[], [1], [2]]
+
+
 def test_a_checkpoint_that_is_written_to_disk_is_not_written_over():
     memory = NodeMemory.create()
     checkpoints = ready(memory)
@@ -342,6 +357,25 @@ def test_a_step_stays_until_the_next_one_has_arrived_on_all_nodes(copy_every):
     assert ring.ranks[0].is_due(4) == (copy_every == 2), "only copy_every makes the training wait"
     ring.send(2)
     assert ring.step(5) and ring.safe_step() == 2
+
+
+def test_a_step_stays_if_one_rank_has_no_copy_of_the_next_one(monkeypatch):
+    ring = Ring([0, 1])
+    ring.send(0, 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(ring.ranks[1], "begin", lambda *_: True)  # as if its copy were torn
+        assert ring.step(2)
+    ring.send(0, 1)
+    assert ring.step(4) and ring.safe_step() == 0
+
+
+def test_a_shard_never_overwrites_the_only_whole_step():
+    ring = Ring([0, 1])
+    ring.send(0, 1)
+    assert ring.step(2)
+    label = StateCopy(3, "memory", ring.generation, 0, 2, sharding_id=2)
+    assert not ring.ranks[0].begin(label, part_of(3, state_of(3), 0))
+    assert ring.safe_step() == 0
 
 
 @pytest.mark.parametrize(

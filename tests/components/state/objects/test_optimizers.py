@@ -233,6 +233,29 @@ def test_a_key_that_the_training_deletes_from_a_group_stays_deleted():
         point = ResumePoint.in_memory(step + 1, (0,))
 
 
+def test_a_rate_that_is_a_tensor_continues_with_its_newest_value():
+    def kind(params):
+        return torch.optim.SGD(params, lr=torch.tensor(0.5))
+
+    model, optimizer = enter(protected := Protected(), kind)
+    for step in range(3):
+        optimizer.param_groups[0]["lr"].div_(2)  # a scheduler changes it in place, too
+        train(protected, model, optimizer, [step])
+    protected.state_copies()
+    _, optimizer = enter(protected, kind, ResumePoint.in_memory(3, (0,)))
+    assert optimizer.param_groups[0]["lr"] == 0.5 / 8
+
+
+def test_state_from_the_set_up_that_the_training_deletes_stays_deleted():
+    model, optimizer = enter(protected := Protected(), torch.optim.Adagrad)
+    make_step(model, optimizer)
+    del optimizer.state[model[0].weight]
+    protected.commit(1)
+    protected.state_copies()
+    model, optimizer = enter(protected, torch.optim.Adagrad, ResumePoint.in_memory(1, (0,)))
+    assert [param in optimizer.state for param in model.parameters()] == [False, True, True, True]
+
+
 def test_a_step_that_knows_the_number_of_ranks_is_noticed():
     class Scaling(torch.optim.SGD):
         world_size = 2

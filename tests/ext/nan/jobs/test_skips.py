@@ -88,6 +88,33 @@ def test_a_wrapper_without_hooks_does_nothing_in_a_skipped_step(run):
     assert run("usual+wrapped", "--skip-steps=7").stdout == run("by hand+wrapped").stdout != ""
 
 
+BATCH_NORM = """
+import torch, resilient
+
+@resilient.train
+def main(job):
+    model, loader = torch.nn.BatchNorm1d(2), job.loader(torch.randn(80, 2), 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    job.protect(model=model, optimizer=optimizer, loader=loader)
+    for _ in job.epochs(1):
+        for x in loader:
+            model(x).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    print(model.num_batches_tracked.item())
+
+main()
+"""
+
+
+def test_a_skipped_step_between_two_checkpoints_takes_back_only_its_own_statistics(
+    launch, shared_script
+):
+    options = "--commits=sparse", "--memory-checkpoint-every=10", "--skip-steps=27", "--spares=0"
+    run = launch(*options, script=shared_script(BATCH_NORM), num_ranks=1).wait()
+    assert (run.code, run.stdout) == (0, "39\n") and run.events("CommitsChosen"), run.text()
+
+
 def test_a_script_that_never_makes_its_skipped_step_is_not_done(run):
     assert re.search("step 7 .*never ends", run("waits", "--skip-steps=7", code=2).stderr)
 

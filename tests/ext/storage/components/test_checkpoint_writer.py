@@ -724,6 +724,13 @@ def test_damaged_ones_do_not_count_as_kept(tmp_path):
     assert checkpoint_reader.newest_complete(tmp_path) == 30
 
 
+def test_a_damaged_checkpoint_between_two_good_ones_supersedes_none(tmp_path):
+    save(tmp_path, 10)
+    _cut(save(tmp_path, 20) / TENSORS)
+    submit(tmp_path, make_part(30))
+    assert [found.step for found in scan(tmp_path) if not found.problem] == [30, 10]
+
+
 def test_some_checkpoints_are_kept_for_ever(tmp_path):
     for step in range(10, 60, 10):
         submit(tmp_path, make_part(step), keep=1, keep_every=20)

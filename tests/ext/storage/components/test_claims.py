@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from resilient.errors import ConfigError
+from resilient.ext.storage import checkpoint_writer
 from resilient.ext.storage.checkpoint_catalog import steps_in
 from resilient.ext.storage.messages import CheckpointOptions
 from resilient.ext.storage.places import fence, place_of
@@ -131,6 +132,20 @@ def test_a_job_that_was_frozen_changes_nothing_after_its_successor(place, clock,
         with pytest.raises(ConfigError, match="taken over"):
             change()
     assert steps_in(place) == [20, 10] and before.items() <= content_of(place).items()
+
+
+def test_a_job_that_is_frozen_while_it_writes_publishes_nothing(tmp_path, clock, monkeypatch):
+    take(place := place_of(tmp_path), LocationClaim(1))
+    write_part = checkpoint_writer._write_part
+
+    def write_after_successor(*args):
+        take(place, LocationClaim(2))
+        return write_part(*args)
+
+    monkeypatch.setattr(checkpoint_writer, "_write_part", write_after_successor)
+    with pytest.raises(ConfigError, match="taken over"):
+        save(place, 10, start_id=1)
+    assert steps_in(place) == []
 
 
 def test_of_two_jobs_that_find_the_place_vacant_one_is_refused(tmp_path, monkeypatch):

@@ -78,6 +78,19 @@ def test_no_failed_request_is_taken_for_damage_or_for_an_empty_bucket(s3):
             assert checkpoint_reader.newest_complete(s3.url) == 3 and value_in(s3.url, 3, 1) == 3
 
 
+def test_a_short_answer_is_not_taken_for_damage(tmp_path, monkeypatch):
+    """Otherwise the job would pass over a good checkpoint, and lose the steps that it has."""
+    save(url := f"local://{tmp_path}", 3)
+    fetch = bucket.BucketPlace._range
+
+    def fetch_less(self, name, start, end):
+        return fetch(self, name, start, end - name.endswith(".safetensors"))
+
+    monkeypatch.setattr(bucket.BucketPlace, "_range", fetch_less)
+    with pytest.raises(CheckpointUnreadable):
+        checkpoint_reader.newest_complete(url)
+
+
 def test_the_parts_of_a_file_are_equal_and_not_too_many():
     chunks = [b"a" * 7, b"", memoryview(b"b" * 25), b"c"]
     found = list(parts.equal_parts(chunks, 10))
