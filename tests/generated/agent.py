@@ -1,6 +1,7 @@
 """Leads one script through its fault, and runs it with plain torch, too.
 
-The fault waits until all ranks are at its line, so a seed repeats itself. node.py runs the job.
+The fault waits until all ranks are at its line, so a seed repeats itself, except for its noise
+and for the choices that the job makes from measured times. node.py runs the job.
 """
 
 import os
@@ -13,7 +14,7 @@ from typing import Any
 from resilient.core.protocol.model import Outcome
 from resilient.core.protocol.page import Page
 from resilient.ext.storage.messages import CheckpointOptions
-from tests.generated.grammar import NUM_STEPS_IN_EPOCH, Script, text_of
+from tests.generated.grammar import Script, text_of
 from tests.generated.node import Broken, Life, Node, wait
 from tests.generated.ranks import AT_FAULT, DIE, GO_ON, RAISE, WAIT, RankProcess
 
@@ -88,9 +89,8 @@ class ScriptRun:
             "is_late": script.is_copy_late,
             "completes_copies": starts_again,
         }
-        every = NUM_STEPS_IN_EPOCH if script.is_sparse else script.checkpoint_every
-        commits = "sparse" if script.is_sparse else "all"
-        return Node(self._processes, order, self._directory, every, commits, options)
+        every = script.checkpoint_every
+        return Node(self._processes, order, self._directory, every, script.commits, options)
 
     def _are_at_fault(self, node: Node) -> bool:
         return sum(AT_FAULT in life.said for life in node.lives.values()) == len(self._processes)

@@ -25,10 +25,14 @@ class Script(NamedTuple):
         victim: the rank that dies or raises.
         others_go_on: the other rank trains on until it notices the fault. Otherwise it is
             interrupted at the same line, as in a collective.
-        checkpoint_every: the interval of the checkpoints in memory, or of those on disk.
+        checkpoint_every: the interval of the checkpoints in memory, or of those on disk. With -1,
+            the job chooses it.
         is_copy_late: the thread of a checkpoint reads the state only when the script has written,
             or waits for the thread. Otherwise the thread ends before the script goes on.
         is_read: the value enters each step and the result. Otherwise its loss does no harm.
+        commits: the value of `--commits`. The default, "auto", goes by measured times, and rarely
+            changes to sparse commits within so few steps. So "sparse" is drawn, too.
+        has_noise: the last bits of the gradients differ from run to run, as on a GPU.
     """
 
     seed: int
@@ -55,17 +59,12 @@ class Script(NamedTuple):
     optimizer: str = "SGD"
     habit: str = "none"
     is_read: bool = True
+    commits: str = "auto"
+    has_noise: bool = False
 
     @property
     def world_size(self) -> int:
         return 1 if self.layout == "one rank" else 2
-
-    @property
-    def is_sparse(self) -> bool:
-        """Whether the job has sparse commits. They begin at its first memory checkpoint, so only
-        the last epoch has counted steps."""
-        is_late = self.loop == "epochs" and self.fault_step > NUM_STEPS_IN_EPOCH
-        return is_late and self.fault != "new start" and self.seed % 3 > 0
 
     @property
     def family(self) -> str:
@@ -416,10 +415,17 @@ def _draw_for(holder: str, seed: int, generator: random.Random) -> Script:
     every = max(fault_step - choice([0, 0, 1, 2]), fault_step // 2 + 1)  # only one before the fault
     layout = choice([*LAYOUTS, "one rank", "one rank"])
     has_pair = layout != "one rank"
+    loop = "epochs" if place.endswith("batches") else choice(["epochs", "commit", "commit"])
+    commits = choice(["auto"] * 5 + ["all"])
+    if fault != "new start":
+        every = choice([1, 1, 2, -1])
+        # Sparse commits begin at the first memory checkpoint, and `job.commit` always commits.
+        if loop == "epochs" and fault_step > NUM_STEPS_IN_EPOCH and chance(2 / 3):
+            commits, every = "sparse", NUM_STEPS_IN_EPOCH
     return Script(
         seed=seed,
         layout=layout,
-        loop="epochs" if place.endswith("batches") else choice(["epochs", "commit", "commit"]),
+        loop=loop,
         holder=holder,
         kind=kind,
         size=1 if family == "atom" else choice(limits) + choice([-2, 2]),
@@ -436,11 +442,14 @@ def _draw_for(holder: str, seed: int, generator: random.Random) -> Script:
         moment=choice([*MOMENTS, "after write"]),
         victim=choice([0, 1]) if has_pair else 0,
         others_go_on=has_pair and chance(0.3),
-        checkpoint_every=every if fault == "new start" else choice([1, 1, 2]),
+        checkpoint_every=every,
         is_copy_late=chance(0.8),
         optimizer=choice([*OPTIMIZERS, *["SGD"] * 3]),
         habit=choice([*HABITS, *["none", "protected sum"] * 10]),
         is_read=chance(0.9),
+        commits=commits,
+        # Each bit of the tally enters the next step, so the noise must not reach the tally.
+        has_noise=chance(0.5) and not HOLDERS[holder].follows_parameter,
     )
 
 
@@ -538,7 +547,7 @@ def main(job):
     <habit>
 
     def compute():
-        loss = model(x).square().mean()
+        loss = <output>.square().mean()
         <backward hook>
         loss.backward()
         return loss
@@ -557,7 +566,7 @@ def main(job):
     <optimizer post-hook>
     <job.every>
 <loop>
-    return describe(value=<value>, weight=net.weight, bias=net.bias, total=kept.total)
+    return describe(value=<value>) | <describe>(weight=net.weight, bias=net.bias, total=kept.total)
 
 
 result = main()
@@ -598,8 +607,11 @@ def text_of(script: Script) -> str:
     )
     view = view.format(value=holder.path)
     write, undo = _write_of(script, view)
+    dtype = "float64" if script.has_noise else "float32"
     parts = {
-        "dtype": f"torch.{script.kind if holder.follows_parameter else 'float32'}",
+        "dtype": f"torch.{script.kind if holder.follows_parameter else dtype}",
+        "output": "with_noise(model(x))" if script.has_noise else "model(x)",
+        "describe": "numbers" if script.has_noise else "describe",
         "first": KINDS[script.kind].first.format(size=script.size, device=device),
         "in model" if holder.is_in_model else "outside model": holder.set_up.strip(),
         "layout": LAYOUTS[script.layout],

@@ -1,6 +1,7 @@
 """The functions that a generated script imports. They do not use `resilient`."""
 
 import ctypes
+import os
 import sys
 import zlib
 from collections import deque
@@ -52,10 +53,35 @@ def overwrite(value: Any, new: Any) -> None:
         value[:] = new
 
 
+def with_noise(output: Tensor) -> Tensor:
+    """Return the tensor, whose gradient will have other last bits in each backward pass.
+
+    The order of atomic additions has this effect on a GPU.
+    """
+    if output.requires_grad:
+        output.register_hook(_perturbed)
+    return output
+
+
+def _perturbed(gradient: Tensor) -> Tensor:
+    # A recovery restores the generators of torch, NumPy and Python, but not this source.
+    draws = torch.frombuffer(bytearray(os.urandom(gradient.numel())), dtype=torch.int8)
+    scale = torch.finfo(gradient.dtype).eps / 32
+    return gradient * (1 + scale * draws.to(gradient).view(gradient.shape))
+
+
 def describe(**values: Any) -> dict[str, str]:
     """Return for each value its type, its beginning, and a checksum of all its bits."""
     texts = {name: _text_of(value) for name, value in values.items()}
     return {name: f"{text[:60]} #{zlib.crc32(text.encode()):08x}" for name, text in texts.items()}
+
+
+def numbers(**values: Tensor | float) -> dict[str, list[float]]:
+    """Return the elements of each value, for a comparison with a tolerance."""
+    return {
+        name: local(torch.as_tensor(its, dtype=torch.float64)).flatten().tolist()
+        for name, its in values.items()
+    }
 
 
 def weigh(value: Any) -> float:

@@ -16,12 +16,15 @@ from tests.generated.campaign import FIRST_SEED, Report, describe, summary
 from tests.generated.grammar import Script, draw
 from tests.generated.verdicts import (
     AFTER_EVIDENCE,
+    CANNOT_VERIFY,
     DIFFERENT,
     EQUAL,
     FAILED,
     NEEDLESS,
     REFUSED,
     RIGHT,
+    TOLERATED,
+    UNVERIFIED,
     judge,
 )
 from tests.support.forms import gpu_sample, nightly
@@ -62,6 +65,15 @@ HARD_SCRIPTS = [
     SIMPLE._replace(holder="momentum", means="kept DLPack", place="backward hook", first_step=1),
     FORGOTTEN,
     FORGOTTEN._replace(is_read=False),
+    FORGOTTEN._replace(is_read=False, layout="DDP", has_noise=True),
+    SIMPLE._replace(
+        layout="DDP",
+        holder="buffer",
+        loop="epochs",
+        commits="sparse",
+        checkpoint_every=4,
+        has_noise=True,
+    ),
 ]
 """Kinds that have gone wrong before, and that a small sample would miss."""
 
@@ -81,7 +93,7 @@ def check(warm: WarmServer, directory: Path, scripts: list[Script], device: str)
     reports = [Report(Script(*script), *rest) for script, *rest in json.loads(path.read_text())]
     assert [report.script for report in reports] == scripts != []
     print(summary(reports))
-    if wrong := [report for report in reports if report.outcome not in RIGHT]:
+    if wrong := [report for report in reports if report.outcome not in TOLERATED]:
         seeds = [report.script.seed for report in wrong]
         texts = [describe(report, device) for report in wrong[:3]]
         pytest.fail("\n\n".join([f"these seeds go wrong: {seeds}", *texts]), pytrace=False)
@@ -98,6 +110,18 @@ def test_the_hard_scripts_and_a_sample(warm: WarmServer, tmp_path: Path, device:
     reports = check(warm, tmp_path, hard + drawn(0, 4, device), device)
     assert reports[1].num_races, "The thread of a checkpoint was not held. Has it another name?"
     assert AFTER_EVIDENCE in reports[hard.index(FORGOTTEN)].evidence
+
+
+@pytest.mark.slow
+@pytest.mark.xfail(
+    reason="with noise, repeated steps cannot show a lost value, so the job only warns",
+    raises=AssertionError,
+    strict=True,
+)
+def test_a_lost_value_is_noticed_in_spite_of_noise(warm: WarmServer, tmp_path: Path) -> None:
+    """When this passes, `UNVERIFIED` has to go. `check` fails for any other wrong outcome."""
+    (report,) = check(warm, tmp_path, [FORGOTTEN._replace(has_noise=True)], "cpu")
+    assert report.outcome in RIGHT
 
 
 @pytest.mark.any_device
@@ -143,15 +167,35 @@ def test_each_row_of_the_grammar_is_drawn() -> None:
     for name in names.split():
         table = getattr(grammar, name.upper().removesuffix("S") + "S")
         assert {getattr(script, name) for script in scripts} == set(table)
+    assert {script.commits for script in scripts} == {"auto", "all", "sparse"}
+    assert sum(script.commits == "auto" for script in scripts) > len(scripts) / 2
+    assert sum(script.has_noise for script in scripts) > len(scripts) / 4
+
+
+def test_noise_excuses_only_the_last_bits() -> None:
+    def outcome(script: Script, *weights: float, value: str = "a", output: str = "") -> str:
+        expected = [{"value": "a", "weight": [1.0]}] * 2
+        found = [{"value": value, "weight": [weight]} for weight in weights]
+        seen = SimpleNamespace(outcome=Outcome.DONE, expected=expected, found=found)
+        return judge(script, seen, output).outcome
+
+    noisy, close = FORGOTTEN._replace(has_noise=True), 1 + 1e-12
+    assert outcome(noisy, close, close) == EQUAL
+    assert outcome(noisy, close, 1.0) == outcome(noisy, 1.0, 1.0, value="b") == DIFFERENT
+    assert outcome(noisy, 1.001, 1.001) == DIFFERENT
+    assert outcome(noisy, 1.001, 1.001, output=CANNOT_VERIFY) == UNVERIFIED
+    for script in FORGOTTEN, noisy._replace(holder="buffer"):
+        assert outcome(script, 1.001, 1.001, output=CANNOT_VERIFY) == DIFFERENT
 
 
 def test_a_refusal_counts_only_if_it_is_needed() -> None:
     def outcome(script: Script, ending: Outcome = Outcome.MISCONFIGURED, **changes: Any) -> str:
-        seen = {"expected": [1], "found": [2], "reason": "", "is_error_late": False} | changes
+        seen = {"expected": [{"value": "a"}], "found": [{"value": "b"}], "reason": ""}
+        seen |= {"is_error_late": False} | changes
         return judge(script, SimpleNamespace(outcome=ending, **seen)).outcome
 
     careless = SIMPLE._replace(habit="counter")
-    assert outcome(SIMPLE, Outcome.DONE, found=[1]) == EQUAL
+    assert outcome(SIMPLE, Outcome.DONE, found=[{"value": "a"}]) == EQUAL
     assert outcome(FORGOTTEN, Outcome.DONE) == DIFFERENT
     assert outcome(careless) == outcome(FORGOTTEN, reason=AFTER_EVIDENCE) == REFUSED
     assert outcome(SIMPLE) == outcome(FORGOTTEN) == NEEDLESS

@@ -1,13 +1,20 @@
 """Judges what has become of a script.
 
-A script is *equal* if the job succeeds, and each rank returns the bits of plain torch. It is
-*refused* if the job ends with exit code 2, either in its first steps or after repeated steps have
-shown a loss. A job that refused everything would be right, but useless. So a refusal counts only
-for the kinds in `UNFIT` and `LOST`.
+A script is *equal* if the job succeeds, and each rank returns the bits of plain torch. With noise,
+its weights need only be within `TOLERANCE`, but their replicas must be bitwise identical.
+
+It is *refused* if the job ends with exit code 2, either in its first steps or after repeated steps
+have shown a loss. A job that refused everything would be right, but useless. So a refusal counts
+only for the kinds in `UNFIT` and `LOST`.
+
+It is *unverified* if it has lost a value of `LOST`, and the job has only warned, because noise kept
+it from comparing the repeated steps. This wrong result is a known defect. It is counted by itself,
+and fails only the test that expects it to.
 """
 
+import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from resilient.core.protocol.model import Outcome
 from tests.generated.grammar import HABITS, NUM_STEPS_IN_EPOCH, TENSOR_STATE, Script
@@ -17,7 +24,11 @@ if TYPE_CHECKING:
 
 EQUAL, REFUSED = RIGHT = "equal", "refused"
 DIFFERENT, NEEDLESS, FAILED = "different", "needlessly refused", "failed"
+UNVERIFIED = "wrong with a warning"
+TOLERATED = (*RIGHT, UNVERIFIED)
+CANNOT_VERIFY = "cannot verify"
 AFTER_EVIDENCE = "the training depends on a value that a recovery does not restore"
+TOLERANCE = 1e-9
 
 _IN_MODULE = ("module attribute", "private module attribute", "module cache", "object in a module")
 
@@ -67,15 +78,38 @@ class Verdict(NamedTuple):
     evidence: str = ""
 
 
-def judge(script: Script, seen: Observation) -> Verdict:
+def _are_equal(found: list[Any], expected: list[Any]) -> bool:
+    """Compare the results of all ranks. A value is a text, or else a list of noisy numbers."""
+    if None in found:
+        return False
+    for name in expected[0]:
+        ours, plain = ([result[name] for result in results] for results in (found, expected))
+        if plain[0] == plain[-1] and ours[0] != ours[-1]:
+            return False
+        if not all(map(_is_close, ours, plain, strict=True)):
+            return False
+    return True
+
+
+def _is_close(found: str | list[float], expected: str | list[float]) -> bool:
+    if isinstance(expected, str):
+        return found == expected
+    pairs = zip(found, expected, strict=True)
+    return all(math.isclose(*pair, rel_tol=TOLERANCE, abs_tol=TOLERANCE) for pair in pairs)
+
+
+def judge(script: Script, seen: Observation, output: str = "") -> Verdict:
+    may_lose = script.is_read and not script.is_undone and any(its(script) for its in LOST.values())
     if seen.outcome is Outcome.DONE:
-        if seen.found == seen.expected:
+        if _are_equal(seen.found, seen.expected):
             return Verdict(EQUAL)
-        return Verdict(DIFFERENT, f"\nplain torch: {seen.expected}\nresilient:   {seen.found}")
+        is_known = script.has_noise and may_lose and CANNOT_VERIFY in output
+        return Verdict(
+            UNVERIFIED if is_known else DIFFERENT,
+            f"\nplain torch: {seen.expected}\nresilient:   {seen.found}",
+        )
     if seen.outcome is not Outcome.MISCONFIGURED or seen.is_error_late:
         return Verdict(FAILED, seen.reason)
-    excuses = UNFIT
-    if AFTER_EVIDENCE in seen.reason:
-        excuses = LOST if script.is_read and not script.is_undone else {}
-    is_needed = any(applies(script) for applies in excuses.values())
+    is_unfit = any(applies(script) for applies in UNFIT.values())
+    is_needed = may_lose if AFTER_EVIDENCE in seen.reason else is_unfit
     return Verdict(REFUSED if is_needed else NEEDLESS, seen.reason)

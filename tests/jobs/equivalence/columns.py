@@ -1,12 +1,10 @@
 """The columns of the table, its cells, and the sample of them that runs by day.
 
-A *cell* is one job: a row with one value of each column. `make test-nightly` runs all cells. Most
-defects need only two things to meet, such as a habit and a new process. So `make test-all` runs a
-*pairwise sample*, which has each pair of values that any cell has. The row counts as a column.
+A *cell* is one job: a row with one value of each column. `make test-nightly` runs all cells, and
+`make test-all` a *sample* with one recovery of each row.
 """
 
 import itertools
-import zlib
 from collections.abc import Iterable
 from typing import NamedTuple
 
@@ -32,11 +30,11 @@ MODES = {
     "new_processes": ("--new-processes",),
     "no_arena": ("--arena=no", "--memory-checkpoint-every=4"),
     "checkpoints": ("--checkpoint-dir=saved", "--checkpoint-every=10"),
-    "sparse": ("--commits=sparse",),
+    "all_commits": ("--commits=all",),
+    "noise": (),
 }
-"""The options of `resilient-run` for each mode."""
-
-Pair = tuple[str, ...]
+"""The options of `resilient-run` for each mode. With "noise", the last bits of the gradients differ
+in each backward pass, as with the default kernels of a GPU."""
 
 
 class Cell(NamedTuple):
@@ -58,7 +56,8 @@ class Cell(NamedTuple):
             return False
         if mode == "new_processes":
             return fault in ("kill", "error", "fewer")
-        return (layout, mode) != ("gpu", "no_arena")  # a GPU has none in any case
+        # A GPU has no arena in any case, and `exact=True` needs deterministic kernels.
+        return (layout, mode) not in (("gpu", "no_arena"), ("exact", "noise"))
 
     @property
     def is_quick(self) -> bool:
@@ -75,18 +74,6 @@ class Cell(NamedTuple):
         has_own_bits = self.layout == "exact"
         return Cell(self.row, "none", self.layout, "usual") if has_own_bits else None
 
-    @property
-    def pairs(self) -> set[Pair]:
-        """The pairs of values that meet in this cell.
-
-        One triple counts, too, so that each layout of each row gets a recovery with the same bits.
-        """
-        name = f"row {self.row.name}"  # a row may have the name of a layout
-        pairs: set[Pair] = set(itertools.combinations((name, *self[1:]), 2))
-        if self.fault in ("kill", "error"):
-            pairs.add((name, self.layout, "same bits"))
-        return pairs
-
 
 def cells_of(row: Row) -> list[Cell]:
     cells = (Cell(row, *values) for values in itertools.product(FAULTS, LAYOUTS, MODES))
@@ -94,33 +81,15 @@ def cells_of(row: Row) -> list[Cell]:
 
 
 def sample_of(rows: Iterable[Row]) -> list[Cell]:
-    """Return the pairwise sample.
+    """Return one recovery on CPUs for each row, and one on GPUs for each row that runs there.
 
-    Each row chooses its cells by itself, so a new row does not change those of the others. At the
-    end, rows without further packages add the few pairs of columns that may still be missing.
+    The rows take the faults, the modes and their layouts in turn, as far as they allow them.
     """
-    sample, everything = [], []
-    for row in rows:
-        cells = cells_of(row)
-        given = [cell for cell in cells if cell.is_quick or cell == cell.reference]
-        own_pairs = {pair for cell in cells for pair in cell.pairs if pair[0].startswith("row ")}
-        sample += _extended(given, cells, own_pairs)
-        everything += cells
-    all_pairs = {pair for cell in everything for pair in cell.pairs}
-    return _extended(sample, everything, all_pairs)
-
-
-def _extended(chosen: list[Cell], cells: list[Cell], wanted: set[Pair]) -> list[Cell]:
-    """Add the cell with the most missing pairs, until no pair is missing.
-
-    A hash decides between equal cells. So different rows combine the columns in different ways.
-    """
-    missing = wanted.difference(*(cell.pairs for cell in chosen))
-
-    def merit(cell: Cell) -> tuple[int, bool, int]:
-        return len(cell.pairs & missing), not cell.row.needs, zlib.crc32(cell.name.encode())
-
-    while missing:
-        chosen = [*chosen, max(cells, key=merit)]
-        missing -= chosen[-1].pairs
-    return chosen
+    faults, modes, sample = ("kill", "error", "stop"), (*MODES, "noise"), []
+    for turn, row in enumerate(row for row in rows if not row.refusal):
+        wishes = [values[turn % len(values)] for values in (faults, modes, row.layouts)]
+        cells = [cell for cell in cells_of(row) if cell.fault in faults and not cell.is_quick]
+        cells.sort(key=lambda cell: [wish not in cell[1:] for wish in wishes])
+        sample += [cell for cell in cells if cell.layout != "gpu"][:1]
+        sample += [cell for cell in cells if cell.layout == "gpu"][:1]
+    return sample

@@ -1,7 +1,8 @@
 """Runs one row under `resilient-run`: converted.py OUT ROW LAYOUT [FAULT ...].
 
 A FAULT is one that `--inject` cannot cause: `stop:STEPS`, or a kill or an exception at a place
-that only recording.py knows. With `suspect`, each recovery has a harmless suspicion.
+that only recording.py knows. With `suspect`, each recovery has a harmless suspicion. With `noise`,
+the backward pass is not deterministic.
 """
 
 import sys
@@ -11,7 +12,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import resilient
 from resilient.core.checks.suspicions import suspect
-from tests.jobs.equivalence.recording import record, watch_optimizers
+from tests.jobs.equivalence.recording import add_noise, record, watch_optimizers
 from tests.jobs.equivalence.table import all_rows
 
 
@@ -28,4 +29,6 @@ def main(job, out, name, layout, *faults):
 
 if __name__ == "__main__":
     watch_optimizers()
+    if "noise" in sys.argv[4:]:
+        add_noise()
     main(*sys.argv[1:])

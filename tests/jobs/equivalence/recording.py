@@ -15,8 +15,10 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
+from torch.nn.modules.module import register_module_forward_hook
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from tests.generated.inside import with_noise
 from tests.jobs.equivalence.table import Row
 
 
@@ -87,6 +89,16 @@ def _note_rates(optimizer: torch.optim.Optimizer, *_: Any) -> None:
 def watch_optimizers() -> None:
     """Note the learning rates of each step of any optimizer in this process."""
     register_optimizer_step_pre_hook(_note_rates)
+
+
+def _add_noise(module: torch.nn.Module, _: Any, output: Any) -> None:
+    if isinstance(module, torch.nn.Linear | torch.nn.Embedding):
+        with_noise(output)
+
+
+def add_noise() -> None:
+    """Let the gradients of all layers in this process differ in their last bits from run to run."""
+    register_module_forward_hook(_add_noise)
 
 
 def record(row: Row, job: Any, out: Path, layout: str, faults: Sequence[str] = ()) -> None:

@@ -25,7 +25,7 @@ from tests.support.warm import ROOT, WarmServer
 
 HERE = Path(__file__).parent
 TOLERANCE = 1e-9
-"""How much another order of the sums may change a number of 64 bits during a whole script."""
+"""How much noise, or another order of the sums, may change a 64-bit number in a whole script."""
 
 
 @dataclass(frozen=True)
@@ -47,9 +47,13 @@ class Result:
     stderr: str
 
 
-def read_result(out: Path) -> Result:
+def _notes_in(out: Path) -> list[list]:
     lines = [line for path in out.glob("notes-*") for line in path.read_text().splitlines()]
-    notes = sorted(map(json.loads, lines), key=lambda note: note[:3])
+    return sorted(map(json.loads, lines), key=lambda note: note[:3])
+
+
+def read_result(out: Path) -> Result:
+    notes = _notes_in(out)
     first_steps = {generation: step for generation, step, *_ in reversed(notes)}
     batches, steps, rates, counts = (defaultdict(kind) for kind in (list, list, set, int))
     left_out = _left_out_at_epoch_ends(notes, first_steps)
@@ -173,9 +177,13 @@ class Runs:
         return read_result(run.directory)
 
     def stopped(self, cell: Cell) -> Result:
-        """Start the script two or three times. Each start but the last makes 15 steps."""
+        """Start the script two or three times. Each start but the last makes 15 steps.
+
+        No start may repeat a step of the one before.
+        """
         sizes = (2, 1, 2) if cell.fault == "resize" else (2, 2)
         options = f"--checkpoint-dir={self._base}/saved", "--spares=0"
+        last_step = -1
         for number, num_ranks in enumerate(sizes, 1):
             (base := self._base / f"start-{number}").mkdir()
             stop = [f"stop:{15 * number}"] if number < len(sizes) else []
@@ -183,6 +191,9 @@ class Runs:
                 cell, *options, f"--nproc-per-node={num_ranks}", faults=stop, base=base
             )
             assert run.status == (os.EX_TEMPFAIL if stop else 0), run.stderr
+            steps = [step for _, step, _, kind, _ in _notes_in(run.directory) if kind == "rates"]
+            assert all(step > last_step for step in steps), "a stop has lost steps"
+            last_step = max(steps, default=last_step)
         return read_result(run.directory)
 
     def exported(self, name: str) -> Any:
@@ -201,6 +212,7 @@ class Runs:
         out = launcher.base / "run0"
         size = f"--nproc-per-node={cell.row.num_ranks(cell.layout)}"
         script = HERE / "converted.py", out, cell.row.name, cell.layout, *faults
+        script += ("noise",) * (cell.mode == "noise")
         run = launcher("--standalone", size, *MODES[cell.mode], *options, *script)
         try:
             run.wait(out)
@@ -211,7 +223,11 @@ class Runs:
 
 
 def assert_same_states(got: Result, expected: Result, tolerance: float = 0.0) -> None:
-    """Compare the final state of each rank. Without a tolerance, all bits must be equal."""
+    """Compare the final state of each rank. Without a tolerance, all bits must be equal.
+
+    A value that has the same bits on all expected ranks is replicated. No tolerance applies between
+    its replicas.
+    """
     assert got.states and all(got.states)
     for rank, state in enumerate(got.states):
         assert state.keys() == expected.states[rank].keys()
@@ -226,6 +242,28 @@ def assert_same_states(got: Result, expected: Result, tolerance: float = 0.0) ->
                 atol=tolerance,
                 msg=lambda text: f"{name} differs on rank {rank}: {text}",  # noqa: B023
             )
+    for name, value in expected.states[0].items():
+        if all(_is_identical(state.get(name), value) for state in expected.states):
+            first = got.states[0][name]
+            assert all(_is_identical(its[name], first) for its in got.states), (
+                f"{name} has diverged"
+            )
+
+
+def _is_identical(one: Any, other: Any) -> bool:
+    if isinstance(one, torch.Tensor) and isinstance(other, torch.Tensor):
+        return torch.equal(one.to_dense(), other.to_dense())
+    return one is not None and one == other
+
+
+def assert_same_result(cell: Cell, got: Result, expected: Result) -> None:
+    """Compare the final states of runs with the same ranks, as strictly as the cell allows."""
+    if cell.mode != "noise":
+        assert_same_states(got, expected)
+        return
+    assert_same_states(got, expected, TOLERANCE)
+    is_same = [_is_identical(got.states[0][name], its) for name, its in expected.states[0].items()]
+    assert not all(is_same), "the noise has had no effect"
 
 
 def assert_same_course(got: Result, original: Result) -> None:

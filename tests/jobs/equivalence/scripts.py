@@ -260,7 +260,7 @@ def sparse_gradients(job):
     return fit(job, model, optimizer=torch.optim.SparseAdam(model.parameters()), loss=loss)
 
 
-@row("rank=0,step=5", differs_on_fewer="each rank rounds its own gradients")
+@row("rank=0,step=5", without=("noise",), differs_on_fewer="each rank rounds its own gradients")
 def hook_that_compresses(job):
     model = DDP(net())
     model.register_comm_hook(None, default_hooks.fp16_compress_hook)

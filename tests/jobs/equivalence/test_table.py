@@ -1,6 +1,6 @@
 """Each cell of the table computes under `resilient-run` what its row computes under torchrun.
 
-`make test` runs the quick cells, `make test-all` the pairwise sample, and `make test-nightly` all
+`make test` runs the quick cells, `make test-all` the sample, and `make test-nightly` all
 cells. To run the sample of one row, call `pytest tests/jobs/equivalence -m 'not nightly' -k ROW`.
 """
 
@@ -17,6 +17,7 @@ from tests.jobs.equivalence.runs import (
     Runs,
     assert_same_course,
     assert_same_global_batches,
+    assert_same_result,
     assert_same_states,
     read_result,
 )
@@ -65,7 +66,7 @@ def test_without_a_fault(runs: Runs, cell: Cell) -> None:
     original, unbroken = runs.original(cell), runs.unbroken(cell)
     assert_same_course(unbroken, original)
     if cell.reference is None:
-        assert_same_states(unbroken, original)
+        assert_same_result(cell, unbroken, original)
     else:
         assert_same_states(unbroken, runs.unbroken(cell.reference))
         if not (cell.layout == "exact" and cell.row.differs_on_fewer):
@@ -77,7 +78,7 @@ def test_without_a_fault(runs: Runs, cell: Cell) -> None:
 def test_with_the_same_ranks(runs: Runs, cell: Cell) -> None:
     original, broken = runs.original(cell), runs.broken(cell)
     assert_same_course(broken, original)
-    assert_same_states(broken, runs.unbroken(cell.reference) if cell.reference else original)
+    assert_same_result(cell, broken, runs.unbroken(cell.reference) if cell.reference else original)
     if cell.row.warns is not None:
         said = "".join(re.findall(r"^resilient:.*", broken.stderr.lower(), re.M))
         warns = tuple(words for words in WARNINGS if words in said)
@@ -109,7 +110,7 @@ def test_on_fewer_ranks(runs: Runs, cell: Cell) -> None:
     original, shrunk = runs.original(cell), runs.broken(cell)
     if cell.row.keeps_size:
         assert cell.row.keeps_size in shrunk.stderr, shrunk.stderr
-        assert_same_states(shrunk, original)
+        assert_same_result(cell, shrunk, original)
         return
     assert len(shrunk.states) == len(original.states) - 1
     assert_same_global_batches(shrunk, original)
@@ -123,7 +124,10 @@ def test_on_fewer_ranks(runs: Runs, cell: Cell) -> None:
 @for_cells_with("stop", "resize")
 def test_with_stops(runs: Runs, cell: Cell) -> None:
     result = runs.stopped(cell)
-    assert_same_states(result, runs.original(cell), TOLERANCE if cell.fault == "resize" else 0.0)
+    if cell.fault == "resize":
+        assert_same_states(result, runs.original(cell), TOLERANCE)
+    else:
+        assert_same_result(cell, result, runs.original(cell))
     if ".best" in result.states[0]:  # only rank 0 has this object
         assert torch.equal(runs.exported("best")["weights"], result.states[0][".best"])
 
