@@ -12,8 +12,11 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from multiprocessing import get_context
+from random import Random
+from typing import Any
 
 from resilient.core.stderr import say
 from resilient.errors import ConfigError
@@ -27,6 +30,8 @@ DEFAULT_NUM_NODES = 8
 MAX_SEEDS_AT_ONCE = 16
 MAX_SEEDS = 10_000_000
 MAX_JOBS = 256
+MIXED_NUM_NODES = (1, 2, 2, 3, 3, 3, 4, 4, 5, 8)
+"""Small clusters are fast, and more often lose their last copy or their only leader."""
 
 Simulate = Callable[..., Result]
 """`run.run` for a cluster of some size. It takes the seed, and optionally `faults=`."""
@@ -65,7 +70,8 @@ def _parser() -> argparse.ArgumentParser:
         prog="python -m tests.simulation",
         description="Simulate one job for each seed, and print those in which a check fails. A job "
         "may end if its faults leave no other way, so this is no failure.",
-        epilog="Exit code: 0 if no check failed, 1 if one did, 2 if the command line is wrong.",
+        epilog="Exit code: 0 if no check failed, 1 if one did or after Ctrl-C, 2 if the command "
+        "line is wrong.",
     )
     seeds = parser.add_mutually_exclusive_group()
     seeds.add_argument(
@@ -86,6 +92,9 @@ def _parser() -> argparse.ArgumentParser:
         help=f"number of nodes of the simulated cluster (default: {DEFAULT_NUM_NODES})",
     )
     families = parser.add_mutually_exclusive_group()
+    families.add_argument(
+        "--mixed", action="store_true", help="let each seed choose its family and number of nodes"
+    )
     for name, (_, added) in FAMILIES.items():
         families.add_argument(
             f"--{name}", dest="family", action="store_const", const=name, help=f"add {added}"
@@ -127,29 +136,43 @@ def _run(arguments: argparse.Namespace) -> int:
         raise ConfigError("--trace needs a single seed: use --seed N")
     if arguments.family == "machines" and arguments.nodes < 3:
         raise ConfigError("--machines needs at least 3 nodes")
-    simulate = functools.partial(run, num_nodes=arguments.nodes)
-    if arguments.family:
-        simulate = functools.partial(simulate, family=arguments.family)
+    given = None if arguments.mixed else (arguments.nodes, arguments.family)
+    simulate = functools.partial(_simulate, given)
     began_s = time.monotonic()
     summaries: list[RunSummary] = []
     try:
-        for summary in _summaries(simulate, seeds, arguments.jobs, arguments.trace):
-            summaries.append(summary)
-            if arguments.trace:
-                print("\n".join(summary.trace))
-            if arguments.hash:
-                print(f"{summary.seed} {summary.trace_hash}", flush=True)
-            if summary.checker is not None:
-                text = _failure_text(summary, arguments.nodes)
-                print(f"{text} --{arguments.family}" if arguments.family else text, flush=True)
-                if arguments.shrink:
-                    print(_shrunk_text(simulate, summary.seed), flush=True)
+        with suppress(KeyboardInterrupt):
+            for summary in _summaries(simulate, seeds, arguments.jobs, arguments.trace):
+                summaries.append(summary)
+                if arguments.trace:
+                    print("\n".join(summary.trace))
+                if arguments.hash:
+                    print(f"{summary.seed} {summary.trace_hash}", flush=True)
+                if summary.checker is not None:
+                    print(_failure_text(summary, *(given or _mixed(summary.seed))), flush=True)
+                    if arguments.shrink:
+                        print(_shrunk_text(simulate, summary.seed), flush=True)
         if arguments.shrink and not _num_failed(summaries):
             print("every promise was kept: there is nothing to shrink")
         print(_totals_text(summaries, time.monotonic() - began_s))
+        if num_left := len(seeds) - len(summaries):
+            print(f"{num_left} seeds have not run, from {seeds[len(summaries)]} on")
+            return 1
     except BrokenPipeError:
         pass  # nobody reads the output any more, so stop here
     return 1 if _num_failed(summaries) else 0
+
+
+def _mixed(seed: int) -> tuple[int, str]:
+    """Return the number of nodes and the family of a seed. Every fourth seed has no family."""
+    rng = Random(f"{seed}/mixed")
+    family = "" if rng.random() < 0.25 else rng.choice(list(FAMILIES))
+    return max(rng.choice(MIXED_NUM_NODES), 3 * (family == "machines")), family
+
+
+def _simulate(given: tuple[int, str] | None, seed: int, **options: Any) -> Result:
+    num_nodes, family = given or _mixed(seed)
+    return run(seed, num_nodes=num_nodes, family=family or "", **options)
 
 
 def _num_failed(summaries: Sequence[RunSummary]) -> int:
@@ -185,10 +208,11 @@ def _summarize(simulate: Simulate, seed: int, *, trace: bool) -> RunSummary:
 # ---------------------------------------------------------------- texts
 
 
-def _failure_text(summary: RunSummary, num_nodes: int) -> str:
+def _failure_text(summary: RunSummary, num_nodes: int, family: str) -> str:
+    option = f" --{family}" if family else ""
     return (
         f"seed {summary.seed}: {summary.checker}: {summary.text}; "
-        f"repeat: {repeat_command(summary.seed, num_nodes)}"
+        f"repeat: {repeat_command(summary.seed, num_nodes)}{option}"
     )
 
 

@@ -1089,7 +1089,7 @@ def tests_no_waiting_node(right: Callable[..., Any], draft: DecisionDraft) -> No
 # ---------------------------------------------------------------- arenas
 
 
-@mistake((JobState, "is_continued"), seed=0, family="arenas")
+@mistake((JobState, "is_continued"), seed=3, family="arenas")
 def ignores_arenas(right: Callable[..., bool], state: JobState, copy: StateCopy) -> bool:
     """The job returns to a checkpoint, although the dead rank has left its shard behind."""
     return right(state, copy) and copy.source != "arena"
@@ -1135,10 +1135,26 @@ def calls_a_refusal_a_success(right: Callable[..., None], draft: Any, asked: Any
     right(draft, asked, "" if "without it" in why else why)
 
 
-@mistake((recovery, "keep_drained"), seed=35, family="drains")
+@mistake((recovery, "keep_drained"), seed=73, family="drains")
 def stops_for_a_drain(right: Callable[..., bool], draft: DecisionDraft) -> bool:
     """The job stops if it loses other nodes before the drained one has left."""
     return False
+
+
+# ---------------------------------------------------------------- growth and sparse commits
+
+
+@mistake((transitions, "scale_up_due_s"), seed=6, family="growth")
+def never_grows(right: Callable[..., float | None], state: JobState) -> None:
+    """The job takes no node in that joins after its start."""
+
+
+@mistake((transitions, "pause"), seed=0, family="growth")
+def grows_without_a_pause(
+    right: Callable[..., None], draft: DecisionDraft, reason: str, *, has_time: bool = False
+) -> None:
+    """The ranks are aborted for a scale-up, as if they always had their last step."""
+    (orders.abort if has_time else right)(draft, reason)
 
 
 # ---------------------------------------------------------------- roll-backs

@@ -40,7 +40,9 @@ class Result:
     faults: list[str]
 
 
-def simulate(seed: int, *, num_nodes: int = 8, faults: Sequence[str] | None = None) -> Result:
+def simulate(
+    seed: int, *, num_nodes: int = 8, family: str = "", faults: Sequence[str] | None = None
+) -> Result:
     """Seeds that end in 3 break a promise, by one of their faults."""
     happened = ["calm", "guilty", "calm too"] if faults is None else list(faults)
     failed = seed % 10 == 3 and "guilty" in happened
@@ -97,6 +99,27 @@ def test_the_command_that_a_failure_names_repeats_it(capsys: pytest.CaptureFixtu
     assert main(command) == 1
     out = lines_of(capsys)
     assert out[:3] == ["0.000 3 faults to come", "12.500 it happens", first]
+
+
+def test_mixed_seeds_name_their_jobs_and_are_counted_after_an_interrupt(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    jobs = {}
+
+    def until_interrupt(seed: int, *, num_nodes: int, family: str) -> Result:
+        if seed == 200:
+            raise KeyboardInterrupt
+        assert jobs.setdefault(seed, (num_nodes, family)) == (num_nodes, family)
+        return simulate(seed, num_nodes=num_nodes)
+
+    monkeypatch.setattr(command, "run", until_interrupt)
+    assert main(["--seeds", "0:300", "--mixed"]) == 1
+    *failures, totals, rest = lines_of(capsys)
+    assert totals.startswith("200 seeds: 20 failed") and rest.startswith("100 seeds have not run")
+    assert {num_nodes for num_nodes, _ in jobs.values()} == set(command.MIXED_NUM_NODES)
+    assert {family for _, family in jobs.values()} == {"", *command.FAMILIES}
+    for failure in failures:
+        assert main(failure.partition("python -m tests.simulation ")[2].split()) == 1
 
 
 def test_one_seed_is_one(capsys: pytest.CaptureFixture[str]) -> None:

@@ -10,6 +10,7 @@ EXPECTED = {
     "arenas": (12, (" arena", "wrong checksums")),
     "drains": (12, ("AnswerRelease", "stays, because")),
     "notices": (16, ("KeepState", "the job waits for more nodes")),
+    "growth": (12, ("with sparse commits", "adding standby nodes", "ends: drained")),
     "roll-backs": (12, ("Spike", "SkipSteps")),
     "updates": (12, ("stage=done", "the new code has failed")),
     "suspicions": (12, ("to verify the recovery", "repeats them once more")),

@@ -150,6 +150,7 @@ class Checks:
         self.cluster.arenas.check_plan(plan, before)
         base = self._check_resume_point(plan, before)
         self.anomaly_checks.on_plan(plan, base)
+        self.pause_checks.on_plan(plan)
         self.cluster.updates.check_plan(plan, base)
         self.plans[generation] = plan
         self.bases[generation] = base
@@ -645,6 +646,7 @@ class Checks:
         self.cluster.roll_backs.checks.at_end()
         self.cluster.updates.at_end()
         self.machine_checks.at_end()
+        self.pause_checks.at_end()
         self.cluster.outage.at_end()
         self.anomaly_checks.at_end()
         for worker, process in self.cluster.living():

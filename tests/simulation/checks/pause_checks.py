@@ -1,10 +1,12 @@
-"""The checks of planned events: a signal, a command or a health check first pauses the training."""
+"""The checks of planned events: a signal, a command or a health check first pauses the training.
+So does a node that joins.
+"""
 
 from math import inf
 from typing import TYPE_CHECKING
 
 from resilient.core.protocol import events as ev
-from resilient.core.protocol.model import Phase, WaitKind
+from resilient.core.protocol.model import Outcome, Phase, Plan, WaitKind
 from resilient.ext.machines.messages import HealthCheckFailed
 from resilient_run.core.decisions.state import Decision, JobState
 
@@ -24,6 +26,27 @@ class PauseChecks:
         # By term: the last state, and when the leader first had a reason to pause.
         self._states: dict[int, JobState] = {}
         self._asked_s: dict[int, float] = {}
+
+    def on_plan(self, plan: Plan) -> None:
+        cluster = self.checks.cluster
+        if cluster.settings.is_calm and cluster.settings.late_boots_s:
+            step = max(cluster.lineage.steps)
+            text = f"plan {plan.generation} resumes from {plan.resume_point.step}, not from {step}"
+            self.checks.ensure(plan.resume_point.step == step, "growth loses no step", text)
+
+    def at_end(self) -> None:
+        """Check that a calm job has taken all nodes in, and that its stop has saved each step."""
+        cluster, checks = self.checks.cluster, self.checks
+        settings = cluster.settings
+        if not (settings.is_calm and settings.late_boots_s):
+            return
+        if cluster.outcome is Outcome.DRAINED and settings.config.is_durable:
+            step, on_disk = max(cluster.lineage.steps), cluster.disk.newest()
+            checks.ensure(on_disk == step, "saved", f"the disk has {on_disk}, and not {step}")
+        elif cluster.outcome is Outcome.DONE and settings.parallel is None:  # a mesh may be faster
+            num_nodes = checks.plans[max(checks.plans)].num_nodes
+            text = f"the job has ended on {num_nodes} nodes"
+            checks.ensure(num_nodes == settings.config.max_nodes, "a calm job grows", text)
 
     def on_decision(self, term: int, event: ev.Event, decision: Decision, clock_s: float) -> None:
         before, self._states[term] = self._states.get(term), decision.state

@@ -17,6 +17,7 @@ from tests.simulation.faults.outages import with_outage
 from tests.simulation.features.jobs import (
     with_arenas,
     with_drains,
+    with_growth,
     with_notices,
     with_roll_backs,
     with_suspicions,
@@ -31,6 +32,7 @@ FAMILIES: dict[str, tuple[Draw, str]] = {
     "arenas": (with_arenas, "arenas, some of which have wrong checksums"),
     "drains": (with_drains, "calls of `resilient drain`"),
     "notices": (with_notices, "preemptions of one or several nodes with a notice"),
+    "growth": (with_growth, "nodes that join a running job, and a stop"),
     "roll-backs": (with_roll_backs, "calls of `job.roll_back`, --roll-back and --resume-from"),
     "updates": (with_updates, "calls of `resilient update`, with good and with bad code"),
     "suspicions": (with_suspicions, "recoveries that repeat steps to verify themselves"),

@@ -240,6 +240,9 @@ class Settings:
         verify_steps: number of steps between two that are computed again; 0: there are none.
         pauses_at_commit: the body of the loop ends with the commit, so a pause that has time can
             come there.
+        is_sparse: the ranks change to sparse commits when they have a memory checkpoint, as they do
+            by default if steps are short. See features/sparse_commits.py.
+        late_boots_s: the times at which the last nodes boot. The others do so at once.
     """
 
     config: Config
@@ -270,6 +273,8 @@ class Settings:
     num_sections: int = 0
     has_open_steps: bool = False
     pauses_at_commit: bool = False
+    is_sparse: bool = False
+    late_boots_s: tuple[float, ...] = ()
     ttl_s: float = 10.0
     renew_s: float = 2.0
     request_timeout_s: float = 1.0
@@ -293,7 +298,9 @@ MESHES = (
 
 def settings(seed: int, num_nodes: int) -> Settings:
     """Return the cluster and the job of this seed."""
-    return with_stops(seed, plain_settings(seed, num_nodes))
+    is_sparse = Random(f"{seed}/commits").random() < 0.7
+    chosen = with_stops(seed, plain_settings(seed, num_nodes))
+    return dataclasses.replace(chosen, is_sparse=is_sparse)
 
 
 def with_open_steps(seed: int, num_nodes: int) -> tuple[Settings, list[InjectedFault]]:

@@ -57,7 +57,7 @@ class Arenas:
     def leave_behind(self, process: Process, status: int = 0) -> bool:
         """Make an orphan of the arena of a process that ends. Return whether it had a seal."""
         cluster, copy = self._cluster, process.live
-        if not cluster.settings.has_arenas or copy is None or process.dirty:
+        if not cluster.settings.has_arenas or copy is None or process.dirty or process.is_behind:
             return False
         has_replica = cluster.checks.plans[copy.generation].world_size > copy.num_shards
         is_doubted = status == -signal.SIGBUS or process.slot in self._unfit

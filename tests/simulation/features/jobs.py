@@ -1,4 +1,4 @@
-"""The jobs that use arenas, `resilient drain`, roll-backs and updates, with their faults.
+"""The jobs that grow, or use arenas, `resilient drain`, roll-backs and updates, with their faults.
 
 An even seed gives a *calm* job, which meets only the events of its feature. More is promised for
 such a job. An odd seed adds all other faults, and puts some of them just after these events.
@@ -68,6 +68,39 @@ def with_notices(seed: int, num_nodes: int) -> Job:
         node, number = rng.randrange(num_nodes), rng.choice([1, 1, 2, 3])
         events.append(InjectedFault("notice", at_s, node, 0, within_s, number))
     return _with_faults(seed, rng, dataclasses.replace(chosen, config=config), events, "signal")
+
+
+def with_growth(seed: int, num_nodes: int) -> Job:
+    """Return a job with memory checkpoints whose last nodes join it one by one.
+
+    Some jobs are then stopped. The other faults of an odd seed also aim at the pauses.
+    """
+    rng, chosen = Random(f"{seed}/growth"), settings(seed, num_nodes)
+    boots_s = sorted(
+        rng.sample(_times_s(rng), rng.randint(0, min(num_nodes - 1, 3)) or num_nodes > 1)
+    )
+    config = replace(
+        chosen.config,
+        makes_copies=True,
+        min_world_size=1,
+        min_nodes=rng.randint(1, num_nodes - len(boots_s)),
+        max_nodes=num_nodes,
+    )
+    chosen = dataclasses.replace(
+        chosen,
+        config=config,
+        late_boots_s=tuple(boots_s),
+        memory_steps=rng.choice([4, 10, 25]),
+        parallel=rng.choice([None, None, MESHES[0], *MESHES]),
+        has_devices=rng.random() < 0.5,
+        reaction="",
+    )
+    stops = [_one(rng, "drain", rng.uniform(110.0, 140.0), num_nodes, 0.0)] * (rng.random() < 0.5)
+    chosen, faults = _with_faults(seed, rng, chosen, stops, "signal")
+    for boot_s in boots_s * (seed % 2):
+        at_s = boot_s + rng.uniform(0.0, 3 + 4 * chosen.step_s)
+        faults.append(_one(rng, rng.choice([*_FOLLOWERS, "signal"]), at_s, num_nodes, 0.2))
+    return chosen, sorted(faults, key=lambda fault: fault.at_s)
 
 
 def with_roll_backs(seed: int, num_nodes: int) -> Job:

@@ -8,6 +8,7 @@ checks the promises.
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from random import Random
 
 from resilient.core.protocol import events as ev
@@ -183,8 +184,10 @@ class Cluster:
         """
         for line in settings_lines(self.settings):
             self.note("cluster", line)
-        for host in self.hosts:
-            self.timeline.after(self.rng.uniform(0.0, 3.0), lambda host=host: self.boot(host))  # type: ignore[misc]
+        late_s = self.settings.late_boots_s
+        boots_s = [self.rng.uniform(0.0, 3.0) for _ in self.hosts[len(late_s) :]]
+        for host, at_s in zip(self.hosts, [*boots_s, *late_s], strict=True):
+            self.timeline.at(at_s, partial(self.boot, host))
         self.timeline.after(EXPIRE_EVERY_S, self._expire)
         self.timeline.after(PING_S, self._ping)
         self.fault_injector.begin()

@@ -15,6 +15,7 @@ from resilient.core.protocol.model import ErrorInfo, Plan, ResumeKind
 from resilient.ext.nan.messages import NanInfo, NanPrecautions
 from resilient.ext.storage.messages import StorageInfo, StoragePoint
 from resilient.ext.updates.messages import UpdatePoint
+from tests.simulation.features.sparse_commits import SparseCommits
 from tests.simulation.world.processes import COLLECTIVE_ERROR, Process, SimulatedCopy
 from tests.simulation.world.state_lineage import ROOT
 
@@ -44,6 +45,7 @@ class GenerationModel:
         self.num_steps = self.num_finished = 0
         self.is_returning = False
         self.last_step: int | None = None
+        self.sparse = SparseCommits(self)
         self._rank_of = {member.worker: member.rank for member in plan.members}
         self._nodes = sorted({member.slot.node for member in plan.members})
         self._joining = False
@@ -319,6 +321,7 @@ class GenerationModel:
             self.cluster.disk.move_aside(StoragePoint.of(self.plan.resume_point).damaged_steps)
         if self.is_returning:
             self.last_step = self.plan.resume_point.step + self.num_steps
+        self.sparse.begin_step(self.plan.resume_point.step + self.num_steps)
         self.cluster.checks.on_step(self)
         self.cluster.stepped(self)
         rng = self.cluster.rng
@@ -428,6 +431,8 @@ class GenerationModel:
 
     def _some_pause(self) -> bool:
         """Let the ranks leave that have heard of a pause. Nobody makes the step without them."""
+        if self.sparse.counts:  # they have no state until they have committed a further step
+            return False
         asked = [its for _, its in sorted(self.ranks.items()) if its.paused == self.generation]
         may_wait = self.cluster.settings.pauses_at_commit and not self._has_put_off_pause
         if asked and may_wait and asked[0].pause_has_time:

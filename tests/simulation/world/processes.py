@@ -77,6 +77,7 @@ class Process:
         inherited: what the workers of leaving nodes have given to it, until its next restore.
         prepared: the state after the section for which the process votes.
         dirty: the optimizer has begun, but the step is not committed.
+        is_behind: the newest step was only counted, so `live` cannot be given to anybody.
         is_open: the body of the loop goes on after the commit of the step.
         open_generation: the last generation that it has left in such a step.
         refused: what has kept a copy of this generation from becoming a checkpoint.
@@ -104,7 +105,7 @@ class Process:
         self.live: SimulatedCopy | None = None
         self.prepared: SimulatedCopy | None = None
         self.inherited: list[SimulatedCopy] = []
-        self.dirty = False
+        self.dirty = self.is_behind = False
         self.is_open = False
         self.open_generation = -1
         self.refused: Poison | None = None
@@ -342,11 +343,11 @@ class Process:
         self.dirty = True
 
     def commit(self) -> None:
-        """Commit the step that has begun."""
+        """Commit the step that has begun, or only count it."""
         assert self.live is not None and self.model is not None
         content = self.cluster.lineage.commit(self.live[0], self.generation)
         self.live, self.dirty = self.live._replace(content=content, sections=()), False
-        self.step += 1
+        self.step, self.is_behind = self.step + 1, self.model.sparse.counts
         settings = self.cluster.settings
         self.is_open = settings.has_open_steps and settings.num_sections > 0
         if not self.is_open:
@@ -425,7 +426,12 @@ class Process:
 
     def copies(self) -> list[SimulatedCopy]:
         """Return the complete copies that the process really has."""
-        if self.live is None or self.dirty or self.cluster.updates.withholds(self):
+        if (
+            self.live is None
+            or self.dirty
+            or self.is_behind
+            or self.cluster.updates.withholds(self)
+        ):
             return [*self.inherited]
         return [self.live, *self.inherited]
 
@@ -510,8 +516,8 @@ class Process:
         self.later(delay_s, fail)
 
     def _come_out(self) -> None:
-        if self.dirty or self.cluster.updates.withholds(self):
-            self.live, self.dirty = None, False
+        if self.dirty or self.is_behind or self.cluster.updates.withholds(self):
+            self.live, self.dirty, self.is_behind = None, False, False
         self.stage, self.leaving = "ready", False
         self.progress()
 
