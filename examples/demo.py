@@ -180,7 +180,7 @@ def main() -> None:
         unbroken = train(Path(base, "1"), {}, "torchrun", *plain)
         print("\n2. Ranks are killed. torchrun starts all ranks again, from the last checkpoint.")
         theirs = train(Path(base, "2"), KILLS, "torchrun", "--max-restarts=3", *plain)
-        print("\n3. The same ranks are killed. A spare gets the state from the rank that is left.")
+        print("\n3. The same ranks are killed. A spare takes over, with the state from memory.")
         checkpoints = ("--checkpoint-dir=ckpt", f"--checkpoint-every={CHECKPOINT_EVERY}")
         converted = str(HERE / "demo_resilient.py")
         ours = train(Path(base, "3"), KILLS, "resilient-run", *checkpoints, converted)

@@ -336,7 +336,7 @@ def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, k
             "--memory-checkpoint-every=0", f"--checkpoint-dir={directory}", "--checkpoint-every=10",
             "--checkpoint-keep=1", "--checkpoint-keep-every=10",
         ]  # fmt: skip
-    job = at_gate(launch, *options)
+    job = at_gate(launch, *options, arguments=(NOISE,) * (kind == "disk"))
     if kind == "disk":
         only_one = {".claims", ".lock", "step-00000010"}  # the writer has removed its hidden files
         job.wait_until(lambda: set(os.listdir(directory)) == only_one, "a checkpoint")
@@ -344,7 +344,7 @@ def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, k
     run = open_gate(job)
     assert run.code == 0, run.text()
     assert run.generations == 2, run.text()
-    assert_same_state(run, unbroken())
+    (assert_same_but_for_noise if kind == "disk" else assert_same_state)(run, unbroken())
     assert_same_samples(run, unbroken())
     assert run.effects("PublishPlan")[1]["plan"]["resume_point"]["kind"] == kind
     assert ("from a memory checkpoint" in run.stderr) == (kind == "memory"), run.text()

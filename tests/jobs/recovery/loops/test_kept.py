@@ -14,7 +14,9 @@ def ways(run: Run) -> list[tuple[int, int]]:
 
 
 def test_the_job_keeps_its_size_reads_again_and_repeats_the_end_of_an_epoch(launch, unbroken):
-    options = "--replace=no", "--memory-checkpoint-every=5"
+    """Only with `--commits=all` does the job try the last step of the epoch, whose `loss` the code
+    after the batches lacks."""
+    options = "--replace=no", "--commits=all", "--memory-checkpoint-every=5"
     run = launch(*options, arguments=("--die",), **JOB).wait()
     assert run.code == 0 and {plan.world_size for plan in run.plans()} == {2}, run.text()
     *first, (older_step, _) = ways(run)
