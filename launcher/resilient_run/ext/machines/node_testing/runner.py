@@ -36,7 +36,7 @@ LOG = "node-test.log"
 
 @dataclass
 class _RunningTest:
-    part: handover.NodeTestPart
+    part: "handover.NodeTestPart"  # without quotes, the dataclass would load the module
     channel: socket.socket
     timer: asyncio.TimerHandle
     result: NodeResult
