@@ -246,6 +246,12 @@ MUTANTS = {
         new="new.metadata",
         killer=OPTIMIZERS + "test_views_from_the_set_up_follow_a_pipeline_to_another_mesh",
     ),
+    "an empty optimizer state replaces the one of another rank": Mutant(
+        "resilient/core/state/moving/spreading.py",
+        old="dict(sorted(found, key=lambda pair: len(pair[1])))",
+        new="dict(found)",
+        killer="tests/jobs/recovery/sharding/test_rank_shards.py::test_fewer_ranks_twice[owner]",
+    ),
     # ------------------------------------------------------------ optimizers and schedulers
     "a learning rate that is a tensor is not restored": Mutant(
         "resilient/core/state/objects/optimizers.py",
@@ -330,6 +336,13 @@ MUTANTS = {
         killer="tests/ext/storage/components/test_claims.py::"
         "test_a_job_that_is_frozen_while_it_writes_publishes_nothing",
     ),
+    "the checkpoint that a user has gone back to is removed later": Mutant(
+        "resilient/ext/storage/starts.py",
+        old="checkpoint_retention.keep_for_ever(chosen)",
+        new="pass",
+        killer="tests/ext/storage/components/test_checkpoint_retention.py::"
+        "test_the_checkpoint_to_which_a_start_goes_back_is_never_removed",
+    ),
     "a short answer of a bucket is taken for damage": Mutant(
         "resilient/ext/storage/places/bucket.py",
         old="!= end - start:",
@@ -358,6 +371,13 @@ MUTANTS = {
         "test_different_parameters_with_one_place_are_refused[one name]",
     ),
     # ------------------------------------------------------------ sparse commits and votes
+    "a step that has saved a file gets no checkpoint": Mutant(
+        "resilient/core/loop/sparse.py",
+        old="or self._saved_step > self._memory.newest_step",
+        new="",
+        killer="tests/jobs/recovery/faults/test_sparse_commits.py::"
+        "test_a_fault_does_not_repeat_a_save_that_has_removed_a_file",
+    ),
     "the step before a skipped one is only counted": Mutant(
         "resilient/ext/nan/skipping.py",
         old="return step in self._skipped\n",
@@ -417,11 +437,30 @@ MUTANTS = {
         new="pass",
         killer=STEPS + "test_the_code_before_the_batches_changes_the_model_only_once",
     ),
+    "a task that is done runs again after a fault": Mutant(
+        "resilient/core/loop/sections.py",
+        old="self._done = dict(state)",
+        new="self._done = {}",
+        killer=BODY + "test_a_task_that_is_done_does_not_run_again_after_a_fault",
+    ),
     "a section within a step changes the generators": Mutant(
         "resilient/core/loop/sections.py",
         old="section.rewind_random()",
         new="pass",
         killer=BODY + "test_a_section_before_the_optimizer_leaves_the_generators_as_they_are",
+    ),
+    "the repeated code before the batches saves the newer model": Mutant(
+        "resilient/core/loop/epochs.py",
+        old="self._skip_saves()\n\n        def note_use",
+        new="pass\n\n        def note_use",
+        killer=BODY + "test_the_repeated_code_before_the_batches_replaces_no_file",
+    ),
+    "a finished training ignores further epochs": Mutant(
+        "resilient/core/loop/epochs.py",
+        old='(state["has_returned"] and is_same_job)',
+        new='state["has_returned"]',
+        killer="tests/jobs/recovery/stopping/test_early_stopping.py::"
+        "test_another_limit_opens_the_loop_again",
     ),
     # ------------------------------------------------------------ the repeated setup
     "a repeated setup replaces a file with os.rename": Mutant(
@@ -591,5 +630,12 @@ MUTANTS = {
         new="if True:",
         killer="tests/ext/diloco/jobs/test_diloco.py::"
         "test_the_outer_momentum_does_not_move_a_frozen_parameter",
+    ),
+    "a new process lacks the generators that a finished training has left": Mutant(
+        "resilient/ext/trainings/sequence.py",
+        old="RandomState().write(result.generators)",
+        new="pass",
+        killer="tests/ext/trainings/jobs/test_trainings.py::"
+        "test_a_recovery_in_a_later_training_keeps_the_survivors",
     ),
 }

@@ -8,6 +8,7 @@ warm server of the copy, which is forked in the same way.
 import gc
 import importlib
 import json
+import logging
 import os
 import re
 import select
@@ -122,6 +123,7 @@ def _enter_copy() -> None:
     for name in list(sys.modules):
         if name.partition(".")[0] in ("resilient", "resilient_run", "tests"):
             del sys.modules[name]
+    logging.getLogger("resilient").handlers.clear()  # or each line would be printed twice
     own = [os.getcwd(), os.path.abspath("launcher")]
     # `tests` is a namespace package, so Python would otherwise join both directories.
     sys.path[:] = own + [its for its in sys.path if Path(its) not in (ROOT, ROOT / "launcher")]

@@ -18,7 +18,7 @@ from resilient.core.protocol import wire
 from resilient.core.protocol.model import ResumePoint
 from resilient.core.state.small_state.rank_state import RecordsLost
 from resilient.errors import ConfigError, Interrupted
-from tests.components.loop.test_steps import DATA, Process, train_on
+from tests.components.loop.test_steps import BEGINNING, DATA, Process, train_on
 from tests.components.ranks import run_ranks
 
 
@@ -80,6 +80,46 @@ def test_a_section_before_the_optimizer_leaves_the_generators_as_they_are():
                 assert torch.equal(torch.get_rng_state(), before)
                 train_on(x, *training)
         assert job.step == 3
+
+
+def train_until(job: resilient.Job, last_step: int, at_top=lambda epoch: None) -> None:
+    """Train with three steps in each epoch, and leave as a fault would after this step."""
+    training = protect(job, loader=(loader := job.loader(DATA, 4)))
+    for epoch in job.epochs(2):
+        at_top(epoch)
+        for x in loader:
+            if job.step == last_step:
+                return
+            train_on(x, *training)
+
+
+def newest_in(process: Process) -> ResumePoint:
+    step, num_sections = process.context.protected.state_copies()[0].version
+    return replace(ResumePoint.in_memory(step, (0,)), num_sections=num_sections)
+
+
+def test_a_task_that_is_done_does_not_run_again_after_a_fault():
+    process, point, seen = Process(), BEGINNING, []
+    for last_step in 2, 5:
+        with process.enter(point) as job:
+            job.every(2, lambda: seen.append(process.context.step), name="task")
+            train_until(job, last_step)
+        point = newest_in(process)
+    assert seen == [2, 4]
+
+
+def test_the_repeated_code_before_the_batches_replaces_no_file(tmp_path: Path):
+    process, point, seen = Process(), BEGINNING, []
+
+    def save(epoch: int) -> None:
+        seen.append(epoch)
+        torch.save(len(seen), tmp_path / str(epoch))
+
+    for last_step in 4, 5:
+        with process.enter(point) as job:
+            train_until(job, last_step, save)
+        point = newest_in(process)
+    assert seen == [0, 1, 1] and torch.load(tmp_path / "1") == 2
 
 
 def commit_last(job: resilient.Job, seen: list[str]) -> None:

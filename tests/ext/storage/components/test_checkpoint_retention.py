@@ -7,9 +7,15 @@ import os
 
 import pytest
 
+from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.state.copies.file_names import tensors_name
 from resilient.errors import CheckpointError, ConfigError
-from resilient.ext.storage import checkpoint_catalog, checkpoint_reader, checkpoint_retention
+from resilient.ext.storage import (
+    checkpoint_catalog,
+    checkpoint_reader,
+    checkpoint_retention,
+    starts,
+)
 from resilient.ext.storage.checkpoint_catalog import find, folders_in, steps_in
 from resilient.ext.storage.checkpoint_files import INDEX
 from resilient.ext.storage.messages import CheckpointOptions
@@ -42,6 +48,16 @@ def test_a_checkpoint_stays_under_the_rule_by_which_it_was_written(place):
     assert steps_in(place) == [32, 31, 30, 20, 10], "this start wants two, although 31 needs one"
     save(place, 40, keep=1)
     assert steps_in(place) == [40, 32, 30, 20, 10] and len(place.names()) == 5
+
+
+def test_the_checkpoint_to_which_a_start_goes_back_is_never_removed(tmp_path):
+    for step in 3, 9:
+        save(tmp_path, step)
+    options = CheckpointOptions(str(tmp_path), 0, resume_from=3)
+    starts.leave_newer(options, ResumePoint(ResumeKind.DURABLE, 3))
+    for step in 4, 5, 6:
+        save(tmp_path, step)
+    assert steps_in(tmp_path) == [6, 5, 3]
 
 
 def test_what_is_damaged_kept_set_aside_or_unknown_is_never_removed(place):

@@ -76,7 +76,9 @@ def test_a_loop_that_was_left_for_a_stop_continues(start, right, event, code):
 def test_another_limit_opens_the_loop_again(start):
     start()
     assert "limit of job.epochs()" in start().stderr
-    assert results_in(start("--epochs=6").out)[0].startswith("steps=24 ")
+    run = start("--epochs=6")
+    assert (run.out / "result-0").exists(), run.text()
+    assert results_in(run.out)[0].startswith("steps=24 ")
 
 
 PRUNED = """
