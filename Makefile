@@ -28,6 +28,7 @@ GPU_TESTS  := tests/gpu tests/generated tests/jobs/recovery tests/jobs/equivalen
 BY_DAY := not nightly and
 # This runs all of the following targets, even if one of them fails.
 EACH = $(MAKE) --no-print-directory --keep-going
+NEEDS_ROOT = @test $$(id -u) = 0 || { echo 'Run this as root: the tests on several hosts would all be skipped.'; exit 1; }
 
 # One thread per rank is fastest if a job has more ranks than the machine has cores.
 export OMP_NUM_THREADS ?= 1
@@ -51,30 +52,68 @@ lint: $(VENV)/.dev ## run ruff, mypy and import-linter
 	$(BIN)/lint-imports --no-cache
 
 # The linters use only one core, so they run beside the tests.
-test: $(VENV)/.dev ## run the linters and the tests that are not slow; TORCH=2.15.0 chooses another torch
+test: $(VENV)/.dev ## run the linters and the quick tests; TORCH=2.15.0 chooses another torch
 	+@linters=$$(mktemp); $(EACH) lint >$$linters 2>&1 & $(EACH) test-quick; tested=$$?; \
 	  wait $$!; linted=$$?; cat $$linters; rm $$linters; test $$tested = 0 || exit $$tested; \
 	  test $$linted = 0 || { echo 'The tests have passed, but `make lint` has failed.'; exit 1; }
 
+# Whole jobs are expensive, so only those of a list run. The other folders run without their slow tests.
+WITHOUT_JOBS := $(filter-out %/jobs/ tests/gpu/ tests/ext/,$(sort $(dir $(wildcard \
+  tests/*/test_*.py tests/ext/*/*/test_*.py))))
 test-quick: $(VENV)/.dev
-	$(PYTEST) $(PARALLEL) -m 'not slow and not frameworks' --ignore=tests/gpu tests
+	$(PYTEST) $(PARALLEL) -m 'not slow and not frameworks' $(WITHOUT_JOBS) @tests/gate/quick.txt
 
+test-all: ## run the gate: `make test`, and chosen jobs on CPUs, several hosts (root), GPUs and with each framework
+	+@$(EACH) test gate-cpu gate-gpu gate-integrations gate-older-torch
+
+# The frameworks are left out, because they do not support each Python and torch of the workflow.
 ci: SLURM_TESTS := -m 'not slow'
-ci: OLD_NCCL_TESTS := -k 'test_nccl or test_node_test or four or launch_queue or options or costs_no_survivor or the_same_holds'
-ci: test test-multinode test-slurm test-gpu test-gpu-old-nccl ## run what must pass before a change is merged
+ci: OLDER_TORCH := gate-old-nccl
+ci: test gate-cpu gate-gpu gate-older-torch test-slurm ## run what must pass before a change is merged
 
-test-all: $(VENV)/.dev $(VENV)-frameworks/.frameworks gpu-venv ## test CPUs, several hosts (root), frameworks and GPUs
-	+@$(EACH) lint test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-vllm test-gpu-sample test-gpu-old-nccl
+# The target gate-NAME runs the tests in tests/gate/NAME.txt.
+LIST = @tests/gate/$(@:gate-%=%).txt
+# A list with one job cannot keep two cores busy by itself.
+SIDE_BY_SIDE = $(EACH) $(if $(HAS_GPU),,--jobs=3 --output-sync=target)
+OLDER_TORCH := gate-programs gate-old-nccl
 
+gate-cpu: $(VENV)/.dev
+	$(NEEDS_ROOT)
+	$(PYTEST) $(PARALLEL) $(LIST)
+
+gate-integrations:
+	+@$(SIDE_BY_SIDE) gate-frameworks gate-vllm gate-torchtitan gate-megatron gate-deepspeed
+
+gate-older-torch:
+	+@$(SIDE_BY_SIDE) $(AT_MOST_TORCH_2_15) $(OLDER_TORCH)
+
+gate-frameworks: $(addprefix $(VENV)-frameworks/,.frameworks .optimizers .loaders)
+	$(PYTEST) $(LIST)
+
+gate-gpu gate-old-nccl: $(GPU_VENV)/.gpu gpu-venv
+gate-deepspeed: $(GPU_VENV)-large/.large gpu-venv
+gate-torchtitan: $(GPU_VENV)-titan/.titan gpu-venv
+gate-megatron: $(GPU_VENV)-megatron/.megatron gpu-venv
+gate-programs: $(GPU_VENV)-programs/.programs gpu-venv
+gate-vllm: $(GPU_VENV)/.vllm gpu-venv
+gate-gpu: OPTIONS = $(if $(HAS_GPU),,-n 3 --dist worksteal)
+gate-programs: OPTIONS = -p no:huggingface_hub
+gate-old-nccl: export TORCH_DIST_USE_NCCL2 := 0
+gate-vllm: VARIABLES = PYTHONPATH=$(call SITE_OF,$(GPU_VENV))/other-vllm
+gate-gpu gate-old-nccl gate-deepspeed gate-torchtitan gate-megatron gate-programs gate-vllm:
+	$(VARIABLES) $(PYTEST) --device cuda $(OPTIONS) $(LIST)
+
+PARTS := test-busy test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-vllm \
+  test-gpu-all test-gpu-old-nccl test-slurm test-kubernetes test-ray
 test-nightly: export RESILIENT_SEED ?= $(shell date -u +%Y%m%d)
-test-nightly: ## do the same with new seeds, and add the long runs, the schedulers, and all cases on GPUs
-	+@$(EACH) BY_DAY= test-busy test-cpu test-frameworks test-large test-torchtitan test-megatron test-programs test-vllm test-gpu-all test-slurm test-kubernetes test-ray
+test-nightly: ## run all tests with new seeds, which takes many hours; PARTS=test-cpu runs one part
+	+@$(EACH) BY_DAY= $(PARTS)
 
 test-busy: $(VENV)/.dev ## run `make test` beside eight busy loops
 	+$(BIN)/python -m tests.support.tools.busy 8 $(EACH) test
 
-test-cpu: $(VENV)/.dev ## run the quick and the slow tests on CPUs, with those on several hosts (root)
-	@test $$(id -u) = 0 || { echo 'Run this as root: the tests on several hosts would all be skipped.'; exit 1; }
+test-cpu: $(VENV)/.dev ## run all tests on CPUs and on several hosts (root), except for the long runs
+	$(NEEDS_ROOT)
 	$(PYTEST) $(PARALLEL) -m '$(BY_DAY) not scheduler and not frameworks' tests multinode_tests
 
 COUNT ?= 10000
@@ -159,14 +198,11 @@ test-gpu-torchtitan: titan-venv
 # Torch 2.16 has only the new back end, and would ignore the variable.
 test-gpu-old-nccl: ## repeat the tests of NCCL with its old back end, on torch 2.15 unless TORCH is older
 	+@$(EACH) $(AT_MOST_TORCH_2_15) TORCH_DIST_USE_NCCL2=0 \
-	  GPU_REPORT=gpu-report-old-nccl OLD_NCCL_TESTS="$(OLD_NCCL_TESTS)" test-gpu-nccl
+	  GPU_REPORT=gpu-report-old-nccl test-gpu-nccl
 
 test-gpu-nccl: GPU_TESTS := $(patsubst %,tests/gpu/test_%.py,aborted_collectives compiled nccl node_test options recoveries)
 test-gpu-nccl: gpu-venv
-	$(GPU_PYTEST) -m 'not slow' $(OLD_NCCL_TESTS)
-
-test-gpu-sample: gpu-venv ## also run a sample of the slow tests and of the frameworks on GPUs
-	$(GPU_PYTEST) -m 'not nightly and (gpu_sample or gpu and not slow or not frameworks and (gpu or not slow))'
+	$(GPU_PYTEST) -m 'not slow'
 
 test-gpu-all: gpu-venv ## run all tests that can run on GPUs
 	$(GPU_PYTEST) --timeout 1800

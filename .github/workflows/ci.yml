@@ -50,6 +50,12 @@ jobs:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04
     timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        part:
+          [test-busy, test-cpu, test-frameworks, test-large, test-torchtitan, test-megatron, test-programs, test-vllm,
+           test-gpu-all, test-gpu-old-nccl, test-slurm, test-kubernetes, test-ray]
     env:
       PIP_NO_CACHE_DIR: "1"
       # Only the environment of the emulator needs the CUDA libraries.
@@ -67,12 +73,12 @@ jobs:
       - name: Install a second release of etcd
         run: sudo apt-get -q update && sudo apt-get -q install -y --no-install-recommends etcd-server
       # The seed is the date. The header of each run of pytest says how to repeat it.
-      - run: sudo --preserve-env=PIP_NO_CACHE_DIR,PIP_EXTRA_INDEX_URL env "PATH=$PATH" make test-nightly
+      - run: sudo --preserve-env=PIP_NO_CACHE_DIR,PIP_EXTRA_INDEX_URL env "PATH=$PATH" make test-nightly PARTS=${{ matrix.part }}
       - name: Keep the outcome and the time of each test
         if: always()
         uses: actions/upload-artifact@v4
         with:
-          name: nightly
+          name: nightly-${{ matrix.part }}
           path: build/tests
 
   fresh-seeds:

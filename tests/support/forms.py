@@ -1,7 +1,7 @@
-"""Marks the cases of a parametrized test for the targets that run them.
+"""Marks the cases of a parametrized test.
 
-`make test` has the main case of each promise. The other cases have the marker `slow`, and run in
-`make test-all`. The long runs have the marker `nightly`, and run only in `make test-nightly`.
+The main case of each promise has no marker, the other cases are `slow`, and the long runs are
+`nightly`. Outside of `make test-nightly`, a marked case runs only if a list in tests/gate names it.
 """
 
 import os
@@ -20,12 +20,12 @@ def _limit(timeout_s: float | None) -> list[pytest.MarkDecorator]:
 
 
 def slow(*values: Any, timeout_s: float | None = None) -> Any:
-    """Return a case of a parametrized test that only `make test-all` runs."""
+    """Return a case of a parametrized test that is not the main one."""
     return pytest.param(*values, marks=[pytest.mark.slow, *_limit(timeout_s)])
 
 
 def nightly(*values: Any, timeout_s: float | None = None) -> Any:
-    """Return a case of a parametrized test that only `make test-nightly` runs."""
+    """Return a long run of a parametrized test."""
     return pytest.param(*values, marks=[pytest.mark.nightly, *_limit(timeout_s)])
 
 
@@ -40,12 +40,12 @@ def on_gpus(*values: Any) -> Any:
 
 
 def both_forms(name: str, short: int, long: int) -> pytest.MarkDecorator:
-    """Parametrize a test with `short`. `make test-all` also runs the test with `long`."""
+    """Parametrize a test with `short`, and with `long` as a slow case."""
     return pytest.mark.parametrize(name, [short, slow(long)])
 
 
 def examples(short: int, long: int, *strategies: Any) -> Callable[[Callable[..., None]], Any]:
-    """Run a test with `short` Hypothesis examples, and in `make test-all` also with `long`."""
+    """Run a test with `short` Hypothesis examples, and with `long` ones as a slow case."""
 
     def decorate(test: Callable[..., None]) -> Any:
         @both_forms("num_examples", short, long)
