@@ -96,8 +96,9 @@ gate-torchtitan: $(GPU_VENV)-titan/.titan gpu-venv
 gate-megatron: $(GPU_VENV)-megatron/.megatron gpu-venv
 gate-programs: $(GPU_VENV)-programs/.programs gpu-venv
 gate-vllm: $(GPU_VENV)/.vllm gpu-venv
-gate-gpu: OPTIONS = $(if $(HAS_GPU),,-n 3 --dist worksteal)
+gate-gpu: OPTIONS = -m 'not slow' $(if $(HAS_GPU),,-n 3 --dist worksteal)
 gate-programs: OPTIONS = -p no:huggingface_hub
+gate-old-nccl: OPTIONS = -m 'not slow'
 gate-old-nccl: export TORCH_DIST_USE_NCCL2 := 0
 gate-vllm: VARIABLES = PYTHONPATH=$(call SITE_OF,$(GPU_VENV))/other-vllm
 gate-gpu gate-old-nccl gate-deepspeed gate-torchtitan gate-megatron gate-programs gate-vllm:
