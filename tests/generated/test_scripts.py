@@ -27,7 +27,7 @@ from tests.generated.verdicts import (
     UNVERIFIED,
     judge,
 )
-from tests.support.forms import gpu_sample, nightly
+from tests.support.forms import nightly, slow
 from tests.support.waiting import wait_until
 from tests.support.warm import ROOT, WarmServer
 
@@ -128,7 +128,7 @@ def test_a_lost_value_is_noticed_in_spite_of_noise(warm: WarmServer, tmp_path: P
 @pytest.mark.parametrize(
     ("first", "count"),
     [
-        gpu_sample(4, 40),
+        slow(4, 40),
         *(nightly(1000 + first, NUM_IN_CASE) for first in range(0, NUM_BY_NIGHT, NUM_IN_CASE)),
     ],
 )

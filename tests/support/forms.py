@@ -29,11 +29,6 @@ def nightly(*values: Any, timeout_s: float | None = None) -> Any:
     return pytest.param(*values, marks=[pytest.mark.nightly, *_limit(timeout_s)])
 
 
-def gpu_sample(*values: Any) -> Any:
-    """Return a slow case of a test with `any_device` that `make test-all` runs on GPUs, too."""
-    return pytest.param(*values, marks=[pytest.mark.slow, pytest.mark.gpu_sample])
-
-
 def on_gpus(*values: Any) -> Any:
     """Return a case of a parametrized test that only runs with `--device cuda`."""
     return pytest.param(*values, marks=pytest.mark.gpu)

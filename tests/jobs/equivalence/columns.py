@@ -1,7 +1,7 @@
-"""The columns of the table, its cells, and the sample of them that runs by day.
+"""The columns of the table, and its cells.
 
-A *cell* is one job: a row with one value of each column. `make test-nightly` runs all cells, and
-`make test-all` a *sample* with one recovery of each row.
+A *cell* is one job: a row with one value of each column. `make test-nightly` runs all cells. The
+*sample*, which is not `nightly`, has one recovery of each row.
 """
 
 import itertools
@@ -61,7 +61,7 @@ class Cell(NamedTuple):
 
     @property
     def is_quick(self) -> bool:
-        """Whether `make test` runs this cell."""
+        """Whether this cell is a main case, and so is not `slow`."""
         is_main = self.fault in ("none", "kill", "fewer") and self[2:] == ("two", "usual")
         return self.row.is_quick and is_main
 

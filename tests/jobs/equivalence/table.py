@@ -28,7 +28,7 @@ class Row:
         also_on: a larger number of ranks on which the script runs, besides two.
         also_in: further layouts of columns.py that the script allows: "fsdp", "gpu" or "exact".
         without: values of any column that make no sense for this script.
-        is_quick: whether `make test` runs the script on two ranks.
+        is_quick: whether its cells on two ranks are main cases, and so are not `slow`.
         is_stopped: whether it is also stopped and started again, on two ranks and on one.
         needs: the modules that it imports, besides torch.
         differs_on_fewer: the reason why fewer ranks compute another model from the same samples.

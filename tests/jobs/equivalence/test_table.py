@@ -1,7 +1,6 @@
 """Each cell of the table computes under `resilient-run` what its row computes under torchrun.
 
-`make test` runs the quick cells, `make test-all` the sample, and `make test-nightly` all
-cells. To run the sample of one row, call `pytest tests/jobs/equivalence -m 'not nightly' -k ROW`.
+To run the sample of one row, call `pytest tests/jobs/equivalence -m 'not nightly' -k ROW`.
 """
 
 import re

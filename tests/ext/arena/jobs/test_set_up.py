@@ -10,7 +10,7 @@ from resilient_run.report.summarizer import summarize
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.harness import Run, assert_few_steps_repeated
 from tests.jobs.recovery.setup.patches_page import assert_listed
-from tests.support.forms import gpu_sample
+from tests.support.forms import slow
 from tests.support.references import References
 
 pytestmark = pytest.mark.any_device
@@ -37,7 +37,7 @@ CASES = {  # the words for the script, the faults, and the last call of ranks 0 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [gpu_sample(its) if its == "on device" else its for its in CASES])
+@pytest.mark.parametrize("name", [slow(its) if its == "on device" else its for its in CASES])
 def test_a_recovery_puts_fills_off(
     name: str, launcher: Launcher, references: References, tmp_path: Path
 ) -> None:

@@ -11,7 +11,7 @@ import resilient
 from tests.ext.diloco.jobs import diloco_script
 from tests.ext.diloco.jobs.diloco_script import NUM_EPOCHS, NUM_SAMPLES, simulate
 from tests.jobs.recovery.harness import Launch, Run, final_state
-from tests.support.forms import gpu_sample, slow
+from tests.support.forms import slow
 from tests.support.torchrun import torchrun
 
 pytestmark = pytest.mark.any_device
@@ -83,7 +83,7 @@ def test_the_bits_are_those_of_torchft(launch, tmp_path):
     torch.testing.assert_close(final_state(run.out), final_state(tmp_path), rtol=0, atol=0)
 
 
-@pytest.mark.parametrize("place", ["1 1 6", gpu_sample("2 0 2 --kill 0 0 9 --kill 3 0 -1")])
+@pytest.mark.parametrize("place", ["1 1 6", slow("2 0 2 --kill 0 0 9 --kill 3 0 -1")])
 def test_a_killed_rank_changes_nothing_if_its_group_has_the_optimizer_state(launch, place):
     """The places are within a round, in the first round, at an epoch's end, and after it."""
     run = train(launch, f"--group-size 2 --kill {place}")
@@ -129,7 +129,7 @@ def test_the_outer_momentum_does_not_move_a_frozen_parameter(launch):
     assert torch.equal(final_state(run.out)[0], torch.load(run.out / "middle-0.pt"))
 
 
-@pytest.mark.parametrize(("cause", "step"), [gpu_sample("signal", 5), slow("call", 5)])
+@pytest.mark.parametrize(("cause", "step"), [slow("signal", 5), slow("call", 5)])
 def test_a_stop_within_a_round_saves_a_whole_round(launch, tmp_path, cause, step):
     """Both a signal and job.stop() finish the round. Each group saves its optimizer state."""
     option = f"--checkpoint-dir={tmp_path / 'checkpoints'}"

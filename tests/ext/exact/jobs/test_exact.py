@@ -8,7 +8,7 @@ import pytest
 
 from tests.jobs.recovery.harness import assert_same_state, launched
 from tests.jobs.recovery.nodes import Nodes, assert_same_training, microbatches_of
-from tests.support.forms import gpu_sample, nightly, slow
+from tests.support.forms import nightly, slow
 from tests.support.seeds import SEED
 from tests.support.waiting import wait_until
 
@@ -85,7 +85,7 @@ def test_without_exact_the_batches_are_the_same_and_the_sums_in_another_order(
 
 @pytest.mark.parametrize(
     ("num_faults", "net"),
-    [gpu_sample(8, "transformer"), nightly(100, "convolutional", timeout_s=1200)],
+    [slow(8, "transformer"), nightly(100, "convolutional", timeout_s=1200)],
 )
 def test_random_faults(launcher, etcd, unbroken, tmp_path, num_faults, net):
     """Ranks are killed, frozen and told to raise; nodes are lost, down to one, and come back."""

@@ -11,7 +11,7 @@ from tests.ext.nan.jobs.runs import (
     steps_without_nan,
 )
 from tests.jobs.recovery.harness import final_state
-from tests.support.forms import gpu_sample
+from tests.support.forms import slow
 
 pytestmark = pytest.mark.any_device
 slow = pytest.mark.slow
@@ -44,7 +44,7 @@ def test_a_bad_sample_stops_the_job_with_the_last_good_step(launcher, references
 
 
 @slow
-@pytest.mark.parametrize("layout", ["ddp", gpu_sample("fsdp")])
+@pytest.mark.parametrize("layout", ["ddp", slow("fsdp")])
 def test_bad_batches_are_skipped_also_at_both_ends_of_an_epoch(launcher, references, layout):
     arguments = f"--layout={layout} --nan-input 0 85 --nan-target 100 191"
     run = run_job(launcher, "--on-nan=skip", arguments)
@@ -98,7 +98,6 @@ def test_a_nan_that_follows_the_data_costs_no_node(launcher, etcd, references, l
 
 
 @slow
-@pytest.mark.gpu_sample
 def test_an_overflow_that_a_scaler_skips_is_no_fault(launcher, references):
     """It skips the first steps, and the bad batch. The job skips a further step on request."""
     arguments = "--scaler --nan-target 170"

@@ -53,7 +53,6 @@ def test_a_checksum_notices_two_flipped_signs_and_exchanged_rows():
 
 
 @pytest.mark.slow
-@pytest.mark.gpu_sample
 def test_the_majority_names_the_wrong_rank(launch, exact_unbroken):
     """Rank 0 writes the checkpoints. The second flip comes after the last regular comparison."""
     flips = ("--inject=flip-bit:rank=0,step=6", "--inject=flip-bit:rank=2,step=19")

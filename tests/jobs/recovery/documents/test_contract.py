@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from tests.jobs.recovery.harness import Run
-from tests.support.forms import gpu_sample, slow
+from tests.support.forms import slow
 
 pytestmark = pytest.mark.any_device
 
@@ -90,7 +90,7 @@ def assert_right(run: Run) -> None:
         assert logs[rank] == pytest.approx(expected, rel=1e-12), run.text()
 
 
-@pytest.mark.parametrize("layout", ["ddp", gpu_sample("mesh"), gpu_sample("fsdp")])
+@pytest.mark.parametrize("layout", ["ddp", slow("mesh"), slow("fsdp")])
 def test_kills_within_and_after_the_batches(launch, launcher, tmp_path, layout):
     """Replicas need only the memory checkpoints before the last step of each epoch for this."""
     every = f"--memory-checkpoint-every={2 if layout == 'fsdp' else 1000}"

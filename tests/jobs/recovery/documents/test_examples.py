@@ -21,7 +21,7 @@ from tests.components.rendezvous.etcd.etcd_server import free_port
 from tests.gpu import emulator
 from tests.jobs.recovery.harness import Launch, Run, assert_few_steps_repeated
 from tests.support.commands import communicate
-from tests.support.forms import gpu_sample, slow
+from tests.support.forms import slow
 from tests.support.incidents import causes_in
 from tests.support.warm import ROOT, WarmServer
 
@@ -335,9 +335,8 @@ def losses_of(run: Run) -> dict[int, float]:
     return dict(curve_of(str(run.out / "logs"), "loss").points())
 
 
-@pytest.mark.parametrize(
-    "name", [gpu_sample(name) if name.startswith("fsdp") else slow(name) for name in MESHES]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MESHES)
 def test_char_gpt_loses_a_rank_of_any_mesh(launch, unbroken, name) -> None:
     """The losses are those of one rank that nothing happened to, within float32's reassociation."""
     num_ranks, option, mesh = MESHES[name]

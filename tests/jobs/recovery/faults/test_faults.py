@@ -31,7 +31,7 @@ from tests.jobs.recovery.harness import (
     kill_at_once,
     open_gate,
 )
-from tests.support.forms import gpu_sample, slow
+from tests.support.forms import slow
 from tests.support.incidents import causes_in, gather_journals, incident_rows
 
 pytestmark = pytest.mark.any_device
@@ -90,7 +90,7 @@ HANGS = ("stop", "hang-in-python", "hang-holding-the-GIL")
 
 @pytest.mark.parametrize(
     ("first_rank", "kinds"),
-    [(0, (*CRASHES, *HANGS[:-1])), gpu_sample(2, CRASHES), gpu_sample(3, HANGS)],
+    [(0, (*CRASHES, *HANGS[:-1])), slow(2, CRASHES), slow(3, HANGS)],
 )
 def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
     """Each fault hits the next rank, two steps after the last one."""
@@ -118,7 +118,7 @@ def test_every_kind_of_fault_in_turn(launch, unbroken, first_rank, kinds):
         assert tuple(raised["worker"]) not in gone, "the process that raised enters again"
 
 
-@pytest.mark.parametrize(("first", "last"), [gpu_sample("kill", "raise"), slow("raise", "kill")])
+@pytest.mark.parametrize(("first", "last"), [slow("kill", "raise"), slow("raise", "kill")])
 def test_faults_in_the_first_step_and_in_the_last(launch, unbroken, first, last):
     injections = f"--inject={first}:rank=1,step=0", f"--inject={last}:rank=1,step=11"
     neutral = (NOISE,) * (first == "raise")
@@ -135,7 +135,6 @@ def test_killed_inside_and_after_the_optimizer_step(launch, unbroken):
 
 
 @pytest.mark.slow
-@pytest.mark.gpu_sample
 def test_killed_in_a_logged_loss_after_the_optimizer_step(launch, unbroken):
     """Every survivor is past the step and before the commit, so the job returns to a copy."""
     injections = [f"--inject=kill:rank=2,step={step},at=after-step" for step in (0, 1, 10)]
@@ -216,7 +215,7 @@ def test_started_by_spawn(launch, unbroken):
     recovered_briefly(launch, unbroken, "--start-method=spawn", "--inject=kill:rank=1,step=6")
 
 
-@pytest.mark.parametrize("rank", [gpu_sample(0), slow(3)])
+@pytest.mark.parametrize("rank", [slow(0), slow(3)])
 def test_a_survivor_dies_while_the_generation_ends(launch, unbroken, rank):
     """The second fault during a recovery: before the survivor's report, and after it."""
     run = recovered_briefly(
@@ -257,9 +256,9 @@ SECOND_FAULTS = {
     "name",
     [
         "replacement-killed",
-        gpu_sample("survivor-killed"),
+        slow("survivor-killed"),
         slow("each-raises"),
-        gpu_sample("survivor-stopped"),
+        slow("survivor-stopped"),
         slow("replacement-stopped"),
     ],
 )
@@ -290,7 +289,6 @@ def test_the_same_error_for_ever_stops_the_job(launch, device, rank):
 
 
 @pytest.mark.slow
-@pytest.mark.gpu_sample
 def test_a_rank_that_lost_its_device_gets_another_process(launch, unbroken):
     run = recovered_briefly(launch, unbroken, "--inject=lose-device:rank=1,step=6")
     assert re.search("rank 1 .*device: torch.AcceleratorError", run.stderr), run.text()
@@ -300,7 +298,6 @@ def test_a_rank_that_lost_its_device_gets_another_process(launch, unbroken):
 
 
 @pytest.mark.slow
-@pytest.mark.gpu_sample
 def test_a_rank_that_is_out_of_memory_once_keeps_its_process(launch, unbroken):
     run = recovered_briefly(launch, unbroken, "--inject=out-of-memory:rank=1,step=6")
     assert re.search("rank 1 .*out of memory", run.stderr), run.text()
@@ -326,7 +323,7 @@ def test_all_ranks_at_once_without_a_copy_stops_with_a_clear_word(launch):
     assert "--checkpoint-dir" in run.stderr, run.text()
 
 
-@pytest.mark.parametrize("kind", [gpu_sample("memory"), "disk"])
+@pytest.mark.parametrize("kind", [slow("memory"), "disk"])
 def test_all_ranks_at_once_go_on_from_a_checkpoint(launch, unbroken, tmp_path, kind):
     """The random numbers of the dropout are those of each rank at the step of the checkpoint."""
     directory = tmp_path / "checkpoints"
@@ -369,7 +366,6 @@ def test_a_slot_that_dies_three_times_is_excluded(launch, unbroken):
 
 
 @pytest.mark.slow
-@pytest.mark.gpu_sample
 def test_replace_no_shrinks_at_once(launch, unbroken):
     run = recovered(
         launch,
@@ -393,7 +389,7 @@ def test_below_the_minimum_the_job_stops(launch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["raise", "stop", gpu_sample("kill"), "hang-in-python"])
+@pytest.mark.parametrize("kind", ["raise", "stop", slow("kill"), "hang-in-python"])
 def test_world_of_one(launch, unbroken, kind):
     """A lone rank that raises goes on with its own state, if it has committed the step. After every
     other fault, it has only the checkpoint in the memory of the node, because it has no arena."""
@@ -443,7 +439,7 @@ def test_asked_to_stop_and_started_again(launch, launcher, unbroken, tmp_path, s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_lost", [1, gpu_sample(2)])
+@pytest.mark.parametrize("num_lost", [1, slow(2)])
 def test_asked_to_stop_while_ranks_are_replaced(launch, unbroken, tmp_path, num_lost):
     """Their random numbers, which no other rank has, are in the checkpoint all the same."""
     options = (f"--checkpoint-dir={tmp_path / 'c'}", "--checkpoint-every=1000")

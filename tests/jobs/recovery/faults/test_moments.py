@@ -12,7 +12,7 @@ import pytest
 
 from tests.jobs.recovery.harness import Launch, Run
 from tests.jobs.recovery.nodes import Nodes, assert_same_training
-from tests.support.forms import gpu_sample, slow
+from tests.support.forms import slow
 
 pytestmark = pytest.mark.any_device
 
@@ -85,11 +85,7 @@ def has_struck(out: Path, fault: str) -> bool:
     return (out / f"struck-{fault}").exists()
 
 
-QUICK, ON_GPUS = [("usual", 0)], [("usual", 1), ("scaler", 0)]
-CASES = [
-    case if case in QUICK else gpu_sample(*case) if case in ON_GPUS else slow(*case)
-    for case in product(MOMENTS, (0, 1))
-]
+CASES = [case if case == ("usual", 0) else slow(*case) for case in product(MOMENTS, (0, 1))]
 
 
 @pytest.mark.parametrize(("variant", "first"), CASES)
@@ -102,7 +98,6 @@ def test_a_rank_is_lost_or_raises_at_every_moment(launch, unbroken, variant, fir
 
 
 @pytest.mark.slow
-@pytest.mark.gpu_sample
 def test_a_rank_is_lost_or_raises_in_an_evaluation(launch, unbroken):
     """The step before it is committed, or held at the end of an epoch; nobody goes on in eval()."""
     kinds = ("kill", "kill", "raise", "raise")
@@ -111,7 +106,7 @@ def test_a_rank_is_lost_or_raises_in_an_evaluation(launch, unbroken):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variant", [gpu_sample("usual"), "logged", "momentum"])
+@pytest.mark.parametrize("variant", [slow("usual"), "logged", "momentum"])
 def test_two_ranks_are_lost_at_two_moments_of_one_step(launch, unbroken, variant):
     """Who is left is before the step, in it, or behind it."""
     pairs = [
@@ -133,7 +128,7 @@ FROZEN = ("backward-mid", "optimizer-mid", "average-mid", "before-fetch")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variant", [gpu_sample("logged"), "gan", "momentum"])
+@pytest.mark.parametrize("variant", [slow("logged"), "gan", "momentum"])
 def test_a_rank_freezes(launch, unbroken, variant):
     faults = spread(FROZEN, ("stop",))
     options = ("--hang-timeout=2", "--first-step-timeout=10")
@@ -148,7 +143,7 @@ differ."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("variant", [gpu_sample(EXACT[0]), *EXACT[1:]])
+@pytest.mark.parametrize("variant", [slow(EXACT[0]), *EXACT[1:]])
 def test_exact_while_the_world_shrinks_at_one_moment_after_the_other(launch, unbroken, variant):
     moments = ("after-backward", "after-optimizer", "before-fetch")
     faults = [f"0:{3 + 4 * i}:{moment}:kill" for i, moment in enumerate(moments)]

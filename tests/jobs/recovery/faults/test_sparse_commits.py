@@ -1,5 +1,5 @@
 """With sparse commits, a fault repeats the steps since the newest copy, and changes no bit. A stop
-repeats none. The mode "sparse" of tests/jobs/equivalence has further kinds of scripts."""
+repeats none. tests/jobs/equivalence has further kinds of scripts."""
 
 import json
 import os

@@ -22,7 +22,6 @@ from tests.support.forms import on_gpus
 pytestmark = [*NEEDS_FRAMEWORKS, pytest.mark.any_device, pytest.mark.slow]
 
 NAMES = [on_gpus("trainer"), on_gpus("accelerate"), "lightning"]
-SAMPLE_ON_GPUS = [pytest.mark.gpu, pytest.mark.gpu_sample]
 MIXED = {
     "bf16": True,
     "gradient_accumulation_steps": 2,
@@ -34,9 +33,9 @@ MIXED = {
 @pytest.mark.parametrize(
     "name, arguments",
     [
-        pytest.param("trainer", [], marks=SAMPLE_ON_GPUS),
+        on_gpus("trainer", []),
         on_gpus("trainer", [options(**MIXED)]),
-        pytest.param("accelerate", ["--accumulate=2", "--precision=bf16"], marks=SAMPLE_ON_GPUS),
+        on_gpus("accelerate", ["--accumulate=2", "--precision=bf16"]),
         ("lightning", []),
         on_gpus("trainer", [options(fsdp_config={"version": 1})]),
         on_gpus("accelerate", ["--fsdp-version=1", "--accumulate=2", "--precision=bf16"]),

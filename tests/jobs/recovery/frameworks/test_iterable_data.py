@@ -19,7 +19,7 @@ from tests.jobs.recovery.frameworks.runs import (
 )
 from tests.jobs.recovery.frameworks.test_lightning import logged
 from tests.jobs.recovery.harness import assert_same_state, final_state
-from tests.support.forms import gpu_sample, on_gpus
+from tests.support.forms import on_gpus, slow
 
 pytestmark = [*NEEDS_FRAMEWORKS, pytest.mark.any_device, pytest.mark.slow]
 
@@ -71,7 +71,7 @@ def test_killed_ranks_change_no_bit(launch, unbroken, name, arguments):
         ("trainer", ["--files=2"]),
         ("trainer", ["--stream"]),
         on_gpus("trainer", ["--files=2", "--fsdp"]),
-        gpu_sample("accelerate", ["--stream"]),
+        slow("accelerate", ["--stream"]),
         ("lightning", ["--stream"]),
     ],
     ids=["datasets", "trainer", "sharded", "accelerate", "lightning"],

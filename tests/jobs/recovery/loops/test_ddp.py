@@ -16,7 +16,7 @@ from tests.jobs.recovery.harness import (
     final_state,
 )
 from tests.jobs.recovery.nodes import Nodes, microbatches_of
-from tests.support.forms import gpu_sample, slow
+from tests.support.forms import slow
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.any_device
@@ -47,7 +47,7 @@ def logged(run: Run, kind: str) -> list[list[str]]:
         ("--scaler",),
         slow(("--num-workers=2",)),
         slow(("--compile",)),
-        gpu_sample(("--accumulate=2", "--num-workers=1", "--validate", "--weighted")),
+        slow(("--accumulate=2", "--num-workers=1", "--validate", "--weighted")),
     ],
     ids=" ".join,
 )

@@ -7,7 +7,7 @@ import torch
 
 from tests.jobs.launcher.harness import Launcher
 from tests.jobs.recovery.sharding import layouts_script
-from tests.support.forms import gpu_sample, slow
+from tests.support.forms import slow
 
 pytestmark = pytest.mark.any_device
 
@@ -38,10 +38,7 @@ def check_results(out: Path, *, is_streamed: bool = False) -> None:
     assert names == expected.keys()
 
 
-FORMS = {"pipeline": pytest.param, "hsdp": gpu_sample, "pipeline, fsdp": gpu_sample}
-
-
-@pytest.mark.parametrize("name", [FORMS.get(name, slow)(name) for name in LAYOUTS])
+@pytest.mark.parametrize("name", [name if name == "pipeline" else slow(name) for name in LAYOUTS])
 def test_a_layout_loses_a_rank_for_good(name: str, launcher: Launcher, tmp_path: Path) -> None:
     num_ranks, *arguments = LAYOUTS[name]
     job = launcher(

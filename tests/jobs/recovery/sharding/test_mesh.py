@@ -32,7 +32,7 @@ from tests.components.devices.mesh_results import (
 from tests.components.state.writing import scan
 from tests.jobs.launcher.harness import Launcher, Run
 from tests.jobs.recovery.nodes import Nodes
-from tests.support.forms import gpu_sample, slow
+from tests.support.forms import slow
 from tests.support.incidents import causes_in
 from tests.support.references import References
 from tests.support.waiting import wait_until
@@ -180,12 +180,10 @@ def whole(warm: WarmServer, references: References) -> Callable[..., Path]:
 
 NO_HANGS = "--hang-timeout=off"
 """A job stands at a gate for as long as the test needs."""
-ON_GPUS_TOO = ("fsdp", "tp2-less-a-rank", "pp2-or-dp")
 
 
-@pytest.mark.parametrize(
-    "name", [gpu_sample(name) if name in ON_GPUS_TOO else slow(name) for name in CHAINS]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", CHAINS)
 def test_nodes_are_lost_and_come_back(name, launcher, etcd, whole, tmp_path):
     chain, out, toy = CHAINS[name], tmp_path / "out", "raise:check_restored:0:FROM"
     gates = [GATE * number for number in range(1, len(chain.meshes))]
@@ -344,9 +342,8 @@ RESUMED = {
 }
 
 
-@pytest.mark.parametrize(
-    "name", [gpu_sample(name) if name == "fsdp-larger" else slow(name) for name in RESUMED]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RESUMED)
 def test_a_full_stop_and_a_start_on_another_mesh(name, launcher, whole, tmp_path):
     parallel, before, after = RESUMED[name]
     first, second = (
@@ -368,7 +365,7 @@ def test_a_full_stop_and_a_start_on_another_mesh(name, launcher, whole, tmp_path
 @pytest.mark.parametrize(
     ("parallel", "mesh", "kind", "steps"),
     [
-        gpu_sample("shard_data=True", (1, 2, 1), "kill", {3}),
+        slow("shard_data=True", (1, 2, 1), "kill", {3}),
         slow("tensor=(2,)", (1, 2, 2), "kill", {4, 5}),
         slow("tensor=(2,)", (1, 2, 2), "stop", {4, 5}),
     ],
@@ -465,7 +462,7 @@ def resume_points(job: Run) -> list[tuple[str, int]]:
 @pytest.mark.parametrize(
     ("parallel", "mesh"),
     [
-        gpu_sample("shard_data=True", (1, 2, 1)),
+        slow("shard_data=True", (1, 2, 1)),
         ("tensor=(2,)", (1, 2, 2)),
         ("pipeline=(2,)", (2, 1, 1)),
     ],

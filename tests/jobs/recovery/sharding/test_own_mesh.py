@@ -14,7 +14,7 @@ from tests.components.state.writing import step_dir
 from tests.jobs.recovery.harness import Run, final_state
 from tests.jobs.recovery.nodes import Nodes
 from tests.jobs.recovery.sharding.own_mesh_script import NUM_STEPS
-from tests.support.forms import gpu_sample, slow
+from tests.support.forms import slow
 from tests.support.torchrun import torchrun
 from tests.support.waiting import wait_until
 
@@ -45,14 +45,14 @@ def assert_weights(run: Run, expected: dict[str, torch.Tensor], tolerance: float
     torch.testing.assert_close(found, expected, rtol=0, atol=tolerance)
 
 
-@pytest.mark.parametrize("kind", [gpu_sample("experts"), slow("context")])
+@pytest.mark.parametrize("kind", [slow("experts"), slow("context")])
 def test_kills_change_no_bit(launch, plain, kind: str) -> None:
     faults = "--inject=kill:rank=1,step=4", "--inject=kill:rank=2,step=7,at=optimizer"
     run = launch(*faults, "--memory-checkpoint-every=2", script=SCRIPT, arguments=(kind,)).wait()
     assert_weights(run, plain(kind))
 
 
-@pytest.mark.parametrize("kind", ["experts", slow("context"), gpu_sample("dense")])
+@pytest.mark.parametrize("kind", ["experts", slow("context"), slow("dense")])
 def test_fewer_ranks_get_unequal_shares_of_the_same_batch(launch, plain, kind: str) -> None:
     """Three replicas get 6, 5 and 5 samples, and each expert gets tokens from all of them."""
     faults = "--inject=kill:rank=1,step=3", "--inject=kill:rank=0,step=7"

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.jobs.recovery.harness import Run, assert_same_state
-from tests.support.forms import gpu_sample, slow
+from tests.support.forms import slow
 
 pytestmark = pytest.mark.any_device
 
@@ -54,7 +54,7 @@ MOMENTS = ["batch", "before", "copied", "middle", "after", "end"]
 
 
 @pytest.mark.parametrize("kind", ["raise", "collective"])
-@pytest.mark.parametrize("num_ranks", [gpu_sample(2), slow(3)])
+@pytest.mark.parametrize("num_ranks", [slow(2), slow(3)])
 def test_a_rank_is_interrupted_around_the_optimizer_step(launch, whole, num_ranks, kind):
     """At one moment after the other, two steps apart."""
     # An optimizer's step makes no collective.
@@ -164,7 +164,6 @@ def test_an_average_returns_to_the_older_step(launch, whole):
 
 
 @pytest.mark.slow
-@pytest.mark.gpu_sample
 def test_a_killed_rank_gets_its_shard_from_a_replica(launch, whole):
     faults = ("kill:batch:3:4", "kill:before:3:8")
     run = broken(launch, whole, 4, *faults, more=("--replicas=hsdp",), copies=NO_COPIES)
