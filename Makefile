@@ -79,7 +79,8 @@ OLDER_TORCH := gate-programs gate-old-nccl
 
 gate-cpu: $(VENV)/.dev
 	$(NEEDS_ROOT)
-	$(PYTEST) $(PARALLEL) $(LIST)
+	mkdir -p build && $(BIN)/python -m tests.mutants.mutants >build/killers.txt
+	$(PYTEST) $(PARALLEL) $(LIST) @build/killers.txt
 
 gate-integrations:
 	+@$(SIDE_BY_SIDE) gate-frameworks gate-vllm gate-torchtitan gate-megatron gate-deepspeed

@@ -639,3 +639,6 @@ MUTANTS = {
         "test_a_recovery_in_a_later_training_keeps_the_survivors",
     ),
 }
+
+if __name__ == "__main__":  # `make gate-cpu` runs these tests
+    print(*sorted({mutant.killer for mutant in MUTANTS.values()}), sep="\n")

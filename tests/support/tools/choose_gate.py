@@ -4,7 +4,7 @@ It takes the test with the most new branches for each second, until the budget i
 to the standard output. A branch says nothing about what a test asserts, so name the killers of the
 mutants and the main job of each feature in `--given`.
 
-    python -m tests.support.tools.choose_gate DIR --seconds 600 --given tests/unit @tests/gate/quick.txt
+    python -m tests.support.tools.choose_gate DIR --seconds 600 --given @tests/gate/quick.txt
 """
 
 import argparse

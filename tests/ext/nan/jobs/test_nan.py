@@ -11,7 +11,6 @@ from tests.ext.nan.jobs.runs import (
     steps_without_nan,
 )
 from tests.jobs.recovery.harness import final_state
-from tests.support.forms import slow
 
 pytestmark = pytest.mark.any_device
 slow = pytest.mark.slow
@@ -44,7 +43,7 @@ def test_a_bad_sample_stops_the_job_with_the_last_good_step(launcher, references
 
 
 @slow
-@pytest.mark.parametrize("layout", ["ddp", slow("fsdp")])
+@pytest.mark.parametrize("layout", ["ddp", "fsdp"])
 def test_bad_batches_are_skipped_also_at_both_ends_of_an_epoch(launcher, references, layout):
     arguments = f"--layout={layout} --nan-input 0 85 --nan-target 100 191"
     run = run_job(launcher, "--on-nan=skip", arguments)
