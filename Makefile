@@ -61,7 +61,7 @@ test: $(VENV)/.dev ## run the linters and the quick tests; TORCH=2.15.0 chooses 
 WITHOUT_JOBS := $(filter-out %/jobs/ tests/gpu/ tests/ext/,$(sort $(dir $(wildcard \
   tests/*/test_*.py tests/ext/*/*/test_*.py))))
 test-quick: $(VENV)/.dev
-	$(PYTEST) $(PARALLEL) -m 'not slow and not frameworks' $(WITHOUT_JOBS) @tests/gate/quick.txt
+	$(PYTEST) $(PARALLEL) -m 'not frameworks' --listed $(WITHOUT_JOBS) @tests/gate/quick.txt
 
 test-all: ## run the gate: `make test`, and chosen jobs on CPUs, several hosts (root), GPUs and with each framework
 	+@$(EACH) test gate-cpu gate-gpu gate-integrations gate-older-torch
@@ -72,7 +72,7 @@ ci: OLDER_TORCH := gate-old-nccl
 ci: test gate-cpu gate-gpu gate-older-torch test-slurm ## run what must pass before a change is merged
 
 # The target gate-NAME runs the tests in tests/gate/NAME.txt.
-LIST = @tests/gate/$(@:gate-%=%).txt
+LIST = --listed @tests/gate/$(@:gate-%=%).txt
 # A list with one job cannot keep two cores busy by itself.
 SIDE_BY_SIDE = $(EACH) $(if $(HAS_GPU),,--jobs=3 --output-sync=target)
 OLDER_TORCH := gate-programs gate-old-nccl
@@ -97,9 +97,8 @@ gate-torchtitan: $(GPU_VENV)-titan/.titan gpu-venv
 gate-megatron: $(GPU_VENV)-megatron/.megatron gpu-venv
 gate-programs: $(GPU_VENV)-programs/.programs gpu-venv
 gate-vllm: $(GPU_VENV)/.vllm gpu-venv
-gate-gpu: OPTIONS = -m 'not slow' $(if $(HAS_GPU),,-n 3 --dist worksteal)
+gate-gpu: OPTIONS = $(if $(HAS_GPU),,-n 3 --dist worksteal)
 gate-programs: OPTIONS = -p no:huggingface_hub
-gate-old-nccl: OPTIONS = -m 'not slow'
 gate-old-nccl: export TORCH_DIST_USE_NCCL2 := 0
 gate-vllm: VARIABLES = PYTHONPATH=$(call SITE_OF,$(GPU_VENV))/other-vllm
 gate-gpu gate-old-nccl gate-deepspeed gate-torchtitan gate-megatron gate-programs gate-vllm:
@@ -204,7 +203,7 @@ test-gpu-old-nccl: ## repeat the tests of NCCL with its old back end, on torch 2
 
 test-gpu-nccl: GPU_TESTS := $(patsubst %,tests/gpu/test_%.py,aborted_collectives compiled nccl node_test options recoveries)
 test-gpu-nccl: gpu-venv
-	$(GPU_PYTEST) -m 'not slow'
+	$(GPU_PYTEST) $(if $(BY_DAY),-m 'not slow')
 
 test-gpu-all: gpu-venv ## run all tests that can run on GPUs
 	$(GPU_PYTEST) --timeout 1800

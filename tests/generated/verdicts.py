@@ -86,7 +86,7 @@ def _are_equal(found: list[Any], expected: list[Any]) -> bool:
         ours, plain = ([result[name] for result in results] for results in (found, expected))
         if plain[0] == plain[-1] and ours[0] != ours[-1]:
             return False
-        if not all(map(_is_close, ours, plain, strict=True)):
+        if not all(_is_close(*pair) for pair in zip(ours, plain, strict=True)):
             return False
     return True
 

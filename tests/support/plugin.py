@@ -59,6 +59,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="show the N tests and the N files that took the most processor time",
     )
     parser.addoption(
+        "--listed",
+        action="store_true",
+        help="run a slow test only if an argument is its whole id",
+    )
+    parser.addoption(
         "--reach",
         type=Path,
         metavar="DIR",
@@ -153,7 +158,15 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, o
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems() -> Generator[None, object, object]:
+def pytest_collection_modifyitems(
+    config: pytest.Config, items: list[pytest.Item]
+) -> Generator[None, object, object]:
+    if config.getoption("listed"):
+        listed = set(config.args)
+        others = {its for its in items if its.get_closest_marker("slow")}
+        others = {its for its in others if its.nodeid not in listed}
+        config.hook.pytest_deselected(items=list(others))
+        items[:] = [its for its in items if its not in others]
     with _taking_turns("constants"):  # Hypothesis parses all modules of the project for them
         return (yield)
 

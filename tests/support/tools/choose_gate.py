@@ -21,7 +21,21 @@ Records = dict[str, tuple[float, frozenset[int]]]
 def read_records(directory: Path) -> Records:
     paths = sorted(directory.iterdir(), key=lambda path: path.stat().st_mtime)
     lines = (json.loads(line) for path in paths for line in path.read_text().splitlines())
-    return {test: (max(cost_s, 0.05), frozenset(branches)) for test, cost_s, branches in lines}
+    return {test: (max(cost_s, 0.01), frozenset(branches)) for test, cost_s, branches in lines}
+
+
+def with_cheap_cases_joined(records: Records) -> Records:
+    """Let a cheap test stand for all its cases, whose ids change more often than its name."""
+    by_name: dict[str, Records] = {}
+    for test, record in records.items():
+        by_name.setdefault(test.partition("[")[0], {})[test] = record
+    joined: Records = {}
+    for name, cases in by_name.items():
+        costs_s, branches = zip(*cases.values(), strict=True)
+        joined |= (
+            cases if sum(costs_s) > 1 else {name: (sum(costs_s), frozenset().union(*branches))}
+        )
+    return joined
 
 
 def choose(records: Records, reached: set[int], budget_s: float) -> Iterator[str]:
@@ -49,7 +63,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, required=True, help="the budget of processor time")
     parser.add_argument("--given", nargs="*", default=[], help="the ids or folders that run anyway")
     args = parser.parse_args()
-    records = read_records(args.directory)
+    records = with_cheap_cases_joined(read_records(args.directory))
     given = [its for test, its in records.items() if test.startswith(tuple(args.given))]
     reached = set().union(*(branches for _, branches in given))
     print(*sorted(choose(records, reached, args.seconds)), sep="\n")

@@ -136,7 +136,7 @@ def kill_node(run: Run) -> None:
     [
         LlamaFactory(is_sharded=False),
         nightly(LlamaFactory(is_sharded=True)),
-        nightly(Swift(is_sharded=False)),
+        Swift(is_sharded=False),
         nightly(Swift(is_sharded=True)),
         *(nightly(Trl(its, task)) for task in ("sft", "dpo") for its in (False, True)),
     ],
