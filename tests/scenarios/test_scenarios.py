@@ -53,6 +53,7 @@ def test_scenario(path: Path) -> None:
     assert scenario.run(expected).splitlines() == expected.splitlines()
 
 
+@pytest.mark.slow
 def test_each_wait_is_ended_by_its_event(monkeypatch: pytest.MonkeyPatch) -> None:
     ended, step = set(), coordinator.step
 

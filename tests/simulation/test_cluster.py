@@ -61,6 +61,7 @@ def test_without_faults_it_trains_to_the_end_in_one_generation(num_nodes: int) -
     assert result.num_generations == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(8), slow(range(8, 40)), nightly(range(40, 150))], ids=str)
 @pytest.mark.parametrize("parallel", [None, *fl.MESHES[:2]], ids=["whole", "shards", "replicas"])
 def test_faults_between_sections_break_no_promise(parallel: Any, seeds: range) -> None:
@@ -79,6 +80,7 @@ def new_seeds() -> Iterator[Any]:
             first += num_seeds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_nodes", "seeds"),
     [
@@ -194,6 +196,7 @@ def test_a_resume_point_that_forgets_a_step_is_noticed(monkeypatch: pytest.Monke
     assert broken(run(3, num_nodes=3, faults=CRASHES, chosen=calm(3, 3))) == "resume_point"
 
 
+@pytest.mark.slow
 def test_a_node_that_enters_without_a_lease_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_rules, "may_enter", lambda state, now_s: True)
     jobs = (dataclasses.replace(fl.settings(seed, 4), is_sparse=False) for seed in range(20))
@@ -294,6 +297,7 @@ class AsFixed:
         return getattr(self._cluster, name)
 
 
+@pytest.mark.slow
 def test_no_plan_has_another_size_or_mesh(monkeypatch: pytest.MonkeyPatch) -> None:
     restored, plans_of_jobs = Process.restored, {}
 

@@ -22,6 +22,7 @@ EXPECTED = {
 """For each family, the number of seeds by day, and the words that their traces must have."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "num_nodes", "seeds"),
     [

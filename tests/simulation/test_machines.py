@@ -7,6 +7,7 @@ from tests.simulation.test_cluster import FIRST_NEW_SEED, describe
 from tests.support.forms import nightly, slow
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_nodes", "seeds"),
     [

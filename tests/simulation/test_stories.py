@@ -551,6 +551,7 @@ def a_new_process_hangs_in_its_preamble(patch: pytest.MonkeyPatch) -> None:
 # ---------------------------------------------------------------- the tests
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", STORIES)
 def test_a_story_fails_only_without_its_fix(name: str) -> None:
     outcome, undo = STORIES[name]

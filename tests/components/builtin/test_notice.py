@@ -81,6 +81,7 @@ def azure_pages(kind: str, deadline: datetime | None) -> Pages:
     return {f"GET /metadata/{path}": ("Metadata", "true", text) for path, text in texts.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cloud", "harmless", "ending"),
     [

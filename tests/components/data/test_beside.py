@@ -192,6 +192,7 @@ def run(form: Any, faults: Any, *, rebuild: bool = True, is_noisy: bool = True, 
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rebuild", [True, False])
 @pytest.mark.parametrize("form", FORMS)
 def test_each_step_has_the_batches_of_plain_torch(form, rebuild, suspected):

@@ -118,6 +118,7 @@ LOADERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOADERS)
 def test_any_iterable_continues_within_at_the_end_of_and_between_epochs(name):
     training = KeptTraining(LOADERS[name], train, set_epoch)
@@ -165,6 +166,7 @@ class Counted(IterableDataset):
         self.position = state["position"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [lambda data: data, DataLoader, StatefulDataLoader])
 def test_the_data_is_read_once_and_a_state_bounds_the_reads_of_a_recovery(wrap, suspected):
     training = KeptTraining(lambda: wrap(Counted()), train, state_every=10)
@@ -236,6 +238,7 @@ def test_a_stream_that_outlasts_its_epochs_never_begins_again():
         training.until(3)
 
 
+@pytest.mark.slow
 def test_a_batch_that_is_equal_by_chance_does_not_verify_a_position(suspected):
     def mixture():
         sources = [itertools.count(1000 * number) for number in range(3)]
@@ -319,6 +322,7 @@ def test_a_log_stays_small_over_many_epochs():
     assert found + training.until(60) == training.plain(60)
 
 
+@pytest.mark.slow
 def test_neither_the_log_nor_a_recovery_grows_with_the_epochs(monkeypatch):
     """The smaller limit lets 1,000 epochs stand for more of them."""
     monkeypatch.setattr(reader, "_MAX_EARLIER_BYTES", 1000)
@@ -367,6 +371,7 @@ class AugmentedStream(IterableDataset):
         return (torch.rand(()) for _ in range(4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data", [Augmented, AugmentedStream])
 @pytest.mark.parametrize("wrap", [lambda loader: loader, Wrapper])
 def test_a_recovery_reads_one_epoch_of_persistent_workers_that_draw(data, wrap):

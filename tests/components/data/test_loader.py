@@ -170,6 +170,7 @@ def test_every_sample_once_an_epoch(num_workers, drop_last):
     assert len(loader) == (3 if drop_last else 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exact", [False, True])
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_a_world_that_changes_sees_the_same_global_batches(num_workers, exact):
@@ -523,6 +524,7 @@ def test_sigchld_is_as_it_was_and_a_users_handler_still_works():
         signal.signal(signal.SIGCHLD, before)
 
 
+@pytest.mark.slow
 def test_no_descriptors_threads_or_processes_are_left_behind():
     def numbers() -> tuple[int, int]:
         return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))

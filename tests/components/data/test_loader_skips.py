@@ -70,6 +70,7 @@ BUILT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUILT)
 def test_a_built_loader_has_the_same_substitutes_after_a_fault(name, deaths):
     (data, options), hooks, state, found = BUILT[name], Hooks(), None, []

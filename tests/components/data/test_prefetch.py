@@ -132,6 +132,7 @@ def train_on(batch: torch.Tensor) -> list[float]:
     return [*batch.tolist(), torch.rand(()).item(), random.random()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", LOADERS)
 def test_a_loader_continues_with_the_random_numbers_of_torch(name):
     set_seed(0)
@@ -165,6 +166,7 @@ def test_random_numbers_that_would_differ_from_those_of_accelerate_are_refused()
             torch.rand(1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_workers", [1, 2])
 @pytest.mark.parametrize("num_taken", [1, 3, 7])
 def test_persistent_workers_draw_ahead_of_an_early_end_as_in_torch(num_workers, num_taken):

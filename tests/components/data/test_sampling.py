@@ -179,6 +179,7 @@ def test_the_ranks_take_turns_with_the_indices_or_batches_of_any_other_sampler()
         assert len(loader) == 3 and list(loader) == (BUCKETS + BUCKETS[:2])[rank::3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("whole_batches", [False, True])
 @pytest.mark.parametrize("name", OF_RANK | OF_ALL)
 def test_new_loaders_continue_with_the_same_steps_on_any_number_of_ranks(name, whole_batches):

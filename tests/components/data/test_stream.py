@@ -251,6 +251,7 @@ def test_a_whole_data_set_continues_from_its_state(make, has_state):
 # ---------------------------------------------------------------- from any place
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state_every", [slow(1), 3, slow(100)])
 @pytest.mark.parametrize(
     "kind", [k if k in ("generator", "stateful-0") else slow(k) for k in KINDS]
@@ -284,6 +285,7 @@ def test_another_process_goes_on_with_data_workers(kind, state_every):
         assert as_lists(hand_over(first, stream(Making(kind), **options)), epochs=1) == whole[stop:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_back", [1, 2])
 @pytest.mark.parametrize("kind", [*KINDS, slow("stateful-2")])
 def test_a_survivor_keeps_its_sources_and_the_batches_that_were_not_committed(kind, num_back):
@@ -427,6 +429,7 @@ def of_rank(rank: int, world_size: int, kind: str, start: Any, num_steps: int | 
     return steps, ((hooks.epoch, loader.state_dict()), told)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["generator", slow("stateful-0"), slow("samples")])
 def test_worlds_that_change_see_the_same(tmp_path, kind):
     whole = [joined(step) for step in as_lists(stream(Making(), num_replicas=4))]
@@ -519,6 +522,7 @@ def test_data_workers_that_die_again_and_again_are_an_error(tmp_path):
     assert MAX_DEATHS <= len(list(tmp_path.glob("deaths-*"))) <= 4 * MAX_DEATHS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["loader-0", "loader-1", "stateful-1"])
 @pytest.mark.usefixtures("short_first_check")
 def test_an_exception_of_the_data_set_arrives(kind, tmp_path):

@@ -102,6 +102,7 @@ def grow(loader: Any, epoch: int) -> None:
     loader.sampler.weights[epoch] *= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"num_workers": 1}, PERSISTENT], ids=str)
 def test_small_writes_before_within_and_after_the_batches_count_once(options, suspected):
     def make() -> DataLoader:
@@ -125,6 +126,7 @@ class Lazy(Data):
         return self.early.random() + self.late.random() + self.file[index]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"num_workers": 2}, PERSISTENT], ids=str)
 def test_the_generators_of_a_data_set_continue_and_its_caches_raise_no_suspicion(
     options, suspected
@@ -191,6 +193,7 @@ def test_data_that_is_too_large_for_a_hash_is_not_suspected(suspected, monkeypat
     Training(lambda: DataLoader(Data(), 2)).assert_exact(suspected, (2,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["before", "within", "after"])
 @pytest.mark.parametrize("options", [{"num_workers": 1}, PERSISTENT], ids=str)
 def test_another_number_of_data_workers_counts_from_the_next_pass(moment, options, suspected):
@@ -213,6 +216,7 @@ def test_a_write_that_the_order_of_this_epoch_cannot_follow_is_refused():
         training.with_faults(())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [2, 4])
 @pytest.mark.parametrize("num_workers", [0, 1])
 def test_other_data_that_a_load_finds_by_itself_is_suspected(
@@ -294,6 +298,7 @@ def evaluating(held_out: list[Any], form: str, data: Any) -> Training:
     return (training := Training(make, before=evaluate))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["plain", "kept", "built"])
 def test_persistent_workers_of_an_evaluation_draw_their_seed_once(held_out, form, suspected):
     evaluating(held_out, form, range(4)).assert_exact(suspected, (2, 4, 8))
@@ -305,6 +310,7 @@ def test_persistent_workers_that_could_not_continue_are_refused(held_out, form):
         evaluating(held_out, form, Data()).with_faults(())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["plain", "built"])
 def test_persistent_workers_may_draw_without_an_effect(held_out, form, suspected):
     class Certain(Data):

@@ -153,6 +153,7 @@ def test_a_new_process_waits_until_it_gets_a_context(monkeypatch, code, num_byte
         device.wait_for_memory(pick, num_bytes, pytest.fail)
 
 
+@pytest.mark.slow
 def test_a_process_that_lost_its_device_is_replaced(tmp_path, warm: WarmServer, unbroken) -> None:
     """It says so, holds nothing, and ends by itself, with the traceback in its log."""
     with Agent(tmp_path, warm) as agent:
@@ -175,6 +176,7 @@ def test_a_process_that_lost_its_device_is_replaced(tmp_path, warm: WarmServer, 
         finish(agent, 1, new, tmp_path, unbroken)
 
 
+@pytest.mark.slow
 def test_out_of_memory_is_told_and_the_same_process_goes_on(
     tmp_path, warm: WarmServer, unbroken
 ) -> None:

@@ -201,6 +201,7 @@ CASES = {
 SHORT = ("fsdp",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [case if case in SHORT else slow(case) for case in CASES])
 def test_another_mesh_goes_on_from_memory(
     case: str, tmp_path: Path, warm: WarmServer, whole_runs: Callable[..., Path]

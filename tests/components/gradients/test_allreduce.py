@@ -109,6 +109,7 @@ def test_weighted_by_samples_whatever_the_world(tmp_path, world_size, largest):
     check_weights(tmp_path, world_size, BatchSchedule(29, 8, max_microbatch=largest), False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exact", [False, True], ids=["usual", "exact"])
 @pytest.mark.parametrize("world_size", [1, 3, slow(5)])
 def test_padding_whose_loss_is_not_finite_does_not_reach_the_gradients(tmp_path, world_size, exact):
@@ -225,6 +226,7 @@ def train_gan(rank: int, world_size: int, in_turns: bool, set_to_none: bool) -> 
     return params_of(gan.g) + params_of(gan.d)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("set_to_none", [True, slow(False)])
 @pytest.mark.parametrize("in_turns", [True, slow(False)], ids=["in turns", "together"])
 def test_a_gan_in_worlds_of_every_size(tmp_path, in_turns, set_to_none):

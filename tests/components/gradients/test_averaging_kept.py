@@ -152,6 +152,7 @@ def compare(results: list[list[Seen]]) -> None:
                         assert torch.equal(a, first), f"{where}: not rank 0's"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exact", [False, slow(True)], ids=["usual", "exact"])
 @pytest.mark.parametrize("world_size", [slow(1), 2, slow(4)])
 @pytest.mark.parametrize("num_microbatches", [1, slow(2), 3, slow(4), slow(12)])
@@ -165,6 +166,7 @@ class Reversed(BatchSchedule):
         return super().microbatches(span, world_size - 1 - rank, world_size)
 
 
+@pytest.mark.slow
 def test_the_first_rank_may_have_only_padding(tmp_path):
     """This happens with a stream, some of whose shards have ended."""
     compare(run_ranks(tmp_path, 3, run_all, 3, Reversed(19, 12, fixed_size=3), False))

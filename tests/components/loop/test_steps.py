@@ -99,6 +99,7 @@ def vote_in_each_way(rank: int, world_size: int, gate: Path) -> None:
         torch.distributed.barrier()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world_size", [2, 5])
 def test_each_host_hears_of_the_flag_and_the_place_of_one_rank(tmp_path, world_size):
     assert not any(run_ranks(tmp_path, world_size, vote_in_each_way, world_size, tmp_path / "gate"))
@@ -118,6 +119,7 @@ def ask_for_a_stop(rank: int, slow_step_s: float, num_questions: int) -> list[in
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("slow_s", "num_questions", "step"), [(1e9, 1, 8), (0, 1, 6), (1e9, 2, 6)])
 def test_a_stop_travels_with_the_votes_only_of_quick_steps(tmp_path, slow_s, num_questions, step):
     assert run_ranks(tmp_path, 2, ask_for_a_stop, slow_s, num_questions) == [[*range(step, 10)]] * 2

@@ -60,6 +60,7 @@ def train(rank: int, world_size: int, unscales: bool, accumulates: bool) -> Any:
     return step, seen, [p.detach().clone() for p in model.parameters()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("accumulates", [False, slow(True)], ids=["to none", "to zero"])
 @pytest.mark.parametrize("unscales", [slow(False), True], ids=["step", "unscale and clip"])
 def test_ranks_with_padding_scale_as_the_others(tmp_path, unscales, accumulates):

@@ -146,6 +146,7 @@ def answers(agent: Agent, generation: int, ranks: list[Worker]) -> list:
     return [reports[0] for reports in found]
 
 
+@pytest.mark.slow
 def test_an_exception_is_reported_and_the_same_process_goes_on(
     tmp_path: Path, warm: WarmServer, unbroken: str
 ) -> None:
@@ -167,6 +168,7 @@ def test_an_exception_is_reported_and_the_same_process_goes_on(
         finish(agent, 1, ranks, tmp_path, unbroken)
 
 
+@pytest.mark.slow
 def test_an_error_that_ends_the_job_is_raised_out_of_main(tmp_path: Path, warm: WarmServer) -> None:
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="raise-always")
@@ -185,6 +187,7 @@ def test_an_error_that_ends_the_job_is_raised_out_of_main(tmp_path: Path, warm: 
         assert all("Traceback" not in worker.log.read_text() for worker in others)
 
 
+@pytest.mark.slow
 def test_a_swallowed_error_is_met_again(tmp_path: Path, warm: WarmServer, unbroken: str) -> None:
     """The job also has patches of libraries, and a torch that cannot put fills off."""
     habits = "swallow wait:0:3:5 libraries other-torch"
@@ -209,6 +212,7 @@ def test_a_swallowed_error_is_met_again(tmp_path: Path, warm: WarmServer, unbrok
     assert ranks[0].log.read_text().count("initialises the weights again") == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [slow("joining"), slow("building"), "restoring"])
 def test_a_second_fault_during_recovery(
     tmp_path: Path, warm: WarmServer, unbroken: str, at: str
@@ -298,6 +302,7 @@ def test_an_abort_gives_a_rank_some_time_to_connect(tmp_path: Path, warm: WarmSe
         assert int(rank.log.read_text().partition("rounds:")[2].split()[0]) > 100
 
 
+@pytest.mark.slow
 def test_a_fault_after_the_loop_repeats_the_last_step(
     tmp_path: Path, warm: WarmServer, unbroken: str
 ) -> None:
@@ -350,6 +355,7 @@ def test_a_finished_rank_is_entered_again(tmp_path: Path, warm: WarmServer) -> N
         assert len({entry[0] for entry in lines(tmp_path, "entries")}) == 4
 
 
+@pytest.mark.slow
 def test_a_signal_is_reported_even_inside_a_collective(tmp_path: Path, warm: WarmServer) -> None:
     with Agent(tmp_path, warm) as agent:
         ranks = agent.launch(TOY, 4, OUT=str(tmp_path), TOY="stop-after-restore")

@@ -236,6 +236,7 @@ _published = st.builds(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @given(st.one_of(_closed, _ordered, _published))
 def test_any_record_comes_back(record: Any) -> None:
     assert codec.decode(codec.encode(record)) == record
@@ -246,6 +247,7 @@ def test_any_report_comes_back(reports: Any) -> None:
     assert codec.decode_reports(codec.encode(reports)) == reports
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*get_args(installed.Event), *get_args(installed.Effect)])
 def test_every_kind_of_event_and_effect_comes_back(kind: Any) -> None:
     @settings(max_examples=10)

@@ -366,6 +366,7 @@ IN_THE_LOOP = {  # the paths that are suspects
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", IN_THE_LOOP)
 def test_what_the_loop_has_changed_is_suspected(
     start: Start, tmp_path: Path, path: str, suspects: list[str]
@@ -497,6 +498,7 @@ FACTORIES = {  # the train function, and why its factory runs again
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FACTORIES)
 def test_a_factory_has_its_effects_in_each_call(
     start: Start, name: str, capfd: pytest.CaptureFixture

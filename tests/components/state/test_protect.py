@@ -214,6 +214,7 @@ BUILDS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BUILDS)
 @pytest.mark.parametrize(
     ("where", "reuse"),
@@ -439,6 +440,7 @@ WRITES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("is_known", [False, True])
 def test_code_that_runs_again_before_the_batches_changes_no_bit(write, is_known):

@@ -155,6 +155,7 @@ SCRIPTS = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_before", [slow(0), slow(1), slow(2), LATE])
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_what_is_held_is_what_was_committed(name, num_before):

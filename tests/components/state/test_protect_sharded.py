@@ -147,6 +147,7 @@ def train_over_two_entries(rank: int, disk: str) -> tuple[list[Tensor], list[Ten
     return whole(model), whole(plain)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["memory", "disk"])
 def test_optimizer_state_that_is_a_number_follows_its_parameter(
     source: str, tmp_path: Path
@@ -305,6 +306,7 @@ def train_beside_plain_torch(rank: int, kind: str) -> list[str]:
     return refusals
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["shared parameters", "whole momentum"])
 def test_state_from_after_protect_follows_to_another_sharding(kind: str, tmp_path: Path) -> None:
     assert run_ranks(tmp_path, 2, train_beside_plain_torch, kind) == [[""] * 4] * 2

@@ -88,6 +88,7 @@ def through_layouts(rank: int, directory: Path) -> dict[str, Tensor]:
     return {name: its.full_tensor() for name, its in weights.items()}
 
 
+@pytest.mark.slow
 def test_declared_tensors_are_resharded_and_exported(tmp_path) -> None:
     objects = objects_of(net())
     for _ in range(16):

@@ -579,6 +579,7 @@ def count_copies(num_bytes: int) -> tuple[int, int]:
     return round(now / num_bytes), round(peak / num_bytes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("changes", "num_kept"), [(True, 3), (False, 1)])
 def test_the_process_has_few_copies_of_the_values_and_none_at_its_end(request, changes, num_kept):
     """Those that change are needed as they were at first, and after the last two steps."""

@@ -223,6 +223,7 @@ def change(
     return before, bits(state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "keepers"),
     [
@@ -322,6 +323,7 @@ def pipeline(
     return change(process, directory, (stages, old[:1], old[1]), (stages, new[:1], new[1]), {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new"),
     [
@@ -582,6 +584,7 @@ def check_spans(full: Tensor, tensor: Tensor, all_spans: Any) -> None:
     assert torch.equal(full, local) or full.numel() == local.numel() == 0
 
 
+@pytest.mark.slow
 def test_entries_say_what_dtensor_does(tmp_path) -> None:
     run_ranks(tmp_path, 6, described)
 
@@ -658,6 +661,7 @@ def bounded(rank: int) -> int:
     return grown >> 10
 
 
+@pytest.mark.slow
 def test_memory_is_bounded(tmp_path) -> None:
     for grown in run_ranks(tmp_path, 2, bounded):
         assert grown < 8 + 30, f"grew by {grown} MiB"

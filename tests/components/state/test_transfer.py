@@ -13,6 +13,7 @@ from tests.components.state import rank_checks
 from tests.support.forms import slow
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("check", "world_size"),
     [
@@ -42,6 +43,7 @@ def test_the_newest_record_reaches_its_rank(tmp_path):
     assert run_ranks(tmp_path, 3, rank_checks.gets_its_newest_record, 3) == [True] * 3
 
 
+@pytest.mark.slow
 def test_a_reduction_hears_of_each_rank_in_a_logarithmic_number_of_rounds(tmp_path):
     run_ranks(tmp_path, 7, reduce_on_rank)
 

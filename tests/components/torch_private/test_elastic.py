@@ -35,6 +35,7 @@ def test_the_state_has_the_attributes_that_are_stored() -> None:
     assert tuple(field.name for field in fields(NodeDesc)) == TorchrunNode.__struct_fields__
 
 
+@pytest.mark.slow
 def test_a_handler_takes_the_stores_of_each_round_from_rank_0() -> None:
     served = TCPStore("localhost", 0, is_master=True, wait_for_workers=False)
     handler = AgentStoreHandler.from_backend("x", served, InMemory(), 1, 1, "localhost")

@@ -42,6 +42,7 @@ def in_a_large_group(rank: int) -> dict[str, object]:
     return found | {"distances": distances, "eager": lazy_gloo.peers_of(dist.group.WORLD)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [4, 7])
 def test_the_collectives_of_a_large_group(tmp_path: Path, size: int) -> None:
     of_ranks = [bytes([rank % 3]) * (rank % 3 * 5000) for rank in range(size)]

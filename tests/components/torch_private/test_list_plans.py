@@ -52,6 +52,7 @@ def tensors_on(mesh, *placements) -> list[DTensor]:
     return [distribute_tensor(torch.ones(shape), mesh, placements) for shape in SHAPES]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["foreach", "fused"])
 def test_an_optimizer_is_planned_for_each_distinct_parameter(mesh, lengths, kind):
     params = list(map(nn.Parameter, tensors_on(mesh, Replicate(), Shard(0))))

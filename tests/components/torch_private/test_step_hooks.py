@@ -17,6 +17,7 @@ class Sign(torch.optim.Optimizer):
             param.sub_(param.grad.sign())
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("error:Dynamo does not know")
 @pytest.mark.parametrize(
     ("kind", "fullgraph"), [(Sign, True), (Sign, False), (torch.optim.SGD, False)]

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -99,6 +100,7 @@ def run_layouts(rank: int, flag: WaitFlag, compiler: Any) -> None:
     assert compiler.frame_count == num_compiled > 0
 
 
+@pytest.mark.slow
 def test_the_waits_of_all_layouts_are_reported_and_nothing_is_compiled_again(
     tmp_path: Path,
 ) -> None:

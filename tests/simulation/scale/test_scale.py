@@ -32,6 +32,7 @@ def work_by_event(num_nodes: int, layout: str) -> dict[str, tuple[float, int, in
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", ENDS)
 def test_the_work_of_the_leader_grows_linearly(layout: str) -> None:
     small, large = (work_by_event(num_nodes, layout) for num_nodes in (SMALL, LARGE))
@@ -75,6 +76,7 @@ class ProbedJob(LargeJob):
             return count()
 
 
+@pytest.mark.slow
 def test_a_further_report_allocates_no_more_in_a_larger_job() -> None:
     small, large = ProbedJob(60), ProbedJob(1200)
     for job in small, large:

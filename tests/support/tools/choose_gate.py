@@ -32,9 +32,8 @@ def with_cheap_cases_joined(records: Records) -> Records:
     joined: Records = {}
     for name, cases in by_name.items():
         costs_s, branches = zip(*cases.values(), strict=True)
-        joined |= (
-            cases if sum(costs_s) > 1 else {name: (sum(costs_s), frozenset().union(*branches))}
-        )
+        whole = sum(costs_s), frozenset().union(*branches)
+        joined |= cases if sum(costs_s) > 1 else {name: whole}
     return joined
 
 

@@ -136,6 +136,7 @@ def test_every_cell_of_the_table_is_there() -> None:
         assert set(row) == set(Phase)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", EXAMPLES.values(), ids=lambda event: type(event).__name__)
 @pytest.mark.parametrize("phase", Phase, ids=lambda phase: phase.value)
 def test_every_cell_can_be_tried(phase: Phase, event: ev.Event) -> None:

@@ -24,6 +24,7 @@ NUM_SEEDS, NUM_SHORT = 1000, 100  # all; in every run of the tests, the others i
 BATCH = 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "first",
     [

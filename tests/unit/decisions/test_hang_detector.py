@@ -131,6 +131,7 @@ def test_waits_that_the_leader_counts_together_have_overlapped() -> None:
     assert d.REPEAT_S < stalls.VALID_S < d.FLOOR_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("activity", [d.Activity.BUILDING, d.Activity.TRAINING, d.Activity.SECTION])
 @pytest.mark.parametrize("is_off", [False, True])
 def test_work_is_ended_only_by_the_timeout_of_the_script(activity, is_off) -> None:
@@ -156,6 +157,7 @@ def test_work_for_which_nobody_waits_has_no_limit_and_teaches_nothing() -> None:
     assert not bench.stills and bench.detector.step_timeout_s == 30.0
 
 
+@pytest.mark.slow
 def test_a_restore_that_blocks_is_ended_although_nobody_waits() -> None:
     bench = Bench(A)
     bench.enter(A, activity=d.Activity.RESTORING)
@@ -217,6 +219,7 @@ def test_a_debugger_stops_all_clocks_and_is_also_reported_after_an_abort() -> No
     assert bench.look() is None and bench.stills[-1][1].debugged == (B,)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limits", "expected_s"),
     [

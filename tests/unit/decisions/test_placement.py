@@ -661,6 +661,7 @@ def test_what_happened_can_be_decided_again() -> None:
 # ---------------------------------------------------------------- whatever happens
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(60))
 def test_whatever_happens_every_place_is_filled_and_nothing_is_lost_without_need(seed: int) -> None:
     rng = random.Random(seed)

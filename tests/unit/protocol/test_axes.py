@@ -45,6 +45,7 @@ def test_the_leader_chooses_the_largest_mesh_of_the_function(function) -> None:
         assert parallel.axes_of(layout.mesh).by_name == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [experts, long_context, stages])
 def test_the_list_does_not_grow_with_the_job(function) -> None:
     small, large = (parallel_of(function, max_ranks) for max_ranks in (10_000, 40_000))

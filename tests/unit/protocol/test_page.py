@@ -69,6 +69,7 @@ def records_of(page: Page) -> list[list[int]]:
     return [list(page.words[at : at + pages._RECORD_WORDS]) for at in pages._STARTS]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [1, slow(2), slow(3), slow(5), slow(1000)])
 @pytest.mark.parametrize("size", [200, 1_000_000], ids=["small", "large"])
 def test_a_writer_that_is_killed_at_any_moment_leaves_its_last_two_steps(

@@ -47,6 +47,7 @@ def test_a_line_has_the_faults_and_the_cause_of_its_decision_if_there_are_any(
     assert (decided.cause, decided.phase) == (died.faults[0], Phase.RESTORING)
 
 
+@pytest.mark.slow
 def test_cut_at_any_byte(tmp_path: Path) -> None:
     path = tmp_path / "journal.jsonl"
     data = written(path)

@@ -51,6 +51,7 @@ def test_it_comes_back() -> None:
     assert read_back(told(), {}) == told()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(12, 3))
 def test_every_failover_of_a_simulated_cluster_is_resumed_the_same(
     seed: int, monkeypatch: pytest.MonkeyPatch

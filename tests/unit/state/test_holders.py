@@ -2,6 +2,7 @@
 
 from collections import Counter
 
+import pytest
 from hypothesis import strategies as st
 
 from resilient.core.protocol.page import MAX_OWN_SHARDS
@@ -66,6 +67,7 @@ TENSORS = st.tuples(DIVISIONS.filter(lambda pieces: max(pieces) >= 0), st.sample
 NAMES = st.sampled_from([f"{module}.{index}" for module in "ab" for index in range(6)])
 
 
+@pytest.mark.slow
 @examples(200, 5000, st.dictionaries(NAMES, TENSORS, min_size=1))
 def test_any_holder_of_a_shard_can_give_it(tensors: dict) -> None:
     """Each holder has the same elements of its tensors, and only one shard lacks a replica."""

@@ -153,6 +153,7 @@ def cases(draw):
     return old, new, World(nodes, where)
 
 
+@pytest.mark.slow
 @both_forms("num_examples", 50, 300)
 @pytest.mark.parametrize(("piece_bytes", "few"), [(8, 1), (4 << 20, 8)])
 def test_each_element_once_whatever_the_grids(
@@ -253,6 +254,7 @@ def test_a_chunk_of_another_dtype_is_copied_where_it_is() -> None:
     assert not plan.kept and [copy.box for copy in plan.copies] == [((2, 4),)]
 
 
+@pytest.mark.slow
 @examples(
     25,
     100,

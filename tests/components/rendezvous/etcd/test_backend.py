@@ -938,6 +938,7 @@ def test_many_nodes_come_at_once(server: etcd_server.EtcdCluster, num: int) -> N
 # ---------------------------------------------------------------- who lets go
 
 
+@pytest.mark.slow
 def test_who_lets_go_is_rid_of_everything(server: etcd_server.EtcdCluster) -> None:
     def threads() -> list[str]:
         return [t.name for t in threading.enumerate() if t.name.startswith("resilient-etcd")]

@@ -130,6 +130,7 @@ def keep_records_for_ever(rank: int, memory_fd: int) -> int:
         store.keep_record(label(8), rank, rank, time.monotonic_ns().to_bytes(8, "big") * 10_000)
 
 
+@pytest.mark.slow
 def test_writers_that_are_killed_at_any_moment_leave_their_records_and_no_garbage(
     memory, warm, tmp_path
 ):

@@ -76,6 +76,7 @@ def write_for_ever(memory_fd: int) -> int:
         begin(checkpoints, step)
 
 
+@pytest.mark.slow
 def test_a_writer_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(warm, tmp_path):
     memory = NodeMemory.create()
     reader = MemoryCheckpoints(memory, AUTOMATIC, print)
@@ -378,6 +379,7 @@ def test_a_shard_never_overwrites_the_only_whole_step():
     assert ring.safe_step() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_steps", "added_s", "setbacks", "expected"),
     [

@@ -5,6 +5,7 @@ import io
 from pathlib import Path
 from typing import Any
 
+import pytest
 import safetensors
 import torch
 import torch.distributed as dist
@@ -78,6 +79,7 @@ def written_and_loaded(process: int, directory: Path) -> list[Bits]:
     return found
 
 
+@pytest.mark.slow
 def test_torch_loads_fsdp_with_tensor_parallelism_on_any_number_of_ranks(tmp_path) -> None:
     results = run_ranks(tmp_path, 4, written_and_loaded, tmp_path)
     expected = results[0][0]

@@ -83,6 +83,7 @@ CHANGES = {  # the first value, its change, and how to read it
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", HOLDERS)
 @pytest.mark.parametrize("change", CHANGES)
 def test_a_change_is_restored(kind, change, suspects):

@@ -105,6 +105,7 @@ class NewBytes(TorchDispatchMode):
         return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_no_commit_copies_the_state(kind):
     """The smallest of these states has one byte for each weight. Checksums need a few kilobytes."""
@@ -380,6 +381,7 @@ def train_on_meshes(rank: int) -> dict[str, tuple[list[str], list[str]]]:
     return found
 
 
+@pytest.mark.slow
 def test_with_fsdp2_the_state_follows_another_sharding_or_says_so(tmp_path: Path):
     found, _ = run_ranks(tmp_path, 2, train_on_meshes)
     assert found["Adagrad"] == found["Slow"] == found["Masters"] == ([""] * 4, [])

@@ -250,6 +250,7 @@ def test_each_earlier_view_shows_and_writes_the_tensor_in_each_phase(node):
     assert_equal(Arena(node).open(LABEL).tensors, dict.fromkeys(VIEWS, torch.full([50_001], 12.0)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("holds_gil", [False, True])
 def test_no_write_of_another_thread_is_lost(node, holds_gil):
     def race(arena: Arena) -> None:

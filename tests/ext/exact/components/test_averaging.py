@@ -311,6 +311,7 @@ def scaled(rank: int, world_size: int, schedule: BatchSchedule) -> Any:
     return run.seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fn", "args"),
     [

@@ -34,6 +34,7 @@ def problems(result: NodeResult) -> dict[str, str]:
     return {link.partner: link.problem for link in result.links}
 
 
+@pytest.mark.slow
 def test_healthy_nodes_pass_and_the_store_does_not_grow(run: Run, store: dist.TCPStore) -> None:
     slots = {"a": {0: {}, 2: {}}, "b": {1: {}}, "c": {0: {}}}
     store.set("of the next generation", "")
@@ -48,6 +49,7 @@ def test_healthy_nodes_pass_and_the_store_does_not_grow(run: Run, store: dist.TC
     assert num_keys[0] == num_keys[1] and store.check(["of the next generation"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "evidence"),
     [
@@ -69,6 +71,7 @@ def test_a_missing_interface_fails_the_link(run: Run) -> None:
     assert list(found.bad) == ["b"] and found.bad["b"].endswith("for: missing0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "fault",
     ["exclusive", "full for the product", "full for the collective", "crashes", "has a bug"],

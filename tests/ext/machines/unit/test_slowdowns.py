@@ -124,6 +124,7 @@ def test_a_lasting_slowdown_gets_one_line_and_so_does_its_end(change, delay) -> 
     assert job.events[-1][1].step_s == job.events[-1][1].expected_s
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("factor", [1.1, 1.3, 1.6, 4])
 @pytest.mark.parametrize("link_s", [0.0, 0.05, 2.0], ids=["no waits", "short waits", "long waits"])
 @pytest.mark.parametrize("has_more_samples", [False, True])
@@ -152,6 +153,7 @@ def test_longer_sequences_may_differ_between_the_ranks() -> None:
     assert job.events == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_ranks", "share"), [(2, 0.4), (3, 0.25), (8, 0.1), (64, 0.02)])
 def test_single_long_batches_are_no_slowdown_and_hide_no_slow_link(num_ranks, share) -> None:
     job, lengths = Job(num_ranks, replaces=True), random.Random(0)
@@ -166,6 +168,7 @@ def test_single_long_batches_are_no_slowdown_and_hide_no_slow_link(num_ranks, sh
 STEPS_UNTIL_THE_LINE = [(3, 30), (8, 30), (64, 50)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_ranks", "num_steps"), STEPS_UNTIL_THE_LINE)
 @pytest.mark.parametrize("interval", [10, 20])
 def test_an_evaluation_on_all_ranks_hides_no_slow_link(num_ranks, num_steps, interval) -> None:
@@ -178,6 +181,7 @@ def test_an_evaluation_on_all_ranks_hides_no_slow_link(num_ranks, num_steps, int
     assert 100 < step <= 100 + num_steps and re.search("1600 ms.* 450 ms", line)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("num_ranks", "num_steps"), STEPS_UNTIL_THE_LINE)
 def test_batches_of_all_lengths_hide_no_slow_link(num_ranks: int, num_steps: int) -> None:
     job, lengths = Job(num_ranks), random.Random(0)
@@ -262,6 +266,7 @@ def test_the_same_batch_on_fewer_ranks_is_a_slowdown() -> None:
     assert [line.endswith("fewer ranks)") for _, line in job.lines] == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("num_nodes", [3, 64, 300])
 def test_the_links_are_tested_when_the_loss_exceeds_the_cost(num_nodes: int) -> None:
     job = Job(num_nodes, replaces=True)

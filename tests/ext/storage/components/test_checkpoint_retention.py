@@ -81,6 +81,7 @@ def test_what_is_damaged_kept_set_aside_or_unknown_is_never_removed(place):
     assert steps_in(place)[9:] == [6, 5, 3, 2, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [{"keep": 1000}, {"keep_every": 1}, {"keep_every": 2}], ids=str)
 def test_a_write_and_its_upload_look_at_no_more_folders_later(tmp_path, monkeypatch, rule):
     own, storage, looks, counts = tmp_path / "own", place_of(tmp_path / "copy"), [], {}
@@ -159,6 +160,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["disk", "mount", "fsspec"])
 def test_a_writer_may_end_before_any_of_its_operations(request, monkeypatch, kind):
     """From the chosen operation on, none has an effect. So the writer cannot clean up."""

@@ -413,6 +413,7 @@ UNPICKLES_OWN_DATA = {
 """The number of places in each file that may unpickle. A further one fails the test."""
 
 
+@pytest.mark.slow
 def test_nothing_in_the_product_unpickles_files():
     """A name is enough to fail, called or not: it could be called under another name."""
     for directory in ("resilient", "launcher"):

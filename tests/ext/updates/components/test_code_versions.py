@@ -115,6 +115,7 @@ def test_new_nodes_take_their_own_files_if_all_old_ones_are_gone(tmp_path):
     assert late.run("import recipe", digest=job.digest) == "new"
 
 
+@pytest.mark.slow
 def test_a_node_holds_several_versions(tmp_path):
     job = Job(tmp_path, has_secret=False)
     agent, old = job.agents["first"], job.digest

@@ -83,6 +83,7 @@ def test_a_stale_compiled_file_is_not_used(tmp_path):
     assert node.run("import recipe; print(recipe.f())") == "new"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_a_fresh_interpreter_gets_the_kept_script_and_modules(tmp_path, method):
     node = Node(tmp_path)
@@ -251,6 +252,7 @@ def test_a_set_up_may_read_another_content_than_the_preamble(tmp_path):
     assert node.run("import script", later) == "a a\nb b"
 
 
+@pytest.mark.slow
 def test_a_later_node_with_an_edited_text_file_does_not_train(tmp_path):
     first, later = Node(tmp_path), Node(tmp_path)
     first.write({"params.json": "old"})

@@ -111,6 +111,7 @@ def check_all(directory: str, rank: int) -> tuple[dict, dict]:
     return found, special
 
 
+@pytest.mark.slow
 def test_partners_name_only_a_device_that_a_majority_has_outvoted(tmp_path):
     named = {
         **{(layout, "none"): [] for layout in LAYOUTS},

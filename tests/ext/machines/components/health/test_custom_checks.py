@@ -55,6 +55,7 @@ def said(name: str) -> list[Check]:
     return custom_checks.start(f"lab_checks:{name}").result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "verdicts", "words"),
     [
@@ -158,6 +159,7 @@ def test_what_it_leaves_in_the_background_is_killed(tmp_path: Path) -> None:
     wait_gone(tmp_path / "child")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGKILL])
 def test_nothing_of_a_check_outlives_who_asks(request, tmp_path: Path, signum) -> None:
     """Before SIGKILL, the process that guards the check is stopped."""
@@ -265,6 +267,7 @@ def test_doctor_refuses_what_is_no_check(capsys) -> None:
 FANS = b"#!/bin/sh\necho fan 3 is dead\nexit 2\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "text", "cause"),
     [

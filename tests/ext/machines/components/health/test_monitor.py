@@ -95,6 +95,7 @@ def test_a_driver_is_asked_while_a_file_system_hangs(nvml, health, monkeypatch) 
     assert any(check.name == "gpu.ecc" for check in health._read())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("steps", "num_rounds"),
     [([None] * 20, 8), ([7] * 20, 8), ([*range(9), *[8] * 11], 16), (range(20), None)],
