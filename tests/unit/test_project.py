@@ -48,6 +48,13 @@ def test_the_weekly_workflow_runs_each_target_for_new_releases() -> None:
     assert f"target: [{', '.join(targets)}]" in (ROOT / ".github/workflows/weekly.yml").read_text()
 
 
+def test_the_nightly_workflow_runs_each_part() -> None:
+    (parts,) = re.findall(r"^PARTS := (.*?[^\\])$", (ROOT / "Makefile").read_text(), re.M | re.S)
+    workflow = (ROOT / ".github/workflows/ci.yml").read_text()
+    (listed,) = re.findall(r"part:\s+\[(.*?)\]", workflow, re.S)
+    assert re.findall(r"[\w-]+", listed) == re.findall(r"[\w-]+", parts)
+
+
 def test_an_old_version_does_not_pass_for_the_newest_one() -> None:
     assert newest.problem_of("5.4.0", "6.0.0", is_nightly=False) == "the index has 6.0.0"
     assert not newest.problem_of("6.0.0", "6.0.0", is_nightly=False)

@@ -1,4 +1,4 @@
-"""The table has a cell for each row and for each value, and so has the sample that runs by day."""
+"""The table has a cell for each row and for each value, and so has its sample."""
 
 from tests.jobs.equivalence.columns import FAULTS, LAYOUTS, MODES, cells_of, sample_of
 from tests.jobs.equivalence.table import all_rows

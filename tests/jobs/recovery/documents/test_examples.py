@@ -114,7 +114,7 @@ def test_the_demo_of_a_mesh(tmp_path: Path) -> None:
 
 @pytest.mark.nightly
 def test_the_demo_of_experts(tmp_path: Path) -> None:
-    """tests/jobs/recovery/sharding/test_own_mesh.py trains the same model by day."""
+    """tests/jobs/recovery/sharding/test_own_mesh.py trains the same model in a short job."""
     output = run_command(f"{sys.executable} {ROOT}/examples/mesh_demo.py --experts", tmp_path, 900)
     meshes = re.findall(r"^mesh \d: dp 1 x ep (\d)", output, re.M)
     assert "done: 400 steps" in output and meshes == ["4", "2", "4"], output

@@ -111,7 +111,7 @@ def test_the_gradients_of_padding_do_not_count(launcher, stage):
     ("options", "arguments", "advice"),
     [
         ("--replace=no", "--experts", "remove --replace no"),
-        ("--verify-every=2", "", "--verify-every"),
+        ("--verify-every=2", "", "--verify-every does not support"),
         ("", "--offload --nvme", 'offload_optimizer to "cpu"'),
         ("", '--zero={"zero_quantized_nontrainable_weights":true}', "their scales"),
         ("", "--naive", "write job.protect(engine=engine"),
