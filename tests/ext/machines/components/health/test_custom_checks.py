@@ -267,7 +267,6 @@ def test_doctor_refuses_what_is_no_check(capsys) -> None:
 FANS = b"#!/bin/sh\necho fan 3 is dead\nexit 2\n"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "text", "cause"),
     [
