@@ -64,7 +64,7 @@ test-quick: $(VENV)/.dev
 	$(PYTEST) $(PARALLEL) -m 'not frameworks' --listed $(WITHOUT_JOBS) @tests/gate/quick.txt
 
 test-all: ## run the gate: `make test`, and chosen jobs on CPUs, several hosts (root), GPUs and with each framework
-	+@$(EACH) test gate-cpu gate-gpu gate-integrations gate-older-torch
+	+@$(EACH) test gate-cpu gate-gpu gate-integrations
 
 # The frameworks are left out, because they do not support each Python and torch of the workflow.
 ci: SLURM_TESTS := -m 'not slow'
@@ -73,8 +73,6 @@ ci: test gate-cpu gate-gpu gate-older-torch test-slurm ## run what must pass bef
 
 # The target gate-NAME runs the tests in tests/gate/NAME.txt.
 LIST = --listed @tests/gate/$(@:gate-%=%).txt
-# A list with one job cannot keep two cores busy by itself.
-SIDE_BY_SIDE = $(EACH) $(if $(HAS_GPU),,--jobs=3 --output-sync=target)
 OLDER_TORCH := gate-programs gate-old-nccl
 
 gate-cpu: $(VENV)/.dev
@@ -82,11 +80,13 @@ gate-cpu: $(VENV)/.dev
 	mkdir -p build && $(BIN)/python -m tests.mutants.mutants >build/killers.txt
 	$(PYTEST) $(PARALLEL) $(LIST) @build/killers.txt
 
+# A list with one job cannot keep two cores busy, so several lists run at a time. The longest begin.
 gate-integrations:
-	+@$(SIDE_BY_SIDE) gate-frameworks gate-vllm gate-torchtitan gate-megatron gate-deepspeed
+	+@$(EACH) $(if $(HAS_GPU),,--jobs=3 --output-sync=target) \
+	  gate-older-torch gate-frameworks gate-megatron gate-vllm gate-torchtitan gate-deepspeed
 
 gate-older-torch:
-	+@$(SIDE_BY_SIDE) $(AT_MOST_TORCH_2_15) $(OLDER_TORCH)
+	+@$(EACH) $(AT_MOST_TORCH_2_15) $(OLDER_TORCH)
 
 gate-frameworks: $(addprefix $(VENV)-frameworks/,.frameworks .optimizers .loaders)
 	$(PYTEST) $(LIST)

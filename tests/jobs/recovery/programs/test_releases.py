@@ -131,12 +131,28 @@ def kill_node(run: Run) -> None:
             os.kill(pid, signal.SIGKILL)
 
 
+@pytest.mark.parametrize("kind", [LlamaFactory, Swift])
+def test_a_kill_changes_no_bit(launcher, inputs, kind):
+    """This is the short form of the next test. It has two starts instead of five."""
+    program = kind(is_sharded=False)
+    plain, faulty = (Training(launcher, program, inputs, name) for name in ("plain", "faulty"))
+    run = plain.start(Node(port=free_port()))
+    assert run.wait(timeout_s=LIMIT_S) == 0, run.stderr
+    kill = f"--inject=kill:rank=0,step={KILLED},generation=0"
+    run = faulty.start(Node(port=free_port()), [kill, "--spares=0"])
+    assert run.wait(timeout_s=LIMIT_S) == 0, run.stderr
+    first, resumed = first_steps(harness.Run.of_agents([run], faulty.directory))
+    assert first == 0 < resumed <= KILLED, run.stderr
+    assert faulty.history() == plain.history() and len(plain.history()) == NUM_STEPS
+    assert faulty.weights() == plain.weights() != {}
+
+
 @pytest.mark.parametrize(
     "program",
     [
         LlamaFactory(is_sharded=False),
         nightly(LlamaFactory(is_sharded=True)),
-        Swift(is_sharded=False),
+        nightly(Swift(is_sharded=False)),
         nightly(Swift(is_sharded=True)),
         *(nightly(Trl(its, task)) for task in ("sft", "dpo") for its in (False, True)),
     ],
