@@ -100,6 +100,8 @@ gate-vllm: $(GPU_VENV)/.vllm gpu-venv
 gate-gpu: OPTIONS = $(if $(HAS_GPU),,-n 3 --dist worksteal)
 gate-programs: OPTIONS = -p no:huggingface_hub
 gate-old-nccl: export TORCH_DIST_USE_NCCL2 := 0
+# Megatron compiles its fused operators, which is left to the night.
+gate-megatron: export TORCH_COMPILE_DISABLE := 1
 gate-vllm: VARIABLES = PYTHONPATH=$(call SITE_OF,$(GPU_VENV))/other-vllm
 gate-gpu gate-old-nccl gate-deepspeed gate-torchtitan gate-megatron gate-programs gate-vllm:
 	$(VARIABLES) $(PYTEST) --device cuda $(OPTIONS) $(LIST)
