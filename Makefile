@@ -28,7 +28,8 @@ GPU_TESTS  := tests/gpu tests/generated tests/jobs/recovery tests/jobs/equivalen
 BY_DAY := not nightly and
 # This runs all of the following targets, even if one of them fails.
 EACH = $(MAKE) --no-print-directory --keep-going
-NEEDS_ROOT = @test $$(id -u) = 0 || { echo 'Run this as root: the tests on several hosts would all be skipped.'; exit 1; }
+NEEDS_ROOT = @test $$(id -u) = 0 && command -v ip >/dev/null || \
+  { echo 'Run this as root, with iproute2: the tests on several hosts would all be skipped.'; exit 1; }
 
 # One thread per rank is fastest if a job has more ranks than the machine has cores.
 export OMP_NUM_THREADS ?= 1
@@ -78,10 +79,10 @@ OLDER_TORCH := gate-programs gate-old-nccl
 gate-cpu: $(VENV)/.dev
 	$(NEEDS_ROOT)
 	mkdir -p build && $(BIN)/python -m tests.mutants.mutants >build/killers.txt
-	$(PYTEST) $(PARALLEL) $(LIST) @build/killers.txt
+	$(PYTEST) $(PARALLEL) $(LIST) @tests/gate/features.txt @build/killers.txt
 
 # A list with one job cannot keep two cores busy, so several lists run at a time. The longest begin.
-gate-integrations:
+gate-integrations: gpu-venv
 	+@$(EACH) $(if $(HAS_GPU),,--jobs=3 --output-sync=target) \
 	  gate-older-torch gate-frameworks gate-megatron gate-vllm gate-torchtitan gate-deepspeed
 

@@ -168,7 +168,14 @@ def pytest_collection_modifyitems(
         config.hook.pytest_deselected(items=list(others))
         items[:] = [its for its in items if its not in others]
     with _taking_turns("constants"):  # Hypothesis parses all modules of the project for them
-        return (yield)
+        result = yield
+    if config.getoption("listed"):
+        kept = {name for its in items for name in (its.nodeid, its.nodeid.partition("[")[0])}
+        if idle := [its for its in config.args if "::" in its and its not in kept]:
+            raise pytest.UsageError(
+                f"these tests are listed, but slow or for another device: {idle}"
+            )
+    return result
 
 
 @pytest.fixture(scope="module", autouse=True)
