@@ -54,7 +54,8 @@ def replace_file(path: Path, text: str) -> None:
 def run_tests(warm: WarmServer, copy: Path, tests: Sequence[str]) -> tuple[dict[str, str], str]:
     """Return the outcome of each of these tests, and the output of pytest.
 
-    A single test has the time limit of a single wait. So it cannot fail by sitting one out.
+    A test has the time limit of a single wait, so it cannot fail by sitting one out. A test of
+    whole jobs needs several waits even if all is well.
     """
     log, outcomes = copy / "log.txt", copy / "outcomes.json"
     with log.open("w") as output:
@@ -65,7 +66,7 @@ def run_tests(warm: WarmServer, copy: Path, tests: Sequence[str]) -> tuple[dict[
             lambda: warm.status_of(pid) is not None,
             "the end of pytest",
             log.read_text,
-            timeout_s=WAIT_S * len(tests),
+            timeout_s=WAIT_S * sum(4 if "/jobs/" in test else 1 for test in tests),
         )
     finally:
         if warm.status_of(pid) is None:
