@@ -221,7 +221,7 @@ NIGHTLY_INDEX ?= https://download.pytorch.org/whl/nightly
 NIGHTLY_CUDA ?= cu132
 TORCH_CONTRACTS := $(addprefix tests/components/,data devices gradients loop process setup state torch_private \
   commands/test_export.py rendezvous/etcd/test_torchrun.py) tests/jobs/equivalence \
-  $(patsubst %,tests/ext/%/components,arena exact inject nan rehearsal script_checks trainings verify) \
+  $(patsubst %,tests/ext/%/components,deferred_init exact inject nan rehearsal script_checks trainings verify) \
   $(wildcard tests/ext/storage/components/test_checkpoint_*.py)
 
 test-next-torch: .venv-next-torch/.dev ## run the contract tests with the nightly build of torch

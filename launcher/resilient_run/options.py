@@ -87,7 +87,6 @@ class Options(AgentOptions):
     rehearse: bool = False
     notice: str = ""
     farewell_path: str = ""
-    arena: str = "auto"
     earlier_copies: tuple[tuple[str, str], ...] = ()
     results_directory: str = ""
     results_copy: str = ""
@@ -361,9 +360,6 @@ TABLE = {
     Option("--spares N", JOB, "The number of processes that each node keeps ready to replace a "
            "rank. Each takes as much memory as the script needs before its train function.",
            default=1),
-    Option("--arena {auto,yes,no}", NODE, "Whether sharded state lives in memory that outlives its "
-           "process, so that a killed rank loses no commit. With auto, this applies only on CPUs, "
-           "because it has not run on real GPUs yet.", default="auto"),
     Option("--new-processes", NODE, "Give every rank a new process after a fault, so that no "
            "global state carries over. The training state still comes from memory. DeepSpeed and "
            "Megatron always work this way."),

@@ -4,7 +4,7 @@ Begin to read at __init__.py.
 
 ORDER = (
     "trainings",
-    "arena",
+    "deferred_init",
     "updates",
     "rehearsal",
     "exact",

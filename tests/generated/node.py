@@ -21,6 +21,8 @@ from typing import Any
 
 import torch.distributed as dist
 from msgspec.structs import replace
+from resilient.ext.arena.messages import ArenaSettings
+from resilient.ext.arena.node_arenas import NodeArenas
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import startup, wire
@@ -30,8 +32,6 @@ from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.protocol.page import Page
 from resilient.core.protocol.resume_point import in_runs
 from resilient.core.resolver import without_name_servers
-from resilient.ext.arena.messages import ArenaSettings
-from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.nan.messages import NanSettings
 from resilient.ext.storage.messages import (
     CheckpointOptions,

@@ -26,6 +26,7 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 import torch
+from resilient.ext.arena.node_arenas import NodeArenas
 
 from resilient import notices
 from resilient.core import imports
@@ -38,7 +39,6 @@ from resilient.core.protocol import startup
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.state.protect import Protected
 from resilient.core.system_calls import memfd_create
-from resilient.ext.arena.node_arenas import NodeArenas
 from resilient.ext.storage.messages import MayPersist
 from resilient.ext.trainings.jobs import SEQUENCE
 from resilient.ext.trainings.sequence import Trainings

@@ -141,7 +141,7 @@ MUTANTS = {
         "resilient/ext/arena/host.py",
         old="_advise(pages, mmap.MADV_DONTFORK)",
         new="pass",
-        killer="tests/ext/arena/components/test_arena.py::"
+        killer="tests/ext/deferred_init/components/test_arena.py::"
         "test_a_forked_child_has_the_values_of_its_moment_or_none[no_hooks]",
     ),
     # ------------------------------------------------------------ memory checkpoints

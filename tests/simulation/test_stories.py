@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from resilient_run.ext.arena import policy as arena_policy
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Outcome, Phase, WaitKind
@@ -39,7 +40,6 @@ from resilient_run.core.decisions.job.handlers import failures as failure_handle
 from resilient_run.core.decisions.job.handlers import nodes as node_handlers
 from resilient_run.core.decisions.members import donors, waits
 from resilient_run.core.decisions.state import GenerationState, JobState
-from resilient_run.ext.arena import policy as arena_policy
 from resilient_run.ext.machines import blame as machines
 from resilient_run.ext.machines import policy as machines_policy
 from resilient_run.ext.machines.messages import OpenTrials

@@ -32,7 +32,6 @@ TIMEOUT_S = 5.0
 MAX_AT_ONCE = 128
 PAUSE_PER_NODE_S = 0.05
 """The live page asks a large job less often."""
-SEAL_POLL_S, NUM_SEAL_POLLS = 0.02, 15
 
 
 class CopySurvey(AgentService):
@@ -57,17 +56,6 @@ class CopySurvey(AgentService):
         return {QUESTION: self.own}
 
     async def own(self) -> copies_report.NodeCopies | None:
-        """Answer QUESTION.
-
-        Among many ranks, one is nearly always in its optimizer step. So wait briefly for its seal.
-        """
-        for _ in range(NUM_SEAL_POLLS):
-            if (copies := self._copies()) is None or not copies.has_unsealed:
-                break
-            await asyncio.sleep(SEAL_POLL_S)
-        return copies
-
-    def _copies(self) -> copies_report.NodeCopies | None:
         """Return the copies of the state that this node has now. None: it has no protected rank."""
         agent = self._agent
         plan, memory = agent.pool.plan, agent.memory

@@ -199,6 +199,8 @@ def _one_line_error(message: str) -> NoReturn:
 
 
 def _refuse_unknown(name: str, known: Collection[str]) -> NoReturn:
+    if name == "--arena":
+        raise ConfigError("remove --arena: a killed rank returns to a memory checkpoint instead")
     matches = [option for option in known if option.startswith(name)]
     if matches:
         raise ConfigError(f"the option {name} is ambiguous: write {' or '.join(matches)}")

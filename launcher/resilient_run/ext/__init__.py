@@ -5,7 +5,7 @@ Begin to read at __init__.py.
 ORDER = (
     "inject",
     "trainings",
-    "arena",
+    "deferred_init",
     "rehearsal",
     "services",
     "outages",

@@ -506,9 +506,7 @@ def _who(plan: Plan | None, worker: Worker) -> str:
 def _memory_of(plan: Plan, before: JobState, committed_step: int) -> str:
     resume_point = plan.resume_point
     copies = [its for of_node in before.in_memory.values() for its in of_node]
-    if any(its.source == "arena" and resume_point.is_in(its) for its in copies):
-        return "the shards in memory" if resume_point.sharding_id else "the memory of the dead rank"
-    in_memory = {its.step for its in copies if its.distance}
+    in_memory = {its.step for its in copies}
     # The state of a living rank is at most one step behind that of a lost rank.
     if resume_point.step in in_memory and resume_point.step < committed_step - 1:
         return "a memory checkpoint"

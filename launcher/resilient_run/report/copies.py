@@ -9,7 +9,6 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from msgspec import Struct
-from msgspec.structs import replace
 
 from resilient.core.protocol.model import Plan, SourceName, StateCopy
 from resilient.core.protocol.setbacks import CopyInterval
@@ -21,9 +20,8 @@ class NodeCopies(Struct, frozen=True):
     """The copies of the state that one node has.
 
     Attributes:
-        labels: of its ranks, of its sealed arenas, and of its memory checkpoints.
+        labels: of its ranks and of its memory checkpoints.
         disk_step, bucket_step: the newest step that it knows to be there, or 0.
-        has_unsealed: one of its arenas has no seal at the moment.
         interval: see `NodeMemory.interval`.
         shortage: the line that names the things without memory and their cost, or "".
         disk_options: its options for the checkpoints on disk. None: it has no directory.
@@ -33,7 +31,6 @@ class NodeCopies(Struct, frozen=True):
     generation: int
     labels: list[StateCopy]
     disk_step: int = 0
-    has_unsealed: bool = False
     bucket_step: int = 0
     interval: CopyInterval | None = None
     shortage: str = ""
@@ -90,13 +87,13 @@ def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopie
     }
     if silent := [node for node in plan.nodes if node not in known]:
         return JobCopies(silent=silent)
-    live, arenas, memory = _in(known, "live"), _in(known, "arena"), _in(known, "memory")
+    live, memory = _in(known, "live"), _in(known, "memory")
     stored = {
         "disk": max(answer.disk_step for answer in known.values()) or -1,
         "bucket": max(answer.bucket_step for answer in known.values()) or -1,
     }
     is_sharded = any(held_copy.label.num_shards > 1 for held_copy in memory)
-    steps = {"arena": _step_left(arenas), "memory": _step_left(memory)}
+    steps = {"memory": _step_left(memory)}
     steps["peer"] = _step_left(memory, lambda held_copy: held_copy.node) if is_sharded else -1
     copies = {place: step for place, step in (steps | stored).items() if step >= 0}
     if len(live) < plan.world_size or _step_left(live) < 0:  # the job starts, or recovers
@@ -106,7 +103,7 @@ def job_copies(plan: Plan, answers: Mapping[str, NodeCopies | None]) -> JobCopie
     is_sparse = interval is not None and interval.is_sparse
     return JobCopies(
         copies,
-        _setbacks(plan, live, arenas, memory, stored, is_sparse=is_sparse),
+        _setbacks(plan, live, memory, stored, is_sparse=is_sparse),
         interval=_interval_text(plan, interval),
         commits=commits_text(interval) if interval and interval.commit_s else "",
         shortage=_shortage_text(known),
@@ -163,18 +160,14 @@ def _in(nodes: Mapping[str, NodeCopies], source: SourceName) -> list[_Held]:
 def _setbacks(
     plan: Plan,
     live: list[_Held],
-    arenas: list[_Held],
     memory: list[_Held],
     stored: dict[str, int],
     *,
     is_sparse: bool,
 ) -> dict[str, str]:
     step, setbacks = max(held_copy.label.step for held_copy in live), {}
-    # The labels of the living ranks do not name their sharding, which is that of the generation.
-    current = (held for held in arenas if held.label.generation == plan.generation)
-    sealed = [held._replace(label=replace(held.label, sharding_id=0)) for held in current]
     for fault, place, victim in _faults(plan):
-        newest = max(_step_left(held, victim) for held in (live, [*sealed, *live]))
+        newest = _step_left(live, victim)
         if newest >= 0 and not is_sparse:
             setbacks[fault] = "no step is lost, except from optimizer.step() to the end of a step"
         else:

@@ -88,7 +88,7 @@ class Caller:
         is_stuck = is_unfit or not self._set_back(context, start) or self._has_leftovers(start)
         if is_stuck and self.can_start_again:
             self.can_start_again = new_process.start_again(
-                self._client, context, start, predecessor, with_all=is_spent
+                self._client, context, start, predecessor
             )
         if is_unfit and not self.can_start_again:
             if is_spent:
@@ -165,7 +165,6 @@ class FailedPreamble:
             context,
             start,
             predecessor,
-            with_all=False,
             inherited_fds=self._inherited_fds,
         )
 

@@ -10,7 +10,6 @@ import enum
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
-import torch
 import torch.distributed as dist
 
 from resilient.core.loop.call import TrainCall
@@ -104,9 +103,6 @@ class WorkerExtension:
     def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
         """The process has the variables of its rank. An error ends the generation."""
 
-    def take_device(self, device: torch.device, local_rank: int) -> None:
-        """The process has chosen its device, which it keeps."""
-
     def before_groups(self, store: dist.Store) -> None:
         """All ranks come here before they create the default process group."""
 
@@ -141,9 +137,6 @@ class WorkerExtension:
     def describe_error(self, info: ErrorInfo, failed: Failure) -> ErrorInfo:
         """Return the description of an error for the leader, with what this extension knows."""
         return info
-
-    def distrust_device(self) -> None:
-        """Keep nothing in the memory of the device for later processes. It is full or broken."""
 
     # ------------------------------------------------------------ the end
 

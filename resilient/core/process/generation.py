@@ -180,9 +180,6 @@ class RankGeneration:
         is_too_full = harm is Harm.MEMORY and (call is None or not call.steps.has_committed)
         may_retry = (is_of_set_up or is_too_full) and caller.has_entered and caller.can_start_again
         caller.has_entered |= call is not None and not is_of_set_up
-        if is_too_full and torch.cuda.is_initialized():
-            for extension in self._extensions:  # or they would fill it in each further attempt
-                extension.distrust_device()
         failed = Failure(error, call, harm, origin, self._is_joining)
         is_own = self._reporter.report_failure(failed, may_retry=may_retry)
         self._clean_up(failed, caller, keeps_traceback=is_own)

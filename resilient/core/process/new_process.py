@@ -62,7 +62,6 @@ def start_again(
     order: wire.Start,
     predecessor: Page | None,
     *,
-    with_all: bool,
     inherited_fds: Sequence[int] = (),
 ) -> bool:
     """Replace this process by a new one, which carries out the order.
@@ -70,7 +69,6 @@ def start_again(
     Args:
         order: the order to enter a generation.
         predecessor: the progress page that was attached to the order.
-        with_all: all other ranks get new processes, too.
         inherited_fds: the two files of the last process, if the preamble of this one has failed.
 
     Returns:
@@ -94,7 +92,7 @@ def start_again(
             if inherited_fds:  # the host may have no room for a second copy
                 image_fd, image = inherited_fds[1], _inherited_image(inherited_fds, last_step)
             else:
-                parts = context.protected.parts(trusts_orphans=with_all)
+                parts = context.protected.parts()
                 parts = [part for part in parts if part.manifest.step <= last_step]
                 holder = context.protected.image_holder
                 heap.return_freed_memory()  # the image gets these pages, and needs no further ones

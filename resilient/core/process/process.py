@@ -1,7 +1,6 @@
 """Holds what a worker process keeps from its start to its end, through all trainings."""
 
 import os
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 import torch
@@ -21,8 +20,6 @@ class Process:
         device: the device that the process has chosen.
         has_finished: the job of this process has ended, so the agent gives no further orders.
         has_left: the script has left the runtime within its call, and goes on unmodified.
-        leftovers: releases what the objects of the script may still use after their training. It is
-            closed if the process goes on to another job.
     """
 
     client: AgentClient
@@ -32,7 +29,6 @@ class Process:
     device: torch.device | None = None
     has_finished: bool = False
     has_left: bool = False
-    leftovers: ExitStack = field(default_factory=ExitStack)
 
 
 _process: Process | None = None

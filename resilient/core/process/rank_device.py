@@ -10,7 +10,6 @@ from resilient.core.devices.device import needed_bytes, wait_for_memory
 from resilient.core.devices.streams import side_streams
 from resilient.core.host_memory import private_bytes
 from resilient.core.loop.context import ProcessContext
-from resilient.core.process.extension import WorkerExtension
 from resilient.core.process.process import Process
 from resilient.core.process.script import preamble, unseeded
 from resilient.core.protocol import wire
@@ -47,8 +46,6 @@ class RankDevice:
         is_aborting = self._client.is_aborting
         device = self._process.device = self._context.device = groups.pick_device(start.local_rank)
         gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
-        for extension in self._context.extensions.all(WorkerExtension):
-            extension.take_device(device, start.local_rank)
         if device.type == "cpu":
             needed = predecessor.needed_bytes if predecessor else 0
             self._keeps_heap = heap.has_room(needed or None)
@@ -82,9 +79,9 @@ class RankDevice:
             context.random_state.write(context.first_random_state)
 
     def note_needed_memory(self, device: torch.device) -> None:
-        """Note for a successor how much memory it will take, besides that of the arena."""
+        """Note for a successor how much memory it will take."""
         state, page = self._context.protected, self._client.page
-        if state.num_commits > FIRST_STEPS + (device.type == "cuda"):  # the arena comes late
+        if state.num_commits > FIRST_STEPS:
             return
         if device.type == "cpu":
             page.set_needed_bytes(private_bytes())
@@ -93,5 +90,4 @@ class RankDevice:
                 heap.keep_freed_memory()
         elif device.type == "cuda":
             num_bytes = needed_bytes(device, nccl.num_in_use() * nccl.COMMUNICATOR_BYTES)
-            orphans = state.extensions.orphans()
-            page.set_needed_bytes(max(num_bytes - (orphans.gpu_bytes if orphans else 0), 0))
+            page.set_needed_bytes(num_bytes)

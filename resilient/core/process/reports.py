@@ -170,9 +170,6 @@ class Reporter:
         context = self._context
         step = context.step - self._live.is_provisional
         report = replace(self._failed(info, ()), step=step)
-        if info.harm is Harm.HARDWARE:
-            for extension in self._extensions:
-                extension.distrust_device()
         context.protected.end_sending()
         self._client.send(report)
         exits.show_traceback(error)

@@ -131,7 +131,6 @@ def wait_for_rank() -> None:
     client.put_back(start, predecessor)
     for extension in waiting.extensions:  # they prepare the process for the rest of the preamble
         extension.switch_to(start)
-    process.leftovers.pop_all()  # the script has no objects of this worker
     # The rest of the preamble may fork, and may install its own handlers.
     client.page.act(Activity.STARTING)
     client.stop()

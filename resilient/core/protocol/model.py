@@ -709,13 +709,12 @@ class Plan(Struct, frozen=True, dict=True):
         return found
 
 
-SourceName: TypeAlias = Literal["live", "prepared", "copy", "arena", "memory", "disk"]
+SourceName: TypeAlias = Literal["live", "prepared", "copy", "memory", "disk"]
 
 DISTANCES: dict[SourceName, int] = {
     "live": 0,  # the tensors with which a process has trained
     "prepared": 0,  # the same after a section, in whose vote the process was interrupted
     "copy": 0,  # a part that a process has borrowed
-    "arena": 0,  # the tensors with which a dead process has trained, in the memory of its node
     "memory": 1,  # a checkpoint in the memory of a node
     "disk": 2,
 }
@@ -767,11 +766,6 @@ class StateCopy(Struct, frozen=True, omit_defaults=True):
         """Return the label of one of the `shards`."""
         is_same = self.length == 1 and not self.is_spread and shard == self.shard
         return self if is_same else replace(self, shard=shard, length=1, is_spread=False)
-
-    @property
-    def is_orphan(self) -> bool:
-        """Whether these are the tensors with which a dead process has trained."""
-        return self.source == "arena"
 
     @property
     def is_live(self) -> bool:

@@ -1,7 +1,7 @@
 """Says how often a job will return to a memory checkpoint, and how often a copy is worth its cost.
 
 A *setback* is a fault after which the job repeats steps from a memory checkpoint. A fault that a
-replica or an arena covers is none. The leader counts the setbacks in each plan, so a new leader
+replica covers is none. The leader counts the setbacks in each plan, so a new leader
 knows them. The ranks choose their interval from them, and `resilient plan` uses the same functions.
 
 A job with *sparse commits* commits only the steps that something needs, such as a copy. Then each
@@ -94,10 +94,7 @@ class CopyInterval(NamedTuple):
 
 
 def expected_between_s(mttf_s: float, *, has_replicas: bool) -> float:
-    """Return the mean time between two setbacks of a job with this time between two faults.
-
-    An arena does not count as a replica, because a fault of the hardware takes it along.
-    """
+    """Return the mean time between two setbacks of a job with this time between two faults."""
     return mttf_s / SHARE_WITH_REPLICAS if has_replicas else mttf_s
 
 

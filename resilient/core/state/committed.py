@@ -30,8 +30,6 @@ class CommittedState:
         snapshot: the tensor state by reference, and copies of the metadata.
         watch: has the checksums of the tensor state at the commit.
         is_dirty: the step is known to be lost: an optimizer has begun, or `look` has found a write.
-        fits_orphans: these values may be combined with the orphans of other ranks, because they
-            have replicas or a checksum that outlives this process. An `OrphanSource` needs this.
 
     Args:
         watch: of tensors with the same values. Otherwise the tensor state is read now.
@@ -40,7 +38,7 @@ class CommittedState:
     def __init__(self, snapshot: StateSnapshot, watch: WriteWatch | None = None) -> None:
         self.snapshot = snapshot
         self.watch = watch or WriteWatch(self.tensors())
-        self.is_dirty = self.fits_orphans = False
+        self.is_dirty = False
         self._marks: dict[str, int] | None = None
 
     @property

@@ -2,14 +2,14 @@
 
 A generation calls the hooks of each `StateExtension` in this order:
 
-    Protected.protect   enter, own_objects, report, agree, divided, after_load, restored, recorded
-    each step           waits_for_verdict, invalidate, recorded
+    Protected.protect   enter, own_objects, report, agree, divided, after_load, restored
+    each step           waits_for_verdict
     each checkpoint     may_copy, check_copy
 
 All ranks call them at the same points, so those of `Protected.protect` may run collectives.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Protocol
 
 from resilient.core.extensions import ByType
@@ -28,32 +28,6 @@ class StateSource(Protocol):
 
     def open(self, label: StateCopy) -> Part:
         """Return the part with one of these labels. No tensor is copied."""
-
-
-class OrphanSource(StateSource, Protocol):
-    """A place with *orphans*: the tensors with which dead processes of this node have trained.
-
-    Attributes:
-        adopted: the label of the orphan that this process has taken over, if there is one.
-    """
-
-    adopted: list[StateCopy]
-
-    def open(self, label: StateCopy, *, adopts: bool = False) -> Part:
-        """Return an orphan. If this process adopts it, it may train in its memory."""
-
-    @property
-    def gpu_bytes(self) -> int:
-        """An upper bound for the GPU memory that would outlive this process."""
-
-    def refuse(self) -> None:
-        """Give up all orphans of this node, because they do not fit the shards of other ranks."""
-
-    def sweep(self, is_needed: Callable[[StateCopy], bool]) -> None:
-        """Free the orphans that are not needed."""
-
-    def keeps_own_part(self) -> bool:
-        """Return whether the committed step would become an orphan if this process ended now."""
 
 
 class StoredCheckpoints(Protocol):
@@ -125,28 +99,15 @@ class StateExtension:
     def restored(self, resume_point: ResumePoint) -> None:
         """Complete the restore, which all ranks have accepted. No copy has been made yet."""
 
-    def orphans(self) -> OrphanSource | None:
-        """Return a further source for a restore from memory."""
-        return None
-
     def stored_checkpoints(self) -> StoredCheckpoints | None:
         """Return the source for a restore from disk."""
         return None
 
     # ------------------------------------------------------------ the committed step
 
-    def recorded(self) -> None:
-        """Note a new committed state, after a restore, a commit or a section.
-
-        No copy of it is in progress. This hook runs in each step, and must not wait for a device.
-        """
-
     def waits_for_verdict(self, step: int) -> bool:
         """Return whether the host must know the verdict of a step before its optimizer runs."""
         return False
-
-    def invalidate(self) -> None:
-        """Note that the tensors are about to lose the committed step, or have lost it."""
 
     # ------------------------------------------------------------ the gate of the checkpoints
 
@@ -191,19 +152,8 @@ class StateExtensions(ByType):
         for extension in self.each:
             extension.agree({report for name, report in pairs if name == type(extension).__name__})
 
-    def orphans(self) -> OrphanSource | None:
-        return next(filter(None, (extension.orphans() for extension in self.each)), None)
-
     def stored_checkpoints(self) -> StoredCheckpoints | None:
         return next(filter(None, (extension.stored_checkpoints() for extension in self.each)), None)
-
-    def recorded(self) -> None:
-        for extension in self.each:
-            extension.recorded()
-
-    def invalidate(self) -> None:
-        for extension in self.each:
-            extension.invalidate()
 
     def may_copy(self, step: int) -> bool:
         return all(extension.may_copy(step) for extension in self.each)

@@ -168,14 +168,8 @@ class Protected:
         self.context.enter(resume_point, rank, world_size, group)
         self.context.own_axes = own_axes
         self.sections.include(resume_point.version)
-        params = registry.parameters.values()
         if not registry.shards:  # a framework may keep buffers there
             self._reset_gradients(registry.parameters, resume_point)
-        num_trained = sum(param.numel() for param in params if param.requires_grad)
-        is_whole = not (mesh or registry.shards)
-        self.context.is_mostly_frozen = is_whole and 4 * num_trained < sum(
-            map(Tensor.numel, params)
-        )
         modules = {name: value for name, value in objects.items() if isinstance(value, nn.Module)}
         place = Placement(mesh or (1, world_size, 1), generation=generation)
         self.records.local_rank = rank if local_rank is None else local_rank
@@ -209,9 +203,8 @@ class Protected:
         self.replicas.check_restored(restoration)
         for extension in extensions:
             extension.restored(resume_point)
-        self.extensions.recorded()
         if not keeps_older():
-            self.memory.begin(resumption.needed, may_be_older=restoration.reads_orphan)
+            self.memory.begin(resumption.needed)
         self.replicas.compare_owners()
         return resume_point.step
 
@@ -266,7 +259,6 @@ class Protected:
         snapshot = self.live.commit(step, is_last=self.result.is_returning)
         self.result.commit(snapshot)
         self.replicas.check_mesh(snapshot)
-        self.extensions.recorded()
 
     def pass_step(self) -> None:
         """End a step without a commit. Until the next one, only checkpoints have the state."""
@@ -305,7 +297,6 @@ class Protected:
             self.replay.undo_writes(committed)
         copies, in_memory = self.sources.describe()
         if committed is not None and committed.is_dirty:
-            self.extensions.invalidate()
             self.live.known_writes.learn(late=self.live.withheld_step == committed.step + 1)
         if (copies or in_memory) and (stored := self.extensions.stored_checkpoints()) is not None:
             stored.leave_records(in_memory, self._resumption.loaded)
@@ -348,9 +339,9 @@ class Protected:
         """Forget the own part and the borrowed parts, so that their memory can be freed."""
         self.sources.give_up()
 
-    def parts(self, *, trusts_orphans: bool = False) -> list[Part]:
+    def parts(self) -> list[Part]:
         """Return the parts that would end with this process; see `Sources.parts`."""
-        return self.sources.parts(trusts_orphans=trusts_orphans)
+        return self.sources.parts()
 
     def parts_of(self, resume_point: ResumePoint) -> list[Part]:
         """Return one part for each shard of the resume point that this process can read."""

@@ -1,11 +1,11 @@
 """Gives tensors their values in a restore, whoever manages their memory.
 
-Torch manages the memory of a usual tensor. An extension may put off the allocation of a storage, or
-may keep its memory elsewhere. It then adds a `MemoryManager` to `managers`. Such tensors outlive a
-training, so a manager stays for the life of its process.
+Torch manages the memory of a usual tensor. An extension may put off the allocation of a storage. It
+then adds a `MemoryManager` to `managers`. Such tensors outlive a training, so a manager stays for
+the life of its process.
 """
 
-from torch import Tensor, UntypedStorage
+from torch import Tensor
 
 from resilient.core.torch_private.tensors import local_tensor
 
@@ -22,10 +22,6 @@ class MemoryManager:
     def pending_writes(self, tensor: Tensor) -> object:
         """Return a value that changes with each write that is put off, or else None."""
         return None
-
-    def owns(self, storage: UntypedStorage) -> bool:
-        """Return whether this process may train in a storage that torch cannot resize."""
-        return False
 
 
 managers: set[MemoryManager] = set()
@@ -58,5 +54,4 @@ def take_over(new: Tensor, old: Tensor) -> None:
 def is_own_memory(tensor: Tensor) -> bool:
     """Return whether this process may train in the memory of a tensor. Other memory belongs to
     something else, such as a checkpoint."""
-    storage = tensor.untyped_storage()
-    return storage.resizable() or any(manager.owns(storage) for manager in managers)
+    return tensor.untyped_storage().resizable()

@@ -196,7 +196,7 @@ def _fill(tensor: torch.Tensor, file: BinaryIO) -> Any:
     if not tensor.numel():  # its address is 0, at which zlib begins a new checksum
         return b""
     dense = tensor.contiguous()
-    # After `numpy()`, the tensor could never enter an arena.
+    # After `numpy()`, the storage would not be resizable, and a restore would copy it again.
     content: Any = (ctypes.c_char * dense.nbytes).from_address(dense.data_ptr())
     content.owner = dense
     file.readinto(content)  # type: ignore[attr-defined]

@@ -112,7 +112,6 @@ class TrainingSequence:
         """Ask for the next training, and take the settings of its job."""
         client = process.client
         gc.collect()
-        process.leftovers.close()
         number = self.trainings.num_passed + 1 + is_unmodified
         client.send(TrainingAsked(wire.SELF, number, is_unmodified=is_unmodified))
         order, _ = client.next_order()

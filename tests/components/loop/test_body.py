@@ -177,7 +177,7 @@ def renewed(process: Process, point: ResumePoint) -> Process:
     client.ask_for_new_process = lambda variables, files: fds.extend(map(os.dup, files))
     order = wire.Start(1, 0, 0, 1, "", 0, point, {})
     with mock.patch.object(os, "_exit"):
-        new_process.start_again(client, process.context, order, None, with_all=True)
+        new_process.start_again(client, process.context, order, None)
     new_process.continue_order(fds, new.context)
     return new
 

@@ -9,7 +9,7 @@ from torch import nn
 from resilient.core.setup.build import BuildCache
 from resilient.core.state.tensor_memory import pending_writes
 from resilient.errors import ConfigError
-from resilient.ext.arena.fills import Fills, Record
+from resilient.ext.deferred_init.fills import Fills, Record
 
 CPU = torch.device("cpu")
 

@@ -18,8 +18,8 @@ from resilient.core.process.watcher import Watcher
 from resilient.core.torch_private import ddp, names
 from resilient.core.torch_private.process_groups import forget_process_groups
 from resilient.errors import ConfigError
-from resilient.ext.arena import fills
-from resilient.ext.arena.torch_private import ARENA, FILLS
+from resilient.ext.deferred_init import fills
+from resilient.ext.deferred_init.torch_private import ARENA, FILLS
 from resilient.ext.rehearsal.torch_private import REHEARSAL
 from resilient_run.commands import run
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from resilient.ext.arena.arena import Arena
 
 import resilient
 from resilient.core.devices.gate import Gate
@@ -26,7 +27,6 @@ from resilient.core.process.agent_client import AgentClient
 from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.small_state.record_writer import RecordWriter
 from resilient.core.state.verdict import Verdict
-from resilient.ext.arena.arena import Arena
 from tests.gpu.kills.orders import COPY_EVERY, KillOrder, read_notes, window_step, write_note
 from tests.support.waiting import wait_at_gate
 

@@ -71,7 +71,7 @@ def test_leaving_out_the_ranks_that_have_their_shards_changes_no_route() -> None
             own.append((draw.choice(sources), draw.randrange(3)))
         labels = [tuple(StateCopy(5, source, 0, one, 3) for source, one in own) for own in copies]
         if choice := choose_copies(groups_of(enumerate(labels))):
-            givers = Givers(choice, {shard: [shard, shard + 3] for shard in range(3)})
+            givers = Givers(choice)
             need, nodes = givers.need_of([wanted]), [0, 0, 0, 1, 1, 1]
             assert routes.rounds_of(need, nodes) == routes.rounds_of(Need(givers, [wanted]), nodes)
             assert -1 not in givers and 2 in givers and 3 not in givers

@@ -72,10 +72,6 @@ class WorkerState(Struct, frozen=True):
         return bool(self.state_copies) or self.status in INSIDE
 
 
-def has_checkpoint(state_copies: tuple[StateCopy, ...]) -> bool:
-    return any(state_copy.distance for state_copy in state_copies)
-
-
 def unranked_state_of(report: WorkerReport, taken: Container[Slot | None] = ()) -> WorkerState:
     """Return the state of a worker without a rank. If another worker has its slot, it becomes a
     spare."""
@@ -607,8 +603,7 @@ class JobState(Durable, frozen=True):
 
     @property
     def has_memory_checkpoint(self) -> bool:
-        """Whether a node has one. An arena is none, because the next step overwrites it."""
-        return any(map(has_checkpoint, self.in_memory.values()))
+        return any(self.in_memory.values())
 
     @property
     def is_distrusted(self) -> bool:

@@ -1,10 +1,7 @@
 """The part of `AgentService` that the worker pool calls."""
 
-from collections.abc import Iterable
-
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
-from resilient.core.protocol.model import StateCopy
 from resilient.core.protocol.startup import WorkerSettings
 from resilient_run.core.workers.process import WorkerProcess
 
@@ -37,12 +34,5 @@ class PoolHooks:
     def on_exit(self, process: WorkerProcess, status: int) -> None:
         """Note the end of a worker, before the leader hears of it. Its page is still open."""
 
-    def on_unfit_slot(self, local_rank: int) -> None:
-        """Give up what depends on the device of a slot that has been added to `unfit_slots`."""
-
     def poll(self) -> None:
         """Read the heartbeat pages. This is called one to ten times a second."""
-
-    def orphaned_copies(self) -> Iterable[StateCopy]:
-        """Return the copies of the state that this service keeps for workers that have ended."""
-        return ()

@@ -5,7 +5,7 @@ the pages that the ranks of the previous node send. The ranks use the memory wit
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from resilient.core.protocol import events as ev
@@ -17,7 +17,6 @@ from resilient.core.protocol.resume_point import in_runs
 from resilient_run.core.agent_options import AgentOptions
 from resilient_run.core.decisions.cluster.parts import NodePlan
 from resilient_run.core.threads import in_thread
-from resilient_run.core.workers.hooks import PoolHooks
 from resilient_run.core.workers.memory_budget import MemoryBudget
 from resilient_run.core.workers.peer_pages import PeerPages
 from resilient_run.core.workers.process import WorkerProcess, ZygoteChannel
@@ -51,14 +50,13 @@ class MemoryKeeper:
         options: AgentOptions,
         zygote: ZygoteChannel,
         processes: ProcessTable,
-        hooks: Sequence[PoolHooks],
         *,
         see: Callable[[ev.Event], None],
         say: Callable[[str], None],
         connect: Connect,
         trains: Callable[[NodePlan], bool],
     ) -> None:
-        self._options, self._processes, self._hooks = options, processes, hooks
+        self._options, self._processes = options, processes
         self._see, self._say, self._connect, self._trains = see, say, connect, trains
         self.shared = NodeMemory.create(options.num_slots)
         self.rank_pages, self.peer_pages = RankPages(), PeerPages(LooseImages(self.shared))
@@ -92,15 +90,14 @@ class MemoryKeeper:
             self._processes.send(worker, wire.LendRecords(step), (page.fd,))
 
     def report(self) -> None:
-        """Report the checkpoints and the orphans of this node, if they have changed."""
+        """Report the checkpoints of this node, if they have changed."""
         if self._is_closed:
             return
         found = self.shared.checkpoints()
         if self._options.memory_checkpoint_every == 0:  # a slot is then only on its way out
             found = [image for image in found if image.step > (self.shared.durable_step or -1)]
         labels = [image.label for image in found]
-        orphans = (label for hook in self._hooks for label in hook.orphaned_copies())
-        if (copies := in_runs([*labels, *orphans])) != self._reported:
+        if (copies := in_runs(labels)) != self._reported:
             self._reported = copies
             self._see(ev.CheckpointsInMemory(self._options.node, copies))
 

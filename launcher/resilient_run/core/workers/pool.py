@@ -110,7 +110,6 @@ class WorkerPool:
             options,
             zygote,
             processes,
-            hooks,
             see=see,
             say=say,
             connect=callbacks.connect,
@@ -194,11 +193,8 @@ class WorkerPool:
         """Note whether the device of a slot can be trusted from now on."""
         if is_fit:
             self.unfit_slots.discard(local_rank)
-            return
-        self.unfit_slots.add(local_rank)
-        for hook in self._hooks:
-            hook.on_unfit_slot(local_rank)
-        self.memory.report()
+        else:
+            self.unfit_slots.add(local_rank)
 
     # ------------------------------------------------------------ effects
 

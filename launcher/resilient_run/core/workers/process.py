@@ -110,7 +110,7 @@ class WorkerProcess:
 
     @property
     def is_running(self) -> bool:
-        """Whether the process is known to exist, and so may still own its arena and its GPU."""
+        """Whether the process is known to exist, and so may still own its GPU."""
         if self.pidfd is None:
             return False
         poll = select.poll()

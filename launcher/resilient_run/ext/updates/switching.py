@@ -12,7 +12,7 @@ generations follow:
 2. The *probation* has the new code, in new processes. They load this checkpoint as a new start
    would load one from disk.
 
-**Nothing that a rank computes on probation leaves its process:** no checkpoint, no arena, and no
+**Nothing that a rank computes on probation leaves its process:** no checkpoint and no
 small state (`Protected.may_publish`). So a return has nothing to clean up. The job kills these
 ranks, and the usual recovery finds the state of the update.
 

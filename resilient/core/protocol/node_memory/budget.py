@@ -45,7 +45,7 @@ _NAMES = {
     Use.SPARES: "spares",
 }
 _COSTS = {
-    Use.OWN: "A fault that no replica or arena survives returns to a checkpoint on disk",
+    Use.OWN: "A fault that no replica survives returns to a checkpoint on disk",
     Use.RECEIVED: "The loss of the previous node returns to a checkpoint on disk",
     Use.DURABLE: "The training waits while checkpoints are written",
     Use.SPARES: "A replacement starts only after the fault",

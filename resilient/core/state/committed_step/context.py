@@ -49,7 +49,6 @@ class RankContext:
         lone_shard: the shard that no other rank than this one holds, or None.
         own_axes: the axes of `mesh=`, on which the script keeps its replicas equal by itself.
             None: the job keeps them equal, if it has a mesh.
-        is_mostly_frozen: the job has no mesh, and trains less than a quarter of its parameters.
         first_public_step: nothing of an earlier step may leave this process.
         verdict: the newest verdict on which the values of this rank depend, or None if all is
             confirmed. The loop sets it, and `Protected.settle` clears a good one.
@@ -77,7 +76,6 @@ class RankContext:
     places: Sequence[tuple[int, tuple[int, ...]]] = ()
     lone_shard: int | None = 0
     own_axes: Axes | None = None
-    is_mostly_frozen: bool = False
     first_public_step: int = 0
     verdict: Verdict | None = None
     settle: Callable[[], None] = _nothing

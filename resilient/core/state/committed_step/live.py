@@ -305,8 +305,6 @@ class LiveState:
         if step.before is not None and self._gate is not None and not self._gate.wait():
             self.committed, self.withheld_step = step.before, step.before.step + 1
             self.committed.is_dirty = False
-        else:
-            self._context.extensions.invalidate()
 
     # ------------------------------------------------------------ the step in progress
 
@@ -331,9 +329,6 @@ class LiveState:
         if self._late_writes is not None:
             self._late_writes.end()
         context.wait_for_copies()
-        # With a gate, the device may be far from its update, or may withhold it.
-        if context.verdict is None:
-            context.extensions.invalidate()
         committed = self.committed
         if committed is None or committed.is_dirty or self.keeps_copy:
             return
@@ -372,8 +367,6 @@ class LiveState:
 
     def pass_step(self) -> None:
         """End a step without a commit. `begin_change` must have preceded this."""
-        if not self.is_behind:
-            self._context.extensions.invalidate()  # a gated step has not done so
         self.is_behind, self._num_stepped = True, 0
         self.accept_scalers()
 

@@ -94,16 +94,16 @@ class MemorySaver:
             checkpoints.enter(step, every, rank, places, generation, copy_every, racks)
         self._newest_step = self._agreed_step = -1
 
-    def begin(self, needed: ResumePoint | None, *, may_be_older: bool) -> None:
+    def begin(self, needed: ResumePoint | None) -> None:
         """Make a memory checkpoint now if a single fault would lose a shard. Collective.
 
         Args:
-            needed, may_be_older: see `MemoryCheckpoints.keep_best`.
+            needed: see `MemoryCheckpoints.keep_best`.
         """
         checkpoints, group = self._context.memory_checkpoints, self._context.group()
         if self._live.placement.num_shards > 1 and checkpoints is not None and checkpoints.is_on:
             of_all, sharding_id = partial(gather, group=group), self._live.placement.sharding_id
-            checkpoints.keep_best(of_all, needed, sharding_id, may_be_older=may_be_older)
+            checkpoints.keep_best(of_all, needed, sharding_id)
             self.checkpoint()
 
     def _to_copy(self) -> CommittedState | None:

@@ -337,7 +337,6 @@ class Replicas:
         step, old = live.committed.step, live.placement
         if (checkpoints := context.memory_checkpoints) and context.may_publish(step):
             checkpoints.erase_sharding(old.sharding_id)  # or all ranks would get the state of one
-        context.extensions.invalidate()
         place = msgspec.structs.replace(old, was_resized=was_resized, divided_step=step)
         live.placements = shard_map.placements(place, context.rank)
         context.divide(shard_map)

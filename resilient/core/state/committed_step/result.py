@@ -157,6 +157,4 @@ class KeptResult:
             return
         committed.take_marks()  # there are some if no epoch was left
         if not committed.look() and not self._context.stores_checkpoints:
-            committed.fits_orphans = False
-            self._context.extensions.invalidate()
             committed.accept()  # no checkpoint is written, and a recovery can use the changed state

@@ -92,7 +92,6 @@ class Resumption:
         old_id = None if is_initial else (durable or point).sharding_id
         if point.kind is not ResumeKind.MEMORY:
             self._sources.give_up()
-            self._sweep()  # before the state is read
         if is_initial:  # other ranks have step 0 after the next collective
             rank_state.begin(point.step)
         registry, owners = self._find_owners(registry, durable)
@@ -116,7 +115,6 @@ class Resumption:
             }
         holdings.record = None if is_initial else self._find_record(predecessor)
         restoration.describe(options, holdings, context.agree)
-        self._sweep()
         context.divide(restoration.shard_map)
         if (checkpoints := context.memory_checkpoints) is not None:
             checkpoints.erase_after(point.version)
@@ -129,10 +127,6 @@ class Resumption:
         self.needed = point if restoration.reads_memory else None
         self._sources.give_up()
         return registry, restoration
-
-    def _sweep(self) -> None:
-        if (orphans := self._context.extensions.orphans()) is not None:
-            orphans.sweep(lambda label: label.version == self._context.resume_point.version)
 
     def settle(self, resume_point: ResumePoint, handled: Collection[str]) -> None:
         """Complete the restore of the small state, when every rank has the step. Collective.

@@ -103,7 +103,6 @@ class SectionCommit:
         live.records.accept(section.step, section.record)
         if section.state is not None:
             before, live.committed = live.committed, section.state
-            self._context.extensions.recorded()
             if live.placement.num_shards == 1:
                 self._memory.copy_again(section.step)
             elif is_copied and _differ(before, section.state):

@@ -3,7 +3,7 @@
 Each place is a `StateSource`, which lists the labels of its copies, and opens one of them. No
 source decides which copy is used; protocol/resume_point.py does. So a new place needs such a class,
 and a name with a distance in DISTANCES. The source for the memory of the node, which also has the
-copies from the previous node, is `MemoryCheckpoints`. Extensions add further sources.
+copies from the previous node, is `MemoryCheckpoints`.
 """
 
 from collections.abc import Callable, Iterable
@@ -90,16 +90,15 @@ class Sources:
         """Return the copies in all places except the disk, nearest first."""
         self._own.look()
         sources: list[StateSource] = [self._own, LoadedParts("copy", self.borrowed)]
-        of_node = self._context.extensions.orphans(), self._context.memory_checkpoints
-        return copies_in(*sources, *(source for source in of_node if source is not None))
+        if self._context.memory_checkpoints is not None:
+            sources.append(self._context.memory_checkpoints)
+        return copies_in(*sources)
 
     def describe(self) -> tuple[tuple[StateCopy, ...], list[int]]:
         """Return the copies for the leader, and the steps in the memory of the node to which the
         job may return."""
         self._own.look()
         found = [*self._own.labels(), *LoadedParts("copy", self.borrowed).labels()]
-        if (orphans := self._context.extensions.orphans()) is not None:
-            found += orphans.adopted
         checkpoints, placement = self._context.memory_checkpoints, self._live.placement
         in_memory: list[int] = []
         if checkpoints is not None and (not found or placement.num_shards > 1):
@@ -117,9 +116,7 @@ class Sources:
 
     def holdings(self, resume_point: ResumePoint) -> Holdings:
         """Return the parts of the resume point that this rank can give from memory."""
-        holdings = Holdings(self.give_up, self._give_up_own, self._context.extensions.orphans())
-        committed = self._live.committed
-        holdings.fits_orphans = committed is not None and committed.fits_orphans
+        holdings = Holdings(self.give_up, self._give_up_own)
         # Without shards, the leader has chosen the ranks that give the state.
         if resume_point.sharding_id or self._context.rank in resume_point.source_ranks:
             if self._live.placement.sharding_id == resume_point.sharding_id:
@@ -128,26 +125,11 @@ class Sources:
             holdings.copies = {label: read for label, read in copies if resume_point.is_in(label)}
         return holdings
 
-    def parts(self, *, trusts_orphans: bool = False) -> list[Part]:
-        """Return the borrowed parts and then the own ones, which would end with this process.
-
-        Args:
-            trusts_orphans: leave out the own shard that outlives this process as an orphan, and
-                those that other ranks of the node pass on.
-        """
+    def parts(self) -> list[Part]:
+        """Return the borrowed parts and then the own ones, which would end with this process."""
         self._own.look()
-        orphans, is_shard = self._context.extensions.orphans(), self._live.placement.num_shards > 1
         labels = [label for label in self._own.labels() if label.is_live]
-        if trusts_orphans and is_shard and orphans is not None and orphans.keeps_own_part():
-            labels = [label for label in labels if self._passes_on(label.shard)]
         return [*self.borrowed, *map(self._own.open, labels)]
-
-    def _passes_on(self, shard: int) -> bool:
-        """Return whether this rank is one of the first two on its node that share a shard."""
-        context = self._context
-        holders, (node, _) = context.shard_map.holders[shard], context.places[context.rank]
-        on_node = [rank for rank in holders if context.places[rank][0] == node]
-        return len(holders) > 1 and context.rank in on_node[:2]
 
     def parts_of(self, resume_point: ResumePoint) -> list[Part]:
         """Return one part for each shard of the resume point that this process can read."""
@@ -177,13 +159,10 @@ class Sources:
 
     def give_up(self) -> None:
         """Forget the own part and the borrowed parts, so that their memory can be freed."""
-        self._context.extensions.invalidate()
         self._live.committed, self.borrowed = None, []
 
     def _give_up_own(self) -> None:
         """Forget the own part, because the restore may overwrite its tensors."""
-        if self._live.committed is not None:
-            self._context.extensions.invalidate()
         self._live.committed = None
 
 

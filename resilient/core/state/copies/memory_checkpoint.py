@@ -167,8 +167,6 @@ class MemoryCheckpoints:
         gather: Callable[[bytes], list[bytes]],
         needed: ResumePoint | None,
         sharding_id: int,
-        *,
-        may_be_older: bool = False,
     ) -> None:
         """Keep only one checkpoint of older generations, the same one on all nodes. Collective.
 
@@ -180,7 +178,6 @@ class MemoryCheckpoints:
             gather: an all-gather of bytes over all ranks.
             needed: the resume point, if it was read from a checkpoint, which must then stay.
             sharding_id: that of this generation.
-            may_be_older: an older checkpoint also takes this place, so the recovery need not wait.
         """
         own = encode_labels(self.labels() if self._role.leads else ())
         redundancy = redundancy_of(self._racks, gather(own))
@@ -195,7 +192,7 @@ class MemoryCheckpoints:
             self.schedule.whole = best.generation, best.step
             is_needed, _, _, num_racks, *_ = worth(best)
             is_safe = best.sharding_id == sharding_id and num_racks >= 1 + self._role.has_peers
-            if is_safe and (is_needed or may_be_older):
+            if is_safe and is_needed:
                 self.schedule.continue_after(best.step)
             self._erase_up_to((self.schedule.generation, -1))
 

@@ -14,7 +14,7 @@ rank holds one of its shards. There are two kinds of further components:
   optimizer state. The dense weights beside the experts of a rank are an example. Without it, each
   shard would have a copy of these weights.
 
-At most one shard of a rank has no replica, so a dead rank leaves at most one orphan.
+At most one shard of a rank has no replica.
 
 All ranks compute the same result from the same arguments.
 """

@@ -30,7 +30,6 @@ from resilient.core.protocol.mesh.axes import Axes
 from resilient.core.protocol.model import DISTANCES, Copies, Group, StateCopy
 from resilient.core.protocol.resume_point import choose_copies, groups_of, lost_shards, lost_text
 from resilient.core.state.encoding import decode, encode
-from resilient.core.state.extension import OrphanSource
 from resilient.core.state.fingerprint import digest_of
 from resilient.core.state.gather import gather, gather_distinct, gather_words
 from resilient.core.state.manifest import Manifest, Mesh, Placement, StateDivision
@@ -106,7 +105,6 @@ class _Report(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         orders: for each optimizer, a checksum of the order of its parameters.
-        fits_orphans: see `Holdings`.
         old: what the new placement takes from its parts. None: it has none, or they do not matter.
         mesh: the mesh for which its record was made. None: it has no record.
         is_same_rank: this record was made for the rank that the process has now.
@@ -116,7 +114,6 @@ class _Report(msgspec.Struct, frozen=True, array_like=True, gc=False):
     options: RankOptions
     num_optimizers: int
     orders: list[int]
-    fits_orphans: bool
     old: _OldDivision | None
     mesh: tuple[int, ...] | None = None
     is_same_rank: bool = False
@@ -142,20 +139,16 @@ class Holdings:
     Attributes:
         give_up: makes the process forget all parts that it has, so that their memory can be freed.
         give_up_own: does so only for the part with which the process has trained.
-        orphans: their source, if this process has one.
         copies: for the label of each part, a function that returns the part.
         shard: the main shard with which the process has trained, even if it is gone, or -1.
         record: the small state that this process or its predecessor has kept of the step.
-        fits_orphans: see `CommittedState`.
     """
 
     give_up: Callable[[], None]
     give_up_own: Callable[[], None]
-    orphans: OrphanSource | None = None
     copies: dict[StateCopy, Callable[[], Part]] = field(default_factory=dict)
     shard: int = -1
     record: bytes | None = None
-    fits_orphans: bool = False
 
 
 class Restoration:
@@ -166,7 +159,6 @@ class Restoration:
         layouts: the layouts of the new modules, if they are on a mesh.
         options: the options of each rank, after `describe`.
         reads_memory: the state comes from a memory checkpoint, after `load`.
-        reads_orphan: a shard is the orphan of a dead rank, after `load`.
         hashes: those that the restored tensors had at their commit, after `load`.
         had_no_replicas: the state comes from a single rank or from a mesh, after `describe`. So it
             does not show whether the ranks of a job without a mesh stay equal.
@@ -206,7 +198,7 @@ class Restoration:
         self._old_division: StateDivision | None = None  # see `_Report`
         self._old = Placement()  # of any old part, after `load`
         self.options: list[RankOptions] = []
-        self.had_no_replicas = self.reads_memory = self.reads_orphan = False
+        self.had_no_replicas = self.reads_memory = False
         self.hashes: Hashes = {}
         self._reports: list[_Report] = []  # by rank
         self._had = array("i")  # the `Holdings.shard` of each rank
@@ -332,7 +324,7 @@ class Restoration:
             old = _OldDivision(
                 placement.main.division, placement.owned_names, placement.divided_step
             )
-        own = _Report(options, *optimizers, holdings.fits_orphans, old)
+        own = _Report(options, *optimizers, old)
         if holdings.record:
             record = outline_of(holdings.record)
             own = msgspec.structs.replace(
@@ -438,7 +430,7 @@ class Restoration:
         mine = chosen.of_rank(self._rank)
         if not any(label.is_live for label in mine.values()):
             holdings.give_up_own()
-        parts = {shard: self._open(label, holdings, chosen) for shard, label in mine.items()}
+        parts = {shard: holdings.copies[label]() for shard, label in mine.items()}
         holdings.copies.clear()
         self._records = [
             parts[label.shard].metadata.record for label in mine.values() if not label.is_live
@@ -467,22 +459,6 @@ class Restoration:
         modules = self._old.owners.keys() & map(object_of, self._registry.parameters)
         if lost := sorted(modules.difference(map(object_of, part.tensors))):
             note(f"rank {self._rank}: {', '.join(lost)} begins again, because another rank had it")
-
-    def _open(
-        self, label: StateCopy, holdings: Holdings, chosen: Mapping[int, Mapping[int, StateCopy]]
-    ) -> Part:
-        """Return a part that this rank gives. It adopts an orphan if it alone wants this shard."""
-        if not label.is_orphan or holdings.orphans is None:
-            return holdings.copies[label]()
-        for rank, given in (pair for givers in chosen.values() for pair in givers.items()):
-            if given.is_live and not self._reports[rank].fits_orphans:
-                holdings.orphans.refuse()
-                text = (
-                    f"rank {rank} cannot show that its shard is unchanged since step {given.step}"
-                )
-                raise CheckpointMissing(text, step=given.step)
-        adopts = self.is_divided_alike and self.shard_map.holders[label.shard] == [self._rank]
-        return holdings.orphans.open(label, adopts=adopts)
 
     def changed_owners(self, snapshot: StateSnapshot) -> list[str]:
         """Return in words which objects of some ranks are new or gone, given the result of `load`.
@@ -629,9 +605,7 @@ class Restoration:
         if (choice := choose_copies(held)) is None:
             raise CheckpointMissing(lost_text(*lost_shards(held)), step=step)
         self.reads_memory = choice.distance == DISTANCES["memory"]
-        chosen = Givers(choice, self.shard_map.holders)
-        self.reads_orphan = chosen.gives_orphan()
-        return chosen
+        return Givers(choice)
 
     def _copy(self, parts: Mapping[int, Part], need: Need, memory: Memory) -> dict[int, Part]:
         """Give each rank the whole parts that it wants, and return all parts of this rank.

@@ -3,7 +3,7 @@
 All ranks compute this from the same labels, so they need no further message to agree.
 """
 
-from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import groupby, product
 from operator import itemgetter
 from typing import NamedTuple
@@ -34,41 +34,19 @@ def inherit(had: Sequence[int], num_shards: int, heirs: Mapping[int, int]) -> li
     ]
 
 
-def with_one_reader(
-    givers: Mapping[int, StateCopy], wanting: Container[int]
-) -> dict[int, StateCopy]:
-    """Return the givers of a shard, of which at most one reads an orphan.
-
-    All ranks of a node offer its orphans. But each reader compares all bytes with their checksum,
-    and may adopt the orphan. So it is a rank that wants this shard, if there is one.
-
-    Args:
-        wanting: the ranks that hold the new shard with this number.
-    """
-    readers = [rank for rank, label in givers.items() if label.is_orphan]
-    if not readers:
-        return dict(givers)
-    shard = givers[readers[0]].shard
-    reader = next((rank for rank in readers if rank in wanting), readers[shard % len(readers)])
-    return {rank: label for rank, label in givers.items() if rank == reader or rank not in readers}
-
-
 class Givers(Mapping[int, dict[int, StateCopy]]):
     """For each shard, the ranks that give it, ascending, with the labels of their copies.
 
     An entry is computed when it is needed, because a rank needs few of them.
-
-    Args:
-        wanting: the ranks that hold each new shard.
     """
 
-    def __init__(self, choice: Choice, wanting: Mapping[int, Sequence[int]]) -> None:
-        self.choice, self._wanting = choice, wanting
+    def __init__(self, choice: Choice) -> None:
+        self.choice = choice
 
     def __getitem__(self, shard: int) -> dict[int, StateCopy]:
         if not 0 <= shard < len(self):
             raise KeyError(shard)
-        return with_one_reader(self.choice.givers(shard), self._wanting.get(shard, ()))
+        return self.choice.givers(shard)
 
     def __iter__(self) -> Iterator[int]:
         return iter(range(len(self)))
@@ -89,25 +67,16 @@ class Givers(Mapping[int, dict[int, StateCopy]]):
         It leaves out the ranks that certainly give their shard themselves. After a fault these are
         nearly all, and `rounds_of` would compute the givers for each of them.
         """
-        lacking, of_orphans = [list(shards) for shards in wanted], self._shards_of_orphans()
+        lacking = [list(shards) for shards in wanted]
         for (first, last), label in self.choice.labels:
             if label.distance < self.choice.distance:
                 continue  # a farther copy may take its place
             held = label.shards
             for shards, rank in product(lacking, range(first, last + 1)):
                 own = (label.shard + rank - first,) if label.is_spread else held
-                if shards[rank] in own and shards[rank] not in of_orphans:  # see `with_one_reader`
+                if shards[rank] in own:
                     shards[rank] = -1
         return Need(self, lacking)
-
-    def gives_orphan(self) -> bool:
-        """Return whether any shard is the orphan of a dead rank."""
-        given = (self[shard].values() for shard in self._shards_of_orphans())
-        return any(label.is_orphan for labels in given for label in labels)
-
-    def _shards_of_orphans(self) -> set[int]:
-        orphans = (label for _, label in self.choice.labels if label.is_orphan)
-        return {shard for label in orphans for shard in label.shards}
 
 
 class Route(NamedTuple):

@@ -12,6 +12,8 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from resilient.ext.arena.arena import MIN_BLOCK_BYTES
+from resilient.ext.arena.state import arena_of
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
@@ -20,8 +22,6 @@ import resilient
 from resilient.core.state.boxes import size_of
 from resilient.core.state.moving import transfer
 from resilient.core.torch_private.tensors import assert_on_device, local_tensor
-from resilient.ext.arena.arena import MIN_BLOCK_BYTES
-from resilient.ext.arena.state import arena_of
 from tests.support.waiting import wait_at_gate
 
 WIDTH, BATCH_SIZE, NUM_STEPS = 12, 4, 14

@@ -37,7 +37,6 @@ from resilient_run.core.decisions.policy import (
     tell,
 )
 from resilient_run.core.decisions.state import (
-    has_checkpoint,
     unranked_state_of,
 )
 
@@ -105,7 +104,7 @@ def on_node_joined(draft: DecisionDraft, event: ev.NodeJoined) -> None:
             completion.note_finished(draft, rank_bit(draft, report.worker), report.finished_step)
     draft.know_progress(event)
     draft.set(managed=draft.state.managed or event.managed)
-    draft.set(is_young=draft.state.is_young and not has_checkpoint(event.in_memory))
+    draft.set(is_young=draft.state.is_young and not event.in_memory)
     ask_for_mesh(draft, event.parallel)
     roster = draft.state.roster
     # The report of the node lists its ranks that are still in the generation. All its other ranks
@@ -224,7 +223,7 @@ def on_delayed(draft: DecisionDraft, event: ev.OrdersDelayed) -> None:
 def on_in_memory(draft: DecisionDraft, event: ev.CheckpointsInMemory) -> None:
     """Note which checkpoints the memory of a node has."""
     draft.own("in_memory")[event.node] = event.state_copies
-    draft.set(is_young=draft.state.is_young and not has_checkpoint(event.state_copies))
+    draft.set(is_young=draft.state.is_young and not event.state_copies)
 
 
 def on_room_for_spares(draft: DecisionDraft, event: ev.RoomForSpares) -> None:

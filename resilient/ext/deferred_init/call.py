@@ -7,7 +7,7 @@ from resilient.core.loop.extension import CallExtension, Objects
 from resilient.core.state.manifest import Mesh
 from resilient.core.state.objects.shard import derived_ids, shards_in
 from resilient.core.torch_private.tensors import sharded_parameters
-from resilient.ext.arena.fills import Fills, Record
+from resilient.ext.deferred_init.fills import Fills, Record
 
 
 class DeferredInitialization(CallExtension):

@@ -17,8 +17,8 @@ from torch.jit._trace import trace  # public only before torch 2.16
 from torch.utils.dlpack import to_dlpack
 
 from resilient.core.state.tensor_memory import pending_writes, take_over
-from resilient.ext.arena import fills
-from resilient.ext.arena.fills import Fills, Record
+from resilient.ext.deferred_init import fills
+from resilient.ext.deferred_init.fills import Fills, Record
 
 WIDTH = 32
 

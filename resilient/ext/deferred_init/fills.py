@@ -40,9 +40,8 @@ from resilient.core.torch_private.tensors import (
     take_marks,
     unobserved,
 )
-from resilient.ext.arena import torch_private
-from resilient.ext.arena.storages import block_of, exchange
-from resilient.ext.arena.torch_private import FILLS, swap_memory
+from resilient.ext.deferred_init import torch_private
+from resilient.ext.deferred_init.torch_private import FILLS, swap_memory
 
 Record = dict[bytes, bytes]
 """The state of the generator after each fill, by a hash of the fill and of the state before it."""
@@ -396,7 +395,7 @@ class _PendingMemory(MemoryManager):
             return
         is_alike = (new.device, _View.of(new)) == (old.device, _View.of(old))
         if is_alike and theirs is not None and theirs.resizable() and _may_replace(old, mine):
-            exchange(mine, theirs)
+            swap_memory(mine, theirs)
             swap_memory(theirs, mine[:])  # this slice is not resizable, so nobody takes it again
             _pending.pop(mine, None)
         _make_up(mine)
@@ -406,9 +405,8 @@ _MANAGER = _PendingMemory()
 
 
 def _may_replace(old: Tensor, storage: UntypedStorage) -> bool:
-    """Return whether the storage of a tensor has nothing else. In an arena, it may have padding."""
-    theirs = old.untyped_storage()
-    return theirs.nbytes() == storage.nbytes() and (_covers(old) or block_of(theirs) is not None)
+    """Return whether the storage of a tensor has nothing else, and the size of another one."""
+    return old.nbytes == storage.nbytes() and _covers(old)
 
 
 def offer_record(store: Store, record: Record) -> None:

@@ -1,9 +1,8 @@
 """The private names of torch with which this extension intercepts calls, and exchanges memory.
 
-If a release lacks one of them, its `Feature` is off, and the job computes the same.
+If a release lacks one of them, `FILLS` is off, and the job computes the same.
 """
 
-import ctypes
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -17,14 +16,6 @@ from resilient.core.private_names import Feature
 
 _C: Any = torch._C
 
-ARENA = Feature(
-    "a sharded job returns to a memory checkpoint when a rank dies",
-    {
-        "torch:_C": "_accelerator_getAllocatorSettings _accelerator_setAllocatorSettings "
-        "_construct_storage_from_data_pointer",
-        "torch:UntypedStorage": "_swap_data_ptr_",
-    },
-)
 FILLS = Feature(
     "each recovery initialises the weights again, which takes longer",
     {
@@ -108,7 +99,7 @@ def remove_memory(tensor: Tensor, message: str) -> None:
     GPUs. In other builds, some operators that only read crash instead, at the address 0.
     """
     storage = tensor.untyped_storage()
-    nothing = foreign_storage(0, storage.device, storage.nbytes())
+    nothing = _C._construct_storage_from_data_pointer(0, storage.device, storage.nbytes())
     swap_memory(storage, nothing)
     _C._set_throw_on_mutable_data_ptr(tensor)
     if hasattr(_C, "_set_storage_data_ptr_access_error_msg"):
@@ -118,43 +109,3 @@ def remove_memory(tensor: Tensor, message: str) -> None:
 def swap_memory(one: UntypedStorage, other: UntypedStorage) -> None:
     """Exchange the memory of two storages of the same size, for all tensors that use them."""
     one._swap_data_ptr_(other)  # type: ignore[attr-defined]
-
-
-def foreign_storage(address: int, device: torch.device, num_bytes: int) -> UntypedStorage:
-    """Return a storage for memory that the caller keeps. It cannot be resized or marked."""
-    storage: UntypedStorage = _C._construct_storage_from_data_pointer(address, device, num_bytes)
-    return storage
-
-
-def ordinary_storage(address: int, device: torch.device, num_bytes: int) -> UntypedStorage:
-    """Return a storage for memory that the caller keeps, which torch treats like its own memory.
-
-    So it takes `mark_memory`, and gets memory from torch's allocator when it is resized. No
-    function of torch creates such a storage. So an empty one gets the five words of a foreign one:
-    its address, a deleter that does nothing, the argument of the deleter, the device and the size.
-
-    Raises:
-        RuntimeError: this release of torch has other words. Nothing was written.
-    """
-    storage, foreign = UntypedStorage(0, device=device), foreign_storage(address, device, num_bytes)
-    words, (start, deleter, argument, place, size) = _words_of(storage), _words_of(foreign)
-    if (start, argument, size) != (address, 0, num_bytes) or any(words[::2]):
-        raise RuntimeError("a storage has an unknown layout")
-    words[:] = address, deleter, address, place, size
-    return storage
-
-
-def use_expandable_segments() -> None:
-    """Let the allocator for GPUs take its further memory in pages that the driver can export."""
-    settings = _C._accelerator_getAllocatorSettings()  # the next call resets all that it omits
-    _C._accelerator_setAllocatorSettings(f"{settings},expandable_segments:True".lstrip(","))
-    torch.cuda.empty_cache()
-
-
-def address_of(storage: UntypedStorage) -> int:
-    """Return the present address of a storage. `data_ptr` would remove its mark."""
-    return int(_words_of(storage)[0])
-
-
-def _words_of(storage: UntypedStorage) -> Any:
-    return (ctypes.c_uint64 * 5).from_address(storage._cdata + 16)  # after the counts of its users
