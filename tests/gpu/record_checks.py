@@ -1,7 +1,6 @@
 """The checks of test_records.py. Each of them runs in a process of its own."""
 
 import ctypes
-import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest import mock
@@ -13,11 +12,10 @@ import resilient
 from resilient.core.loop.metrics import LineQueue
 from resilient.core.protocol.model import ResumeKind, ResumePoint
 from resilient.core.protocol.page import Page
-from resilient.core.protocol.peer_page import RecordReceiver, RecordSender
 from resilient.core.state.objects.optimizers import hyperparameters_in
+from resilient.core.state.objects.values import load
 from resilient.core.state.protect import Protected
-from resilient.core.state.small_state.open_record import closed_part, without_waiting
-from resilient.core.state.small_state.record import RankRecord, record_of
+from resilient.core.state.small_state.record import RankRecord, dump_fields, record_of
 from resilient.core.state.verdict import Verdict
 from tests.support.waiting import wait_until
 
@@ -55,13 +53,11 @@ class Rank:
         for step in range(1, num_steps + 1):
             self.state.rank_state.compare(None)
             self.step(step)
-            self.state.settle()
 
-    def step(self, step: int, verdict: int = 1) -> None:
+    def step(self, step: int) -> None:
         self.model.running_mean += 1
         self.model.num_batches_tracked += 1
         self.stats.count += 1
-        self.state.context.verdict = Verdict(torch.full((), verdict, device=self.device))
         self.stats.total += step
         self.model.last = self.stats.total * 2
         self.rate /= 2
@@ -71,15 +67,13 @@ class Rank:
         self.state.rank_state.restore(other.state.live.snapshot(step), record)
 
 
-def a_step_does_not_wait_and_its_page_restores_a_new_process() -> None:
+def a_record_restores_a_new_process() -> None:
     rank, new = Rank(), Rank(num_steps=0)
-    with stopped_gpu():
-        rank.model.mask.data.triu_()
-        rank.step(6)
-        rank.stats.total += 100  # this belongs to the next step
-        rank.rate += 100
-        assert rank.page.kept(6) is None
-    new.restore(rank, 6, rank.page.kept(6))
+    rank.model.mask.data.triu_()
+    rank.step(6)
+    rank.stats.total += 100  # this belongs to the next step
+    rank.rate += 100
+    new.restore(rank, 6, rank.state.records.own_record(6))
     assert (new.stats.count, new.stats.total.item(), new.model.last.item()) == (6, 21, 42)
     assert new.model.running_mean.tolist() == [6] * 3 and new.model.mask.sum() == 6
     assert (
@@ -88,19 +82,26 @@ def a_step_does_not_wait_and_its_page_restores_a_new_process() -> None:
     assert not new.notes
 
 
+def many_values_need_one_transfer() -> None:
+    plains = {str(n): torch.full((n % 3,), n, device="cuda").float() for n in range(1000)}
+    with mock.patch.object(torch.Tensor, "cpu", autospec=True, side_effect=torch.Tensor.cpu) as cpu:
+        values = dump_fields(plains)
+    assert cpu.call_count == 1
+    assert all(torch.equal(load(values[key]), tensor) for key, tensor in plains.items())
+
+
 def a_write_that_the_host_does_not_see_is_restored_and_undone() -> None:
     rank, new, third = Rank(), Rank(num_steps=0), Rank(num_steps=0)
     table, constant = new.model.tables
     first = constant.item()
-    with stopped_gpu():
-        rank.model.tables[0].data[1].add_(7)
-        rank.step(6)
-        rank.model.tables[0].data[2].add_(9)  # this belongs to the next step
-    new.restore(rank, 6, rank.page.kept(6))
+    rank.model.tables[0].data[1].add_(7)
+    rank.step(6)
+    rank.model.tables[0].data[2].add_(9)  # this belongs to the next step
+    new.restore(rank, 6, rank.state.records.own_record(6))
     assert (table.tolist(), constant.item()) == ([0, 7, 0], first) and not new.notes
-    rank.restore(rank, 6, rank.page.kept(6))
+    rank.restore(rank, 6, rank.state.records.own_record(6))
     new.step(7)
-    third.restore(new, 7, new.state.records.by_step[7])
+    third.restore(new, 7, new.state.records.own_record(7))
     assert rank.model.tables[0].tolist() == third.model.tables[0].tolist() == [0, 7, 0]
 
 
@@ -142,7 +143,7 @@ def a_record_has_a_copy_that_is_on_its_way_to_pinned_memory() -> None:
         state.commit(5)
         side.synchronize()
         last.zero_()
-        state.rank_state.restore(state.live.snapshot(5), state.records.by_step[5])
+        state.rank_state.restore(state.live.snapshot(5), state.records.own_record(5))
         assert last[1] == 5, name
 
 
@@ -155,7 +156,7 @@ def the_records_are_those_of_a_cpu() -> None:
     for rank in Rank("cpu"), Rank():
         rank.step(6)
         torch.cuda.synchronize()
-        found.append(essence(newest := record_of(rank.page.kept(6))))
+        found.append(essence(newest := record_of(rank.state.records.own_record(6))))
     assert found[0] == found[1]
     assert not any("mask" in key for key in newest.values)
 
@@ -167,50 +168,8 @@ def the_digest_shows_a_parameter_and_a_learning_rate() -> None:
     for rank in ranks:
         rank.step(6)
     torch.cuda.synchronize()
-    digests = [record_of(rank.page.kept(6)).digests for rank in ranks]
+    digests = [record_of(rank.state.records.own_record(6)).digests for rank in ranks]
     assert digests[0] == digests[1] and len(set(digests)) == 3
-
-
-def after_a_bad_verdict_only_the_record_of_the_step_before_counts() -> None:
-    rank = Rank()
-    sender = rank.state.records.writer.sender = mock.Mock()
-    with stopped_gpu():
-        rank.step(6, verdict=0)
-    assert not rank.state.settle()
-    assert rank.page.kept(6) is None and list(rank.state.records.by_step) == [5]
-    assert rank.state.records.digests[-1].step == 5
-    rank.state.records.writer.end_sending()
-    sender.send.assert_not_called()
-
-
-def the_next_node_gets_a_record_when_the_device_has_completed_it() -> None:
-    rank, peer, (ours, theirs) = Rank(), Page.create(), socket.socketpair()
-    rank.state.records.writer.sender = RecordSender(lambda: ours)
-    receiver = RecordReceiver(theirs, peer, lambda label, record: None)
-
-    def newest() -> bytes | None:
-        receiver.receive()
-        return peer.kept(6)
-
-    with stopped_gpu():
-        rank.step(6)
-        assert newest() is None
-    wait_until(newest, "the record")
-    assert record_of(newest()) == record_of(rank.page.kept(6))
-
-
-def a_seal_does_not_wait_and_an_old_snapshot_outlasts_its_area() -> None:
-    rank = Rank()
-    live = rank.state.live
-    with stopped_gpu():
-        rank.step(6)
-        sealed = live.part_of(without_waiting(snapshot := live.committed.snapshot), 0)
-    for step in range(7, 14):
-        rank.state.settle()
-        rank.stats.growing = torch.ones(4 << step, device="cuda")
-        rank.step(step)
-    assert closed_part(sealed)[:2] == live.part_of(snapshot, 0)[:2]
-    assert record_of(rank.state.records.by_step[13]) == record_of(rank.page.kept(13))
 
 
 def a_logged_value_is_written_on_arrival_unless_its_verdict_is_bad() -> None:
@@ -237,6 +196,5 @@ def a_record_follows_a_buffer_to_other_memory() -> None:
     for step, change in enumerate(changes, 6):
         change()
         rank.step(step)
-        rank.state.settle()
-        new.restore(rank, step, rank.state.records.by_step[step])
+        new.restore(rank, step, rank.state.records.own_record(step))
         assert all(map(torch.equal, model.buffers(), new.model.buffers()))

@@ -1,4 +1,4 @@
-"""The GPU completes the records of its rank, and the host does not wait for it."""
+"""A record has the values that are on the GPU."""
 
 import pytest
 
@@ -12,14 +12,12 @@ pytestmark = pytest.mark.gpu
 @pytest.mark.parametrize(
     "check",
     [
-        checks.a_step_does_not_wait_and_its_page_restores_a_new_process,
+        checks.a_record_restores_a_new_process,
+        checks.many_values_need_one_transfer,
         checks.a_write_that_the_host_does_not_see_is_restored_and_undone,
         checks.a_record_has_a_copy_that_is_on_its_way_to_pinned_memory,
         checks.the_records_are_those_of_a_cpu,
         checks.the_digest_shows_a_parameter_and_a_learning_rate,
-        checks.after_a_bad_verdict_only_the_record_of_the_step_before_counts,
-        checks.the_next_node_gets_a_record_when_the_device_has_completed_it,
-        checks.a_seal_does_not_wait_and_an_old_snapshot_outlasts_its_area,
         checks.a_logged_value_is_written_on_arrival_unless_its_verdict_is_bad,
         checks.a_record_follows_a_buffer_to_other_memory,
     ],
@@ -54,22 +52,5 @@ def test_the_dropout_of_an_rnn_is_refused_and_never_seeded_without_need(python):
             torch.rand(1, device="cuda")
             state.write(saved)
             assert setter.called and state.read() == saved
-        """
-    )
-
-
-def test_a_garbage_collection_may_unpin_memory_during_a_capture(python):
-    python(
-        """
-        import mmap
-        from resilient.core.state.small_state import record_writer
-        words = torch.frombuffer(mmap.mmap(-1, 1 << 16), dtype=torch.int64)
-        count = torch.zeros((), device="cuda")
-        assert not int(torch.cuda.cudart().cudaHostRegister(words.data_ptr(), words.nbytes, 0))
-        with torch.cuda.graph(graph := torch.cuda.CUDAGraph()):
-            count += 1
-            record_writer._unregister(words)
-        graph.replay()
-        assert count == 1 and not words.is_pinned()
         """
     )

@@ -201,8 +201,6 @@ NO_PATCHES = {
     *("averaging.py: reducer.check", "sparse.py: self._votes.propose_next_step"),
     "agent.py: starter.fork(order, None).listener",
     "internals.py: _listeners[id(owner)]",
-    "record_writer.py: weakref.finalize(self, _unregister, words).atexit",
-    "protect.py: self.rank_state.verdict",
     "recomputation.py: self._rank_state.flag",
     "batch_hooks.py: self._epochs.shown_step",
     *("indexed.py: writes.is_elsewhere", "indexed.py: writes.is_busy", "kept.py: writes.is_busy"),

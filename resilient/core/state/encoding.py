@@ -13,7 +13,7 @@ original object does.
 import ctypes
 import sys
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cache
 from typing import Any
 
@@ -53,6 +53,8 @@ _SMALL_INTS = range(-(1 << 63), 1 << 64)
 """MessagePack has integers of up to 64 bits, but numpy generators use 128 bits."""
 _MAX_DECIMAL_BITS = 2000
 """Python may refuse to convert a longer integer to decimal digits, and needs quadratic time."""
+_TRANSFER_BYTES = 4 << 20
+"""The usual size of a transfer in `contents_of`. A full GPU must have room to join its parts."""
 _MAX_PATH_CHARS = 60
 _FEW = 16  # a shorter list is faster without a look at all of its types
 _DENSE = frozenset({torch.Tensor, torch.nn.Parameter})
@@ -122,21 +124,36 @@ def wait_for_gpu() -> None:
 
 def node_of_tensor(tensor: torch.Tensor) -> Node:
     """Return a node with the content of a small tensor. On a GPU, this waits for the device."""
-    return open_node_of(tensor.detach().cpu())
+    return nodes_of_tensors([tensor.detach().cpu()])[0]
 
 
-def open_node_of(tensor: torch.Tensor) -> Node:
-    """Return the same as `node_of_tensor` without a wait, and so maybe with a hole."""
-    copy = tensor.detach().clone(memory_format=torch.contiguous_format)
-    return [dtype_name(tensor.dtype), list(tensor.shape), bytes_or_hole(copy)]
+def nodes_of_tensors(tensors: Sequence[torch.Tensor]) -> list[Node]:
+    """Return `node_of_tensor` for each of these tensors; see `contents_of`."""
+    pairs = zip(tensors, contents_of(tensors), strict=True)
+    return [[dtype_name(tensor.dtype), list(tensor.shape), data] for tensor, data in pairs]
 
 
-def bytes_or_hole(copy: torch.Tensor) -> bytes | torch.Tensor:
-    """Return the bytes of a contiguous tensor to which nobody writes any more. Those on a device
-    stay there, as a *hole*; see small_state/record.py."""
+def contents_of(tensors: Iterable[torch.Tensor]) -> list[bytes]:
+    """Return the bytes of small tensors. A device sends many of them in one transfer."""
+    parts = list(map(_as_bytes, tensors))
+    transfers: dict[tuple[torch.device, int], list[int]] = {}
+    num_bytes = 0
+    for index, part in enumerate(parts):
+        if not part.is_cpu:
+            num_bytes += len(part)
+            transfers.setdefault((part.device, num_bytes // _TRANSFER_BYTES), []).append(index)
+    for indexes in transfers.values():
+        some = [parts[index] for index in indexes]
+        arrived = torch.cat(some).cpu().split_with_sizes(list(map(len, some)))
+        for index, part in zip(indexes, arrived, strict=True):
+            parts[index] = part
+    return [part.numpy().tobytes() for part in parts]
+
+
+def _as_bytes(tensor: torch.Tensor) -> torch.Tensor:
+    dense = tensor.detach().resolve_conj().resolve_neg().contiguous()
     # A tensor with one element can have any stride, but `view(dtype)` needs a stride of 1.
-    data = copy.as_strided((copy.numel(),), (1,)).view(torch.uint8)
-    return data.numpy().tobytes() if data.is_cpu else data
+    return dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
 
 
 def tensor_of_node(node: Node) -> torch.Tensor:
@@ -362,15 +379,9 @@ def _unpack_items(mapping: Any, node: list[Any], start: int, get: Get) -> Any:
 _encoder = msgspec.msgpack.Encoder()
 
 
-def encode(value: Any, place_of: Callable[[Any], Any] | None = None) -> bytes:
-    """Return a node as bytes. It may also be a plain list or dict of nodes.
-
-    Args:
-        place_of: returns the value that stands for a hole.
-    """
+def encode(value: Any) -> bytes:
+    """Return a node as bytes. It may also be a plain list or dict of nodes."""
     try:
-        if place_of is not None:
-            return msgspec.msgpack.encode(value, enc_hook=place_of)
         return _encoder.encode(value)
     except (
         OverflowError,

@@ -89,7 +89,6 @@ class Protected:
         self.rank_state = RankState(page, note, has_derived_random=derived_random, store=store)
         self.records, self.fields = self.rank_state.records, self.rank_state.fields
         self.records.may_publish = context.may_publish
-        self.rank_state.verdict = lambda: context.verdict
         self.live = live = LiveState(context, self.rank_state)
         self.changes = ScriptChanges(live)
         self.replay = Replay(context, live, self.changes)
@@ -251,8 +250,7 @@ class Protected:
         """
         if self.live.registry is None:
             raise ConfigError("nothing is protected: call job.protect() before the first step")
-        if self.live.keeps_copy or self.result.is_returning:
-            self.context.settle()  # this commit could not be taken back
+        self.context.settle()  # a record cannot be taken back
         self.replicas.drop_unused()
         self._before_step()  # a gradient scaler may have skipped the optimizer step
         self.replay.begin_batches()  # an epoch may have no batches
@@ -273,7 +271,6 @@ class Protected:
         """
         self.live.settle()
         if (verdict := self.context.verdict) is not None and not verdict.wait():
-            self.records.take_back()
             return False
         self.context.verdict = None
         return True

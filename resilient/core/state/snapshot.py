@@ -7,9 +7,9 @@ committed.py. The metadata (buffers, schedulers, gradient scalers, the position 
 copied.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from operator import attrgetter, eq, methodcaller
+from operator import attrgetter
 from typing import Any, get_args
 
 import torch
@@ -18,17 +18,11 @@ from torch import Tensor
 from resilient.core.state.boxes import Box
 from resilient.core.state.encoding import wait_if_pinned
 from resilient.core.state.manifest import Entry, Kind, Metadata
-from resilient.core.state.verdict import Verdict
 from resilient.core.torch_private.tensors import local_tensor, local_tensors
 
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
 Tensors = dict[str, Tensor]
-
-MAX_DOUBLED_BYTES = 1 << 20
-"""A larger buffer has only one copy, also at a provisional commit."""
-
-_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 @dataclass
@@ -157,96 +151,42 @@ def same_bits(a: Tensor, b: Tensor) -> bool:
 
 
 class BufferCopies:
-    """Copies of the buffers at the last commit. Each commit uses the same memory again.
+    """Copies of the buffers, which a forward pass may change while a checkpoint is written.
 
-    Each commit copies every buffer, also a constant one. To know that it is unchanged, the commit
-    would have to read it anyway, and to wait for the device; see watch.py.
-
-    A provisional commit must keep the copies of the commit before. Small buffers have a second set
-    for this. A full GPU has no room for that of a large one, so its copy is gated like an update.
+    Each call uses the same memory again, because a full GPU has no room for a second set.
     """
 
     def __init__(self) -> None:
-        self._forms: list[Any] = []  # of the last sources
-        self._sets = [_CopySet({})]  # the newest one first
+        self._copies: Tensors = {}
+        self._forms: dict[str, Any] = {}  # of their sources
 
-    def take(
-        self, tensors: Tensors, verdict: Verdict | None = None, *, is_apart: bool = False
-    ) -> Tensors:
-        """Return copies of the buffers. Python loops over small ones only if a form has changed.
+    def take(self, tensors: Tensors, *, is_apart: bool = False) -> Tensors:
+        """Return copies of the buffers.
 
         Args:
-            verdict: if it is bad, the last result stays valid, and this one is not.
             is_apart: the last result stays valid, and no later call overwrites this one.
         """
         wait_if_pinned(filter(attrgetter("is_cpu"), tensors.values()))
         if is_apart:
             return {key: local_of(tensor).clone() for key, tensor in tensors.items()}
-        sources = local_tensors(tensors.values())
-        forms = _forms_of(tensors, sources)
-        if len(sources) != len(self._forms) or not all(map(eq, forms, self._forms)):
-            self._allocate(tensors, sources)
-        if verdict is not None:
-            if len(self._sets) == 1:
-                self._sets.append(self._sets[0].doubled())
-            self._sets.reverse()
-        if sources:
-            self._sets[0].fill(sources, verdict)
-        return dict(self._sets[0].copies)
-
-    @torch.inference_mode(False)  # a section may commit in this mode, and later commits write here
-    def _allocate(self, tensors: Tensors, sources: list[Tensor]) -> None:
-        forms = list(_forms_of(tensors, sources))
-        # Memory that does not fit any more is freed first.
-        kept = {key: self._sets[0].copies[key] for key, *_ in {*forms}.intersection(self._forms)}
-        self._forms, self._sets = [], [_CopySet({})]
-        pairs = zip(tensors, sources, strict=True)
-        copies = {key: kept[key] if key in kept else new.detach().clone() for key, new in pairs}
-        self._forms, self._sets = forms, [_CopySet(copies)]
-
-
-class _CopySet:
-    """The memory for one copy of each buffer."""
-
-    def __init__(self, copies: Tensors) -> None:
-        self.copies = copies
-        self._large: dict[str, int] = {}  # their positions
+        sources = dict(zip(tensors, local_tensors(tensors.values()), strict=True))
+        forms = {key: (t.shape, t.dtype, t.device, t.stride()) for key, t in sources.items()}
+        if forms != self._forms:
+            self._allocate(sources, forms)
         # On a device, one kernel copies many tensors, if they have the same type.
-        self._groups: dict[tuple[torch.device, torch.dtype], tuple[list[Tensor], list[int]]] = {}
-        for position, (key, copy) in enumerate(copies.items()):
-            if copy.numel() * copy.element_size() > MAX_DOUBLED_BYTES:
-                self._large[key] = position
-            else:
-                group, positions = self._groups.setdefault((copy.device, copy.dtype), ([], []))
-                group.append(copy)
-                positions.append(position)
-
-    @torch.inference_mode(False)
-    def doubled(self) -> _CopySet:
-        """Return a set that shares only the large copies with this one."""
-        copies = self.copies.items()
-        return _CopySet({key: old if key in self._large else old.clone() for key, old in copies})
-
-    def fill(self, sources: list[Tensor], verdict: Verdict | None) -> None:
+        groups: dict[Any, list[str]] = {}
+        for key, (_, dtype, device, _) in forms.items():
+            groups.setdefault((dtype, device), []).append(key)
         with torch.no_grad():
-            for group, positions in self._groups.values():
-                torch._foreach_copy_(group, list(map(sources.__getitem__, positions)))
-            for key, position in self._large.items():
-                _copy_if_good(self.copies[key], sources[position], verdict)
+            for keys in groups.values():
+                torch._foreach_copy_([self._copies[k] for k in keys], [sources[k] for k in keys])
+        return {key: self._copies[key] for key in sources}
 
-
-def _copy_if_good(copy: Tensor, source: Tensor, verdict: Verdict | None) -> None:
-    """Copy a tensor unless the verdict is bad. A plain tensor on its device needs no wait."""
-    is_plain = type(copy) is Tensor and copy.layout is torch.strided
-    is_plain &= not (copy.is_quantized or source.is_conj() or source.is_neg())
-    if verdict is not None and is_plain and copy.device == verdict.on_device.device:
-        bits = copy.view(_INTEGERS.get(copy.element_size(), copy.dtype))  # `where` lacks some types
-        torch.where(verdict.on_device.bool(), source.view(bits.dtype), bits, out=bits)
-    elif verdict is None or verdict.wait():
-        copy.copy_(source)
-
-
-def _forms_of(tensors: Tensors, sources: list[Tensor]) -> Iterator[Any]:
-    """Yield the key, the form and the strides of each source."""
-    forms = map(attrgetter("shape", "dtype", "device"), sources)
-    return zip(tensors, forms, map(methodcaller("stride"), sources), strict=True)
+    @torch.inference_mode(False)  # a section may run in this mode, and later calls write here
+    def _allocate(self, sources: Tensors, forms: dict[str, Any]) -> None:
+        # Memory that does not fit any more is freed first.
+        self._forms = {key: form for key, form in self._forms.items() if forms.get(key) == form}
+        self._copies = {key: self._copies[key] for key in self._forms}
+        for key, source in sources.items():
+            if key not in self._copies:
+                self._copies[key], self._forms[key] = source.detach().clone(), forms[key]

@@ -14,7 +14,6 @@ import torch
 from torch import nn
 
 from resilient.core.protocol.model import Rereading, ResumeKind, ResumePoint
-from resilient.core.state.snapshot import MAX_DOUBLED_BYTES
 from resilient.core.state.verdict import Verdict
 from resilient.errors import Interrupted
 from resilient.ext.inject.call import InjectionPoints
@@ -36,7 +35,7 @@ class Training:
     def __init__(self) -> None:
         torch.manual_seed(0)
         self.model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Dropout())
-        self.model.register_buffer("queue", torch.zeros(MAX_DOUBLED_BYTES))
+        self.model.register_buffer("queue", torch.zeros(1 << 20))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), fused=True)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.9)
         self.losses: list[float] = []

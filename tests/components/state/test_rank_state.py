@@ -33,14 +33,11 @@ from resilient.core.state.objects.attributes import Attributes
 from resilient.core.state.objects.values import _KIND, Converter
 from resilient.core.state.protect import Protected
 from resilient.core.state.small_state import comparison
-from resilient.core.state.small_state.rank_state import RankState, RecordsLost
+from resilient.core.state.small_state.rank_state import RankSnapshot, RankState, RecordsLost
 from resilient.core.state.small_state.record import (
-    Draft,
-    OpenValue,
     Outline,
     RankRecord,
     by_sections,
-    head_and_tail,
     outline_of,
     record_of,
 )
@@ -79,9 +76,16 @@ def attached(
     return state
 
 
+def commit(state: RankState, step: int) -> RankSnapshot:
+    """Read and store the record of a step, as a checkpoint does."""
+    of_rank = state.read(0, step=step)
+    state.records.keep(step, of_rank.record)
+    return of_rank
+
+
 def committed(state: RankState, step: int = 5) -> StateSnapshot:
-    record, fields, tensors = state.commit(step)
-    metadata = Metadata(record=record.data(), fields=fields)
+    record, fields, tensors = commit(state, step)
+    metadata = Metadata(record=encode(record), fields=fields)
     return StateSnapshot(step, metadata, others={k: t.clone() for k, t in tensors.items()})
 
 
@@ -157,7 +161,7 @@ def test_a_value_beyond_a_limit_is_refused_with_its_path_and_its_size(make, line
     state = attached({"stats": stats})
     stats.x = make()
     with pytest.raises(ConfigError, match=line):
-        state.commit(5)
+        commit(state, 5)
 
 
 def test_a_restored_value_beyond_the_limit_continues(monkeypatch):
@@ -348,7 +352,7 @@ def test_state_in_a_thread_or_in_fabric_is_suspected(kind, holder, part, is_prot
         saver.helper.start()
         saver.helper.join()
     meter.total += 1
-    state.commit(1)
+    commit(state, 1)
     state.fields.detach(resets=True)
     assert suspects == ([] if is_protected else [f"saver.helper.{part}.total"])
 
@@ -357,7 +361,7 @@ def test_state_in_a_thread_or_in_fabric_is_suspected(kind, holder, part, is_prot
 def test_state_in_a_thread_that_is_created_later_is_suspected(has_state, suspects):
     state = attached({"saver": (saver := Meter())})
     saver.helper = Uploader(Meter()) if has_state else threading.Timer(1, print)
-    state.commit(1)
+    commit(state, 1)
     state.fields.detach(resets=True)
     assert ("saver.helper.meter" in suspects) == bool(suspects) == has_state
 
@@ -420,7 +424,7 @@ def test_a_tensor_that_changes_its_shape_is_refused_at_its_commit():
     state = attached({"x": (tensor := torch.zeros(1))})
     tensor.data = torch.zeros(2)
     with pytest.raises(ConfigError, match=r"x has.*shape"):
-        state.commit(1)
+        commit(state, 1)
 
 
 @pytest.mark.parametrize("name", ["subprocess:Popen", "os:system", f"{__name__}:Path"])
@@ -501,16 +505,16 @@ def test_what_a_rank_sends_does_not_grow_with_the_job():
         page, (ours, theirs) = Page.create(), socket.socketpair()
         state = RankState(page, print)
         state.attach({"stats": resilient.State(total=0.0)}, (), 1, (1, world_size, 1))
-        state.records.writer.sender = RecordSender(lambda ours=ours: ours)
+        state.records.send_to(RecordSender(lambda ours=ours: ours))
         state.begin()
         wait_until(lambda theirs=theirs: select.select([theirs], [], [], 0)[0], "the connection")
         theirs.recv(1 << 20)
         sizes = []
         for step in range(1, 6):
-            state.commit(step)
+            commit(state, step)
             sizes.append(len(theirs.recv(1 << 20, socket.MSG_DONTWAIT)))
         sent[world_size] = sizes
-        state.records.writer.end_sending()
+        state.records.end_sending()
         theirs.close()
         page.close()
     assert sent[256] == sent[65535] and 5000 < min(sent[256]) <= max(sent[256]) < 11_000
@@ -593,7 +597,7 @@ def test_the_process_has_few_copies_of_the_values_and_none_at_its_end(request, c
     state.begin()
     for step in range(1, 11):
         torch._foreach_add_(list(values.values()), int(changes))
-        state.commit(step)
+        commit(state, step)
     assert count_copies(num_bytes)[0] == num_kept
     data = page.kept(10)
     count_copies(num_bytes)
@@ -606,17 +610,9 @@ def test_the_process_has_few_copies_of_the_values_and_none_at_its_end(request, c
     assert os.fstat(page.fd).st_blocks * 512 <= HEADER_BYTES
 
 
-def test_the_head_of_a_record_has_its_outline():
-    record = RankRecord(layout=(2, 3), num_sections=4, rank=5, generation=6)
-    head, _ = head_and_tail(Draft(record, {"x": OpenValue(torch.zeros(8, dtype=torch.uint8))}))
-    for outline in map(outline_of, (head, head + bytes(8), encode(record))):
-        assert (outline.layout, outline.rank, outline.version) == ((2, 3), 5, (4, 6))
-
-
 def test_an_outline_has_the_first_fields_of_a_record():
     names = Outline.__struct_fields__
     assert RankRecord.__struct_fields__[: len(names)] == names
-    assert Draft.__struct_fields__[0] == "record"
     assert names[:2] == ("generators", "values"), "`with_values_of` takes these by their places"
 
 

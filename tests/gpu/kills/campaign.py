@@ -198,7 +198,7 @@ def main() -> int:
     add("--seed", type=int, default=SEED)
     add("--habits", nargs="+", help="kinds of jobs, such as 'fsdp arena'")
     add("--sparse", action="store_true", help="the kinds with sparse commits")
-    mutants = "vote", "gate", "ticket", "seal", "guard"
+    mutants = "vote", "gate", "seal", "guard"
     add("--mutant", default="", choices=mutants, help="leave this out")
     add("--jobs", type=int, default=2, help="at a time")
     add("--logs", type=Path, default=ROOT / "build" / "kills", help="for the jobs that are wrong")

@@ -25,7 +25,6 @@ from resilient.core.loop.sparse import SparseCommits
 from resilient.core.patches import around, patch
 from resilient.core.process.agent_client import AgentClient
 from resilient.core.state.committed_step.live import LiveState
-from resilient.core.state.small_state.record_writer import RecordWriter
 from resilient.core.state.verdict import Verdict
 from tests.gpu.kills.orders import COPY_EVERY, KillOrder, read_notes, window_step, write_note
 from tests.support.waiting import wait_at_gate
@@ -53,19 +52,9 @@ def _trust_own_word(add_up: Any, words: DeviceWords, word: Word, *args: Any) -> 
     return Verdict((words._queue(word, None) != 0).long())
 
 
-def _ignore_verdict(deliver: Any, writer: RecordWriter, page: Any, step: int, record: Any) -> Any:
-    verdict = record.verdict
-    record.verdict = verdict and Verdict(torch.ones_like(verdict.on_device))
-    try:
-        return deliver(writer, page, step, record)
-    finally:
-        record.verdict = verdict
-
-
 MUTANTS = {
     "vote": (DeviceWords, "add_up", _trust_own_word),
     "gate": (Gate, "attach", lambda *_: None),
-    "ticket": (RecordWriter, "_deliver", _ignore_verdict),
     "guard": (
         SparseCommits,
         "_when_confirmed",

@@ -68,12 +68,6 @@ def test_a_rank_that_trusts_its_own_word_logs_wrong_parameters(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_ticket_without_the_verdict_lets_a_wrong_record_count(tmp_path):
-    result = in_windows(tmp_path, "ddp", "bad on the victim", mutant="ticket")
-    assert "begun to differ" in result.error, result  # its digest shows this
-
-
-@pytest.mark.slow
 def test_a_seal_without_the_verdict_lets_a_wrong_shard_count(tmp_path):
     result = in_windows(tmp_path, "fsdp arena", "bad on the victim", mutant="seal")
     assert "is inconsistent" in result.error, result  # Adam has counted a step too few

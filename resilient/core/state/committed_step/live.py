@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import nullcontext, suppress
 from functools import cache
 from itertools import compress
-from operator import is_, itemgetter
+from operator import is_
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -27,17 +27,16 @@ from resilient.core.state.committed import PARAMETERS, CommittedState, KnownWrit
 from resilient.core.state.committed_step.context import RankContext
 from resilient.core.state.committed_step.late_writes import LateWrites
 from resilient.core.state.copies.frozen import FrozenParameters
-from resilient.core.state.encoding import bytes_or_hole, encode
-from resilient.core.state.fingerprint import checksum, hash_of
+from resilient.core.state.encoding import contents_of, encode
+from resilient.core.state.fingerprint import checksum, digest_of, hash_of
 from resilient.core.state.manifest import Entry, Manifest, Metadata, Placement
-from resilient.core.state.objects.optimizers import DeviceNumbers, undivided_values
+from resilient.core.state.objects.optimizers import undivided_values
 from resilient.core.state.objects.registry import ProtectedObjects
 from resilient.core.state.objects.shard import derived_checksums
 from resilient.core.state.owners import object_of
 from resilient.core.state.parts import Hashes, Part, as_part, in_component
-from resilient.core.state.small_state.open_record import TAIL, OpenRecord, OpenSnapshot
 from resilient.core.state.small_state.rank_state import RankSnapshot, RankState, is_comparison_due
-from resilient.core.state.small_state.record import num_sections_in, with_digest
+from resilient.core.state.small_state.record import RankRecord, StateDigest, num_sections_in
 from resilient.core.state.snapshot import KINDS, BufferCopies, StateSnapshot, Tensors, local_of
 from resilient.core.state.verdict import Verdict
 from resilient.core.state.watch import WriteWatch
@@ -192,7 +191,7 @@ class LiveState:
         if known is None or known[0] is not placement or known[1] is not snapshot.entries:
             # This may run in each step, so no Python code runs for a name that was seen before.
             test = in_component(placement, snapshot.entries)
-            cached = cache(lambda name: name == TAIL or test(name))
+            cached = cache(test)
             known = self._tests[shard] = placement, snapshot.entries, cached
         tensors: dict[str, Any] = {}
         for kind in KINDS:
@@ -403,11 +402,9 @@ class LiveState:
         self.num_commits += 1
         if (verdict := self._context.verdict) is not None:
             self._open = _OpenStep(verdict, self._open.before if self._open else None)
-        # The host writes the record twice. Without the first one, a rank that dies while it reads
-        # its tensors would lose the end of its step.
-        of_rank = self.rank_state.commit(step, is_final=not self.takes_digests)
+        of_rank = self.rank_state.read(0, step=step)
         state = self._record(step, of_rank)
-        self.records.amend(step, self.add_digest(state, of_rank))
+        self.records.keep(step, self.add_digest(state, of_rank))
         return state.snapshot
 
     @property
@@ -416,14 +413,13 @@ class LiveState:
         has_replicas = self.placement.main.num_shards < self._context.world_size
         return has_replicas and not (self.keeps_copy or self._context.has_own_comparison)
 
-    def add_digest(self, state: CommittedState, of_rank: RankSnapshot) -> OpenRecord:
+    def add_digest(self, state: CommittedState, of_rank: RankSnapshot) -> RankRecord:
         """Put a digest of the state that replicas share into its record, and return this record.
 
         See replicas.py. The state must have come from `read` just now.
         """
         snapshot = state.snapshot
-        assert isinstance(snapshot, OpenSnapshot) and snapshot.record is not None
-        record, metadata = snapshot.record, snapshot.known
+        record, metadata = of_rank.record, snapshot.metadata
         if not self.takes_digests:
             return record
         owned = self.placement.owned_names
@@ -442,11 +438,11 @@ class LiveState:
         states += sorted(undivided_values(metadata).items())
         values = encode([fields, groups, objects, states])
         sums = [*state.watch.digests(owned), *(WriteWatch(large).digests() if large else ())]
-        numbers = [node[-1] for *_, node in sorted(record.draft.numbers, key=itemgetter(0))]
-        pieces = [hash_of(values), *map(bytes_or_hole, sums), *numbers]
-        draft = with_digest(record.draft, snapshot.step, pieces)
-        snapshot.record = OpenRecord(draft, record.verdict)
-        return snapshot.record
+        digest = digest_of(b"".join([hash_of(values), *contents_of(sums)]))
+        digests = (StateDigest(snapshot.step, record.num_sections, digest),)
+        record = structs.replace(record, digests=digests)
+        snapshot.metadata = structs.replace(metadata, record=encode(record))
+        return record
 
     def follow_modules(self) -> None:
         """Find the parts of the modules that the script has replaced since the last commit."""
@@ -509,33 +505,30 @@ class LiveState:
         """Return the current state as that of a step.
 
         Args:
-            of_rank: the result of `RankState.commit`.
+            of_rank: the result of `RankState.read`.
             is_apart: the state of the last commit must stay valid, so its memory is not used.
             hashes: see `WriteWatch`.
         """
         registry = self.registry
         assert registry is not None
         (objects, others), fields = registry.read_objects(), of_rank.tensors
-        numbers: DeviceNumbers = []
-        optimizers = {entry.name: entry.state_dict(numbers) for entry in registry.optimizers}
-        metadata = Metadata(objects, optimizers, b"", of_rank.fields, registry.made_as)
+        optimizers = {entry.name: entry.state_dict() for entry in registry.optimizers}
+        metadata = Metadata(
+            objects, optimizers, encode(of_rank.record), of_rank.fields, registry.made_as
+        )
         states = self._all_states(registry)
         of_buffers, of_fields = self._copies
-        gate = self._gate if self._open and self._open.before else None
-        buffers = of_buffers.take(registry.read_buffers(), gate, is_apart=is_apart)
+        buffers = of_buffers.take(registry.read_buffers(), is_apart=is_apart)
         if sharded := {key: tensor for key, tensor in fields.items() if is_dtensor(tensor)}:
             shard_checks.check_others(sharded)
-        others |= of_fields.take(fields, gate, is_apart=is_apart)
+        others |= of_fields.take(fields, is_apart=is_apart)
         others |= derived_checksums(registry.shards)
         parameters = registry.parameters
         if self.keeps_copy:
             old = {} if is_apart else self.tensors()
             parameters, states = host_copies(parameters, old), host_copies(states, old)
         tensors = parameters, buffers, states, others
-        snapshot, record = OpenSnapshot(step, metadata, *tensors, self._entries), of_rank.record
-        if numbers:
-            record = OpenRecord(structs.replace(record.draft, numbers=numbers), record.verdict)
-        snapshot.record = record
+        snapshot = StateSnapshot(step, metadata, *tensors, self._entries)
         return CommittedState(snapshot, WriteWatch(parameters | states, hashes=hashes))
 
     def _all_states(self, registry: ProtectedObjects) -> Tensors:

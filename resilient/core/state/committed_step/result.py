@@ -85,7 +85,8 @@ class KeptResult:
                 return
             state = live.committed = self._set_apart(committed)  # a stop may come before the return
         else:
-            state = live.read(committed.step, live.rank_state.read(), is_apart=True)
+            of_rank = live.rank_state.read(live.records.num_sections + 1)
+            state = live.read(committed.step, of_rank, is_apart=True)
             state = self._set_apart(state)
         self._result = _Result(state, checksums_of(registry.parameters))
 

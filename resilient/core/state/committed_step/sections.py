@@ -14,6 +14,7 @@ from resilient.core.state.committed_step.live import LiveState
 from resilient.core.state.committed_step.memory import MemorySaver
 from resilient.core.state.committed_step.replay import Replay
 from resilient.core.state.committed_step.result import KeptResult
+from resilient.core.state.encoding import encode
 from resilient.core.state.small_state.record import outline_of, record_of
 from resilient.core.state.watch import WriteWatch
 from resilient.errors import ConfigError
@@ -70,13 +71,13 @@ class SectionCommit:
             return  # the next commit has the changes
         live.follow_modules()
         has_result = self._result.is_kept and self._result.is_returning
-        of_rank, state = live.rank_state.read(), None
+        of_rank, state = live.rank_state.read(live.records.num_sections + 1), None
         if not committed.is_dirty or has_result:
             self._replay.begin_batches()  # an epoch may have no batches
             state = live.read(committed.step, of_rank, is_apart=True)
             live.add_digest(state, of_rank)
             state = self._result.in_place_of(state.snapshot) if has_result else state
-        record = of_rank.record.data() if state is None else state.snapshot.metadata.record
+        record = encode(of_rank.record) if state is None else state.snapshot.metadata.record
         self._section = _Section(committed.step, record, state)
         live.records.prepare(committed.step, record)
 

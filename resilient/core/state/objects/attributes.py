@@ -27,14 +27,16 @@ from types import FunctionType, MappingProxyType, MethodType
 from typing import Any
 
 import numpy
+import torch
 from torch import Tensor, nn
 from torch.jit import RecursiveScriptModule
 from torch.nn.parallel import DistributedDataParallel
 
 from resilient.core.imports import is_of_framework, is_script_module
-from resilient.core.state.encoding import pack
+from resilient.core.state.encoding import decode, pack
+from resilient.core.state.fingerprint import hash_of
 from resilient.core.state.objects.aliases import NO_ALIASES, Aliases
-from resilient.core.state.objects.marks import GLANCE_COST, Mark, UnseenWrites, glance_at, is_same
+from resilient.core.state.objects.marks import GLANCE_COST, Mark, glance_at, is_same
 from resilient.core.state.objects.plain import (
     MAX_SMALL_BYTES,
     Declared,
@@ -234,16 +236,8 @@ class AttributeWatch:
         self._names = [name for _, name in self._keys]
         self._first_values = [self._first[key] for key in self._keys]
 
-    def _must_wait(self) -> bool:
-        """Return whether only a wait for the device keeps a change of a tensor from being lost."""
-        return True
-
-    def _find_changes(self, *, waits: bool = False) -> None:
-        """Add to `_changed`. Unless something has changed, Python loops only over the arrays.
-
-        Args:
-            waits: compare the tensors on a device in any case.
-        """
+    def _find_changes(self) -> None:
+        """Add to `_changed`. Unless something has changed, Python loops only over the arrays."""
         if self._read is not vars or sum(map(len, self._dicts.values())) != self._num_attributes:
             self._list_attributes()
         keys = self._keys
@@ -256,8 +250,7 @@ class AttributeWatch:
                     self._changed.add(key)
                     if value is _DELETED:  # a new attribute may have kept their number the same
                         self._list_attributes()
-        waits = waits or self._must_wait()
-        if self._joint.has_changed(waits=waits) or any(map(self._has_changed, self._apart)):
+        if self._joint.has_changed() or any(map(self._has_changed, self._apart)):
             self._take_mutated(list(filter(self._has_changed, self._watched)))
         for watched in self._mutated:
             self._changed.update(self._holders_of(watched)[:1])
@@ -285,7 +278,7 @@ class AttributeWatch:
     def look(self) -> list[str]:
         """Compare exactly what the steps only glance at. Return the paths that only this finds."""
         self._list_attributes()
-        self._find_changes(waits=True)
+        self._find_changes()
         found = [watched for watched in self._glanced_at() if watched.mark.has_changed()]
         keys = {self._holders_of(watched)[0] for watched in found} - self._changed
         self._take_mutated(found)
@@ -399,29 +392,28 @@ class Attributes(AttributeWatch, Fields):
         """Yield the first values that are not flat."""
         return (item for item in self._first.items() if not _is_flat(item[1]))
 
-    # ------------------------------------------------------------ see `UnseenWrites`
+    # ------------------------------------------------------------ the records of earlier releases
 
     def _join_marks(self) -> None:
         super()._join_marks()
-        self.unseen = UnseenWrites(self._joint)
         self._tensors.update(self._joint.tensors)
-
-    def _must_wait(self) -> bool:
-        return not self.unseen.suffices()
 
     @property
     def unseen_key(self) -> str:
-        """The key under which a record has the unseen writes."""
+        """The key under which a record of an earlier release has the bytes of all tensors on the
+        device, if a write through `.data` had changed one of them."""
         return f"{self._name}.(tensors on the device)"
 
-    def see_writes(self) -> None:
-        """Wait for the device, so that each written tensor belongs to a changed attribute."""
-        self._find_changes(waits=True)
-
     def repeat_writes(self, saved: Mapping[str, bytes]) -> None:
-        """Repeat the unseen writes of a record, after `write` has got its other fields."""
+        """Write the changed tensors under `unseen_key`, after `write` has got the other fields."""
         marked = dict(item for watched in self._watched for item in watched.mark.tensors)
-        UnseenWrites.repeat(saved, self._tensors | marked)
+        tensors, end = self._tensors | marked, 0
+        for path, size, first_hash in decode(saved["parts"]):
+            data, end = saved["data"][end : end + size], end + size
+            tensor = tensors.get(path)  # the rank may have another pipeline stage now
+            if tensor is not None and 0 < size == tensor.nbytes and hash_of(data) != first_hash:
+                flat = torch.frombuffer(bytearray(data), dtype=tensor.dtype)
+                tensor.detach().copy_(flat.view(tensor.shape))
 
     # ------------------------------------------------------------ the fate of a changed attribute
 
@@ -782,7 +774,7 @@ class ModuleAttributes(Attributes):
 
     def follow_module(self) -> None:
         """Watch the submodules and the parameters that the module has now."""
-        self.see_writes()
+        self._find_changes()
         before = self.owners
         self._find_parts()
         self._follow_owners()

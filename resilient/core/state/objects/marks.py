@@ -10,10 +10,10 @@ A *glance* reads only a sample. It shows early most of what a mark would show la
 import math
 import random
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import chain, compress, repeat
-from operator import attrgetter, is_not, methodcaller
+from operator import attrgetter, is_not
 from types import MethodType
 from typing import Any
 
@@ -22,7 +22,7 @@ import torch
 from numpy.lib.stride_tricks import as_strided
 from torch import Tensor, nn
 
-from resilient.core.state.encoding import decode, encode, is_pinned, wait_if_pinned
+from resilient.core.state.encoding import is_pinned, wait_if_pinned
 from resilient.core.state.fingerprint import checksums_of, hash_of
 from resilient.core.state.objects.walk import (
     ATOMS,
@@ -174,69 +174,13 @@ class Mark:
         wait_if_pinned(self._on_host)
         return [*map(_content_of, self._on_host), *map(_form_of, self._on_device)]
 
-    def has_changed(self, *, waits: bool = True) -> bool:
-        """Return whether the object has changed since then.
-
-        Args:
-            waits: also compare the elements of the tensors on a device.
-        """
+    def has_changed(self) -> bool:
+        """Return whether the object has changed since then. This waits for the device."""
         if not _are_same(self._elements, self._read_elements()):
             return True
         if self._contents != self._read_contents():
             return True
-        return bool(waits and self._on_device) and self._device_sums != _checksums(self._on_device)
-
-
-class UnseenWrites:
-    """Lets a record show the writes to the tensors of a mark, so that no step waits for the device.
-
-    The version of a tensor shows most writes to the host, which then compares the mark. A write
-    through `.data` or by a custom kernel is *unseen*. For its sake, each record gets the bytes of
-    all these tensors, which count only if the device has found a change. So the version chooses a
-    cost, and never what is restored.
-    """
-
-    def __init__(self, mark: Mark) -> None:
-        found = [(path, tensor) for path, tensor in mark.tensors if not tensor.is_cpu]
-        is_usual = len(dict(found)) == len(found) and len({t.device for _, t in found}) == 1
-        is_usual = is_usual and all(_is_plain(tensor) for _, tensor in found)
-        self._tensors = [tensor for _, tensor in found if is_usual]
-        self._versions = self._read_versions()
-        if self._tensors:
-            self._first = self._read_bytes()
-            pieces = self._first.cpu().split([tensor.nbytes for tensor in self._tensors])
-            parts = zip(dict(found), map(len, pieces), map(hash_of, pieces), strict=True)
-            self._parts = encode(list(parts))
-
-    def _read_versions(self) -> list[Any]:
-        signs = version_of, _form_of, methodcaller("stride"), methodcaller("const_data_ptr")
-        return [list(map(sign, self._tensors)) for sign in signs]
-
-    def _read_bytes(self) -> Tensor:
-        shapes = zip(map(Tensor.numel, self._tensors))
-        flat = map(Tensor.as_strided, self._tensors, shapes, repeat((1,)))
-        return torch.cat(list(map(methodcaller("view", torch.uint8), flat)))
-
-    def suffices(self) -> bool:
-        """Return whether `read` can take the place of a comparison of the tensors."""
-        return bool(self._tensors) and self._versions == self._read_versions()
-
-    def read(self) -> tuple[dict[str, Any], Tensor]:
-        """Return a node with a hole, and a hole with one byte, which is 0 without a change."""
-        now = self._read_bytes()
-        has_changed = (now != self._first).any(0, keepdim=True)
-        return {"parts": self._parts, "data": now}, has_changed.view(torch.uint8)
-
-    @staticmethod
-    def repeat(saved: Mapping[str, bytes], tensors: Mapping[str, Tensor]) -> None:
-        """Write those tensors that had changed in a node of `read`."""
-        end = 0
-        for path, size, first_hash in decode(saved["parts"]):
-            data, end = saved["data"][end : end + size], end + size
-            tensor = tensors.get(path)  # the rank may have another pipeline stage now
-            if tensor is not None and 0 < size == tensor.nbytes and hash_of(data) != first_hash:
-                flat = torch.frombuffer(bytearray(data), dtype=tensor.dtype)
-                tensor.detach().copy_(flat.view(tensor.shape))
+        return bool(self._on_device) and self._device_sums != _checksums(self._on_device)
 
 
 def _has_only_a_dict(holder: Any) -> bool:
@@ -245,12 +189,6 @@ def _has_only_a_dict(holder: Any) -> bool:
         is_usual = not issubclass(type(holder), CODE) and not has_slots(type(holder))
         return is_usual and type(object.__getattribute__(holder, "__dict__")) is dict
     return False
-
-
-def _is_plain(tensor: Tensor) -> bool:
-    """Return whether a tensor has a version, and its elements are one piece of memory."""
-    is_dense = type(tensor) is Tensor and is_readable(tensor) and tensor.is_contiguous()
-    return is_dense and not (tensor.is_inference() or tensor.is_conj() or tensor.is_neg())
 
 
 def is_same(first: Any, now: Any) -> bool:

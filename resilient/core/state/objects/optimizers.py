@@ -33,9 +33,7 @@ from resilient.core.state.encoding import (
     Put,
     dtype_of,
     encode,
-    open_node_of,
     pack,
-    tensor_of_node,
     unpack,
     wait_if_pinned,
 )
@@ -78,9 +76,6 @@ OTHER_ORDER = (
     "has its parameters in another order than on another rank or before the fault: pass them to "
     "the optimizer in the order of the model, and not as a set"
 )
-
-DeviceNumbers = list[tuple[str, int, Any, Node]]
-"""The optimizer, the group, the key and `open_node_of` for each hyperparameter on a device."""
 
 _IMMUTABLE = (type(None), bool, int, float, str, bytes)
 _MUTABLE = (list, dict, set, deque, numpy.ndarray)
@@ -246,14 +241,9 @@ class ProtectedOptimizer(Protectable):
         "optimizer.state.model.weight.exp_avg". It is the same dict until a tensor is replaced."""
         return self._tensors
 
-    def state_dict(self, on_device: DeviceNumbers | None = None) -> OptimizerMetadata:
-        """Return the encoded hyperparameters and state, with names in place of the tensors.
-
-        Args:
-            on_device: gets the hyperparameters for which the host would have to wait. The result
-                has None in their places; see `with_numbers`.
-        """
-        groups = self._read_groups(on_device)
+    def state_dict(self) -> OptimizerMetadata:
+        """Return the encoded hyperparameters and state, with names in place of the tensors."""
+        groups = self._read_groups()
         watches = self._state_watch, self._attribute_watch
         is_new_state, are_new_attributes = (w.is_blind or w.has_changed() for w in watches)
         is_new_state |= self._read_from is not self.state
@@ -387,7 +377,7 @@ class ProtectedOptimizer(Protectable):
             del known[key]
         known.update(now)
 
-    def _read_groups(self, on_device: DeviceNumbers | None) -> list[ParameterGroup]:
+    def _read_groups(self) -> list[ParameterGroup]:
         """Return the encoded hyperparameters. Schedulers change them, so they are compared at each
         call. Only the parameter groups that have changed are encoded again."""
         groups = self.optimizer.param_groups
@@ -407,10 +397,6 @@ class ProtectedOptimizer(Protectable):
             changed = True
             path = f"{self.name}.param_groups.{index}"
             numbers, state = self._split(index, group)
-            for key, value in numbers.items():
-                if on_device is not None and isinstance(value, Tensor) and not value.is_cpu:
-                    on_device.append((self.name, index, key, open_node_of(value)))
-                    numbers[key] = None
             wait_if_pinned(numbers.values())
             self._group_nodes[index] = pack(_as_numbers(numbers), path, _no_tensor)
             self._note_state_in(index, state)
@@ -604,18 +590,6 @@ class ProtectedOptimizer(Protectable):
 
 def _as_numbers(values: dict[str, Any]) -> dict[str, Any]:
     return {k: value.item() if isinstance(value, Tensor) else value for k, value in values.items()}
-
-
-def with_numbers(metadata: Metadata, numbers: DeviceNumbers) -> Metadata:
-    """Return the metadata with the hyperparameters that have now arrived from the device."""
-    optimizers = dict(metadata.optimizers)
-    for name, index, key, node in numbers:
-        groups = list(optimizers[name].groups)
-        values = unpack(groups[index].hyperparameters, _no_tensor)
-        packed = pack(values | {key: tensor_of_node(node).item()}, name, _no_tensor)
-        groups[index] = structs.replace(groups[index], hyperparameters=packed)
-        optimizers[name] = structs.replace(optimizers[name], groups=groups)
-    return structs.replace(metadata, optimizers=optimizers)
 
 
 def undivided_values(metadata: Metadata) -> dict[str, Node]:

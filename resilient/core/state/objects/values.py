@@ -35,7 +35,7 @@ from resilient.core.state.encoding import (
     Node,
     decode,
     encode,
-    node_of_tensor,
+    nodes_of_tensors,
     pack,
     tensor_of_node,
     unpack,
@@ -387,7 +387,7 @@ def dump(value: Any, path: str, max_bytes: float = math.inf) -> bytes:
     """
     is_small = max_bytes == math.inf or num_bytes_in(value) <= max_bytes
     packed = pack_small(value, path) if is_small else None
-    return encode([packed[0], list(map(node_of_tensor, packed[1]))]) if packed else b""
+    return encode([packed[0], nodes_of_tensors(packed[1])]) if packed else b""
 
 
 def pack_small(value: Any, path: str) -> tuple[Node, list[Tensor]] | None:

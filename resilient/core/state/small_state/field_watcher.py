@@ -34,7 +34,7 @@ class FieldWatcher(Protocol):
         """Prepare for the commit of a step, which reads the fields next."""
 
     def commit(self, step: int) -> None:
-        """End a step, whose fields have been read. Its record is written next."""
+        """End a step, whose fields have been read. Its record is made next."""
 
     def fates(self) -> Iterable[tuple[str, Ruling]]:
         """Return a ruling for each path outside of the fields that a fault would now lose."""

@@ -2,7 +2,7 @@
 
 A *field* is an attribute of a module, a buffer, or a value of another protected object. Its key is
 the name of its object and its path. The small fields go into the record of the rank. The large ones
-are a part of the snapshot, like parameters, because encoding them at each step would take too long.
+are a part of the snapshot, like parameters, because encoding them would take too long.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -27,15 +27,7 @@ from resilient.core.state.objects.values import Converter, is_generator, load, w
 from resilient.core.state.objects.walk import Classifier, Fate, Ruling
 from resilient.core.state.small_state.buffers import PREFIX, ModuleBuffers
 from resilient.core.state.small_state.field_watcher import FieldWatcher
-from resilient.core.state.small_state.open_record import OpenRecord
-from resilient.core.state.small_state.record import (
-    OpenValue,
-    OpenValues,
-    RankRecord,
-    Values,
-    draft_of,
-    open_value_of,
-)
+from resilient.core.state.small_state.record import Values, dump_fields
 from resilient.core.state.snapshot import StateSnapshot, Tensors, on_device
 from resilient.errors import ConfigError
 
@@ -54,7 +46,7 @@ class ProtectedFields:
     def __init__(self, *, keeps_buffers: bool) -> None:
         self.first: Values = {}
         self.watchers: list[FieldWatcher] = []
-        self._last: Values = {}  # of `read_open`
+        self._last: Values = {}  # of `read`
         self._keeps_buffers = keeps_buffers
         self._objects: dict[str, Fields] = {}
         self._converter, self._aliases = Converter(), NO_ALIASES
@@ -206,34 +198,22 @@ class ProtectedFields:
             yield from watcher.fates()
 
     def read(self) -> tuple[Values, dict[str, Any]]:
-        """Return the same as `read_open`, without holes. This waits for the device."""
-        for watcher in self._attributes:
-            watcher.see_writes()
-        values, large = self.read_open()
-        return OpenRecord(draft_of(RankRecord(), values)).record().values, large
-
-    def read_open(self) -> tuple[OpenValues, dict[str, Any]]:
-        """Return all fields, and the large ones as results of `Converter.to_plain`."""
-        values: OpenValues = {}
-        large = {}
+        """Return all fields, and the large ones as results of `Converter.to_plain`. This waits for
+        the device."""
+        values: Values = {}
+        plains = {}
         self._aliases.follow_buffers()
         for name, fields in self._objects.items():
             if isinstance(fields, ModuleBuffers):
                 values |= {f"{name}.{field}": value for field, value in fields.encoded().items()}
             for field, value in fields.read().items():
                 key = f"{name}.{field}" if field else name
-                plain = self._converter.to_plain(value, key)
-                value = open_value_of(plain, key)
-                # Several records are kept, but a value that has not changed takes its memory once.
-                values[key] = old if (old := self._last.get(key)) == value else value
-                if not value:
-                    large[key] = plain
-            for watcher in _attributes_in(fields):
-                if watcher.unseen.suffices():
-                    node, has_changed = watcher.unseen.read()
-                    values[watcher.unseen_key] = OpenValue([node, []], (has_changed, b"\0"))
-        self._last = {key: value for key, value in values.items() if type(value) is bytes}
-        return values, large
+                values[key], plains[key] = b"", self._converter.to_plain(value, key)
+        for key, data in dump_fields(plains).items():
+            # Several records are kept, but a value that has not changed takes its memory once.
+            values[key] = old if (old := self._last.get(key)) == data else data
+        self._last = dict(values)
+        return values, {key: plain for key, plain in plains.items() if not values[key]}
 
     def write(self, values: Values, snapshot: StateSnapshot | None = None) -> None:
         """Write the fields into the objects. Objects that have these values already stay untouched.

@@ -26,29 +26,24 @@ from resilient.core.protocol.model import LostRecords
 from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient.core.protocol.page import Page
 from resilient.core.protocol.ranks import Ranks, Spans, from_ranks, from_spans, spans
-from resilient.core.state.encoding import Node
+from resilient.core.state.encoding import Node, encode
 from resilient.core.state.objects.optimizers import ProtectedOptimizer
 from resilient.core.state.objects.values import dump, load
 from resilient.core.state.owners import object_of
 from resilient.core.state.small_state.buffers import PREFIX, old_values_in
 from resilient.core.state.small_state.comparison import EMPTY, RankComparison, ValueSummary
 from resilient.core.state.small_state.fields import ProtectedFields, fields_in, without_buffers
-from resilient.core.state.small_state.open_record import OpenRecord
 from resilient.core.state.small_state.record import (
-    Draft,
     EpochStart,
-    OpenValue,
     RankRecord,
     StateDigest,
     Values,
-    draft_of,
     outline_of,
     record_of,
 )
 from resilient.core.state.small_state.record_log import RecordLog
 from resilient.core.state.small_state.rng import Generators, RandomState, seed_all
 from resilient.core.state.snapshot import StateSnapshot, Tensors
-from resilient.core.state.verdict import Verdict
 from resilient.errors import ResilientError
 
 COMPARE_EVERY = 1024
@@ -78,7 +73,7 @@ class RankSnapshot(NamedTuple):
         tensors: those of the large fields, by reference.
     """
 
-    record: OpenRecord
+    record: RankRecord
     fields: dict[str, Node]
     tensors: Tensors
 
@@ -103,7 +98,6 @@ class RankState:
             never changed.
         before_record: functions that bring `of_loaders` up to date.
         flag, was_flagged: a function that `settle` calls, and whether it was true on any rank.
-        verdict: returns the newest verdict on which the values of this rank depend.
 
     Args:
         page: keeps the records if this process dies. None: nothing keeps them.
@@ -127,7 +121,6 @@ class RankState:
         self.early_hooks: tuple[str, ...] = ()
         self.flag: Callable[[], bool] = bool
         self.was_flagged = False
-        self.verdict: Callable[[], Verdict | None] = lambda: None
         self.fields = ProtectedFields(keeps_buffers=not has_derived_random)
         self.records = RecordLog(page, note, store)
         self._comparison = RankComparison(self.fields)
@@ -168,28 +161,25 @@ class RankState:
         self._restored = _Restored(0, None, RankRecord())
         self.records.free()
 
-    # ------------------------------------------------------------ in each step
+    # ------------------------------------------------------------ at a checkpoint
 
-    def commit(self, step: int, *, is_final: bool = True) -> RankSnapshot:
-        """Write the record of a step, and return it with the large fields.
+    def read(self, num_sections: int, *, step: int | None = None) -> RankSnapshot:
+        """Return the current values as a record without a digest, and the large fields.
+
+        This waits for the device. `RecordLog.store` keeps the record.
 
         Args:
-            is_final: False: `RecordLog.amend` follows. A device then writes only that record.
+            step: the step that has just ended, for the `FieldWatcher`s. None: they see nothing,
+                for example because they have seen this step before.
         """
-        for watcher in self.fields.watchers:
-            watcher.before_commit(step)
-        values, large = self.fields.read_open()
-        for watcher in self.fields.watchers:
-            watcher.commit(step)
-        record = OpenRecord(self._draft(values), self.verdict())
-        self.records.commit(step, record, writes=is_final or not record.needs_device)
-        return self._for_snapshot(record, large)
-
-    def read(self) -> RankSnapshot:
-        """Return the same as `commit`, as if a section had ended now. Nothing is written."""
-        values, large = self.fields.read_open()
-        draft = self._draft(values, self.records.num_sections + 1)
-        return self._for_snapshot(OpenRecord(draft), large)
+        if step is not None:
+            for watcher in self.fields.watchers:
+                watcher.before_commit(step)
+        values, large = self.fields.read()
+        if step is not None:
+            for watcher in self.fields.watchers:
+                watcher.commit(step)
+        return RankSnapshot(self._record_of(values, num_sections), *self.fields.pack_large(large))
 
     def restored_digests(self) -> list[tuple[StateDigest, ...]]:
         """Return the digests in the two records of `restore`, unless they are of another mesh."""
@@ -199,22 +189,19 @@ class RankState:
         ]
 
     def read_restored(self) -> RankSnapshot:
-        """Return the same as `commit`, for the values that `begin` or `restore` has chosen.
+        """Return the same as `read`, for the values that `begin` or `restore` has chosen.
 
         The small fields are not read again. Some objects show a loaded state only after their next
         use, for example a stream of `datasets`.
         """
-        return self._for_snapshot(self.records.newest, self.fields.read_open()[1])
+        return RankSnapshot(self.records.committed, *self.fields.pack_large(self.fields.read()[1]))
 
-    def _for_snapshot(self, record: OpenRecord, large: Mapping[str, Any]) -> RankSnapshot:
-        return RankSnapshot(record, *self.fields.pack_large(large))
-
-    def _draft(self, values: Mapping[str, bytes | OpenValue], num_sections: int = 0) -> Draft:
+    def _record_of(self, values: Values, num_sections: int = 0) -> RankRecord:
         for update in self.before_record:
             update()
-        last = self.records.newest.draft
-        record = RankRecord(
+        return RankRecord(
             generators=self._read_generators(),
+            values=dict(values),
             layout=self._layout,
             differing=self._comparison.differing,
             num_sections=num_sections,
@@ -222,10 +209,8 @@ class RankState:
             rank=self._rank,
             generation=self._generation,
             of_loaders=self.of_loaders,
-            digests=last.record.digests,
             early_hooks=self.early_hooks,
         )
-        return replace(draft_of(record, values), digests=last.digests)
 
     def _read_generators(self) -> Generators:
         return Generators() if self._random is None else self._random.read()
@@ -235,8 +220,8 @@ class RankState:
     def begin(self, step: int = 0) -> None:
         """Take the current values as those of the first step."""
         self._comparison.differing, self.epoch_start = frozenset(), None
-        self.of_loaders, self.records.newest = {}, OpenRecord(Draft())
-        self.records.begin(step, OpenRecord(self._draft(self.fields.first)))
+        self.of_loaders = {}
+        self.records.keep(step, self._record_of(self.fields.first))
 
     def find_new_fields(self, snapshot: StateSnapshot) -> list[str]:
         """Let the fields that a checkpoint lacks keep their first values in the next `restore`.
@@ -370,9 +355,9 @@ class RankState:
                 key: self.fields.first.get(key, b"") for key in self._comparison.differing - known
             }
             self._take(replace(record, values=record.values | without_buffers(first)))
-        self.records.begin(step, self.records.newest)
+        self.records.keep(step, self.records.committed)
         self.records.borrowed.clear()
-        return self.records.newest.data()
+        return encode(self.records.committed)
 
     def differing_after_resize(self) -> list[str]:
         """Return the values of all ranks that differ, if `restore` has changed the mesh."""
@@ -418,7 +403,7 @@ class RankState:
             generation=self._generation,
             digests=record.digests if record.layout == self._layout else (),
         )
-        self.records.propose(OpenRecord(Draft(record)))
+        self.records.committed = record  # no other process gets it before `settle`
 
     def _restore_generators(self, generators: Generators, rank: int, step: int) -> None:
         if self._random is not None and any(generators):

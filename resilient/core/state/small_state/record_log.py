@@ -12,16 +12,14 @@ from typing import TYPE_CHECKING
 from resilient.core.protocol.model import StateCopy
 from resilient.core.protocol.node_memory.loose import RECEIVED, LooseImages
 from resilient.core.protocol.page import Page
-from resilient.core.state.small_state.open_record import OpenRecord
+from resilient.core.state.encoding import encode
 from resilient.core.state.small_state.record import (
-    Draft,
     RankRecord,
     StateDigest,
     by_sections,
     outline_of,
     record_of,
 )
-from resilient.core.state.small_state.record_writer import RecordWriter
 
 if TYPE_CHECKING:
     from resilient.core.protocol.peer_page import RecordSender
@@ -31,7 +29,7 @@ class RecordLog:
     """The records of the last steps, for the life of the process.
 
     Attributes:
-        newest: the record of the last commit, or of the restore.
+        committed: the record of the last commit, or of the restore.
         borrowed: records of any ranks that the agent or a donor has given to this process, each
             after its step. They are kept until a restore is complete.
         local_rank: says which records in the memory of the node are this rank's own. None: the
@@ -48,74 +46,58 @@ class RecordLog:
     def __init__(
         self, page: Page | None, note: Callable[[str], None], store: LooseImages | None
     ) -> None:
-        self.writer = RecordWriter(page)
-        self.newest = self._previous = OpenRecord(Draft())
+        self.committed = RankRecord()
+        self._sender: RecordSender | None = None
         self.borrowed: list[tuple[int, bytes]] = []
         self.rank = 0
         self.local_rank: int | None = None
         self.open_steps: set[int] = set()
         self.may_publish: Callable[[int], bool] = lambda step: True
         self._page, self._note, self._node_store = page, note, store
-        self._records: dict[int, OpenRecord] = {}  # by step
+        self._records: dict[int, RankRecord] = {}  # by step
         self._has_named_store = False
 
     def send_to(self, sender: RecordSender) -> None:
         """Send the records to the next node, until `end_sending`."""
-        self.writer.sender = sender
+        self._sender = sender
 
     def end_sending(self) -> None:
-        self.writer.end_sending()
+        if self._sender is not None:
+            self._sender.wait_sent()
+            self._sender.close()
+        self._sender = None
 
     def free(self) -> None:
         """Forget all records, because the job has finished."""
-        self.newest = self._previous = OpenRecord(Draft())
+        self.committed = RankRecord()
         self._records, self.borrowed = {}, []
-        self.writer.free()
+        if self._page is not None:
+            self._page.free_records()
 
     def borrow(self, records: Iterable[tuple[int, bytes]]) -> None:
         """Add to the `borrowed` records."""
         self.borrowed.extend(records)
 
-    def begin(self, step: int, record: OpenRecord) -> None:
-        """Take a record as that of the step with which a generation begins."""
-        self._accept(step, record)
-
-    def propose(self, record: OpenRecord) -> None:
-        """Take a restored record as the newest one. Until `begin`, no other process gets it."""
-        self.newest = self._previous = record
-
-    def commit(self, step: int, record: OpenRecord, *, writes: bool) -> None:
-        """Add the record of a new step, which `take_back` can undo."""
-        self._previous = record if record.verdict is None else self.newest
-        self._accept(step, record, writes=writes)
-
-    def amend(self, step: int, record: OpenRecord) -> None:
-        """Replace the record of the commit, unless this is the same one."""
-        if record is not self.newest:
-            self._accept(step, record)
+    def keep(self, step: int, record: RankRecord) -> None:
+        """Take a record as the newest one of a step."""
+        self._records[step] = self.committed = record
+        self._publish(step, record)
+        self._records = {k: kept for k, kept in self._records.items() if step - 1 <= k <= step}
 
     def prepare(self, step: int, data: bytes) -> None:
         """Write a record of a section to the page, because other ranks may end the section now."""
-        self._publish(step, OpenRecord(Draft(record_of(data))))
+        self._publish(step, record_of(data))
 
     def accept(self, step: int, data: bytes) -> None:
         """Take this confirmed record as that of a step."""
-        self._accept(step, OpenRecord(Draft(record_of(data))))
+        self.keep(step, record_of(data))
 
-    def _accept(self, step: int, record: OpenRecord, *, writes: bool = True) -> None:
-        self._records[step] = self.newest = record
-        if writes:
-            self._publish(step, record)
-        self._records = {k: kept for k, kept in self._records.items() if step - 1 <= k <= step}
-
-    def _publish(self, step: int, record: OpenRecord) -> None:
-        if self.may_publish(step):
-            self.writer.write(step, record)
-
-    def take_back(self) -> None:
-        """Undo the newest commit if its verdict is bad."""
-        if (verdict := self.newest.verdict) is not None and not verdict.wait():
-            self.newest = self._previous
+    def _publish(self, step: int, record: RankRecord) -> None:
+        page = self._page
+        if page is not None and record.value_bytes <= page.area_bytes and self.may_publish(step):
+            area = page.keep(step, data := encode(record))
+            if area is not None and self._sender is not None:
+                self._sender.send(area, step, data)
 
     def note_open(self, step: int) -> None:
         """Note that the body of the loop goes on after the commit of a step. The record of a lost
@@ -124,7 +106,7 @@ class RecordLog:
 
     @property
     def by_step(self) -> dict[int, bytes]:
-        """The newest record that counts for each of the last steps. This waits for the device."""
+        """The newest record that counts for each of the last steps."""
         return {step: data for step in self._steps() if (data := self.own_record(step))}
 
     def _steps(self) -> list[int]:
@@ -133,21 +115,16 @@ class RecordLog:
     def own_record(self, step: int) -> bytes:
         """Return one record of `by_step`, or b""."""
         record = self._records.get(step)
-        return record.data() if record and record.counts() else b""
-
-    @property
-    def committed(self) -> RankRecord:
-        """The newest record. This waits for the device."""
-        return self.newest.record()
+        return encode(record) if record else b""
 
     @property
     def num_sections(self) -> int:
         """The number of sections that have ended after the committed step."""
-        return self.newest.draft.record.num_sections
+        return self.committed.num_sections
 
     @property
     def digests(self) -> tuple[StateDigest, ...]:
-        """The digests in the record of the committed step. This waits for the device."""
+        """The digests in the record of the committed step."""
         return self.committed.digests
 
     # ------------------------------------------------------------ keeping and finding records
@@ -167,7 +144,7 @@ class RecordLog:
                     f"rank {self.rank}: the memory checkpoint of step {step} lacks its per-rank "
                     f"state, because the node cannot keep it: {error}"
                 )
-        if (sender := self.writer.sender) is not None:
+        if (sender := self._sender) is not None:
             sender.send_stored(label, data, {image.turn for image in store.records()})
 
     def begin_sending(self, step: int, predecessor: Page | None) -> None:
@@ -177,7 +154,7 @@ class RecordLog:
         The next node may be a new one. It must have them before it can get the state, because the
         job could then continue from this step without this node.
         """
-        if self._page is None or (sender := self.writer.sender) is None:
+        if self._page is None or (sender := self._sender) is None:
             return
         for num_sections, data in sorted(self._by_sections(step, predecessor).items())[-2:]:
             if outline_of(data).rank == self.rank:

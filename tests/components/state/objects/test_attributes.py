@@ -19,7 +19,7 @@ from resilient.core.state.objects.marks import Mark
 from resilient.core.state.objects.nested import with_nested
 from resilient.core.state.objects.walk import Classifier, is_value
 from resilient.errors import ConfigError
-from tests.components.state.test_rank_state import Meter, attached, committed, restored
+from tests.components.state.test_rank_state import Meter, attached, commit, committed, restored
 
 HOLDERS = ["module", "callback", "plain"]
 
@@ -49,7 +49,7 @@ class Rank:
         self.state.fields.watchers[0].restored()
 
     def interrupt(self) -> None:
-        self.state.commit(5)
+        commit(self.state, 5)
         self.state.fields.detach(resets=True)
 
     def names(self, suspects: list[str]) -> list[str]:
@@ -90,7 +90,7 @@ def test_a_change_is_restored(kind, change, suspects):
     make, write, read = CHANGES[change]
     for name in ("value", "_value", "cached"):
         old, new = Rank(kind, **{name: make()}), Rank(kind, **{name: (first := make())})
-        old.state.commit(3)
+        commit(old.state, 3)
         before = getattr(old.holder, name)
         setattr(old.holder, name, after := write(before))
         new.take_over(old)
@@ -108,7 +108,7 @@ def test_deleted_and_shared_attributes(kind):
     del old.holder.gone
     old.holder.added = 2
     old.holder.first.append(1)
-    old.state.commit(3)
+    commit(old.state, 3)
     old.holder.first = None
     old.holder.second.append(2)
     new.take_over(old)
@@ -132,10 +132,10 @@ def test_large_data_is_read_only_when_it_matters(kind, moment, monkeypatch, susp
     rank = Rank(kind, data=numpy.zeros(1 << 22), same=numpy.zeros(1 << 22))
     with monkeypatch.context() as patches:
         patches.setattr(marks, "_content_of", None)
-        rank.state.commit(5)
+        commit(rank.state, 5)
         rank.holder.data[7] = 1
-        rank.state.commit(6)
-    rank.state.fields.detach(resets=True) if moment == "fault" else rank.state.commit(8)
+        commit(rank.state, 6)
+    rank.state.fields.detach(resets=True) if moment == "fault" else commit(rank.state, 8)
     assert rank.names(suspects) == ["data"]
 
 
@@ -189,9 +189,9 @@ def test_what_no_mark_can_see_is_suspected_even_by_a_survivor(monkeypatch, suspe
 @pytest.mark.parametrize("value", [torch.tanh, nn.Linear(1, 1), iter([1]), [print]], ids=type)
 def test_what_cannot_be_copied_is_suspected_with_its_flags(kind, value, suspects):
     old, new = (Rank(kind, helper=None, _is_ready=False, count=0) for _ in range(2))
-    old.state.commit(1)
+    commit(old.state, 1)
     vars(old.holder).update(helper=value, _is_ready=True, count=1)
-    old.state.commit(2)
+    commit(old.state, 2)
     new.take_over(old)
     assert new.names(suspects) == ["_is_ready", "helper"]
     assert (new.holder.helper, new.holder._is_ready, new.holder.count) == (None, False, 1)
@@ -199,7 +199,7 @@ def test_what_cannot_be_copied_is_suspected_with_its_flags(kind, value, suspects
 
 def test_a_flag_for_a_hook_is_not_restored(suspects):
     old, new = Rank("module", _is_hooked=False), Rank("module", _is_hooked=False)
-    old.state.commit(1)
+    commit(old.state, 1)
     old.holder.register_forward_hook(lambda *_: None)
     old.holder._is_hooked = True
     new.take_over(old)
@@ -227,10 +227,10 @@ def test_a_module_keeps_no_large_attribute(suspects):
 def test_a_growing_list_in_a_module_is_copied_only_up_to_the_limit(make, num_kept):
     rank = Rank("module", outputs=[], total=None)
     rank.holder.outputs += [make() for _ in range(num_kept)]
-    rank.state.commit(1)
+    commit(rank.state, 1)
     assert list(rank.state.fields._objects["x"].read()) == ["outputs"]
     rank.holder.total = torch.zeros(1 << 16)  # only both together are too much
-    rank.state.commit(2)
+    commit(rank.state, 2)
     assert list(rank.state.fields._objects["x"].read()) == ["total", "(left out)"]
 
 
@@ -239,10 +239,10 @@ def test_the_module_of_a_framework_has_the_limit_except_for_its_public_tensors()
     state = attached({"model": module, "x": (fields := Attributes({"0": module}))})
     module._batch = [torch.ones(1 << 19)]
     module.output = types.SimpleNamespace(logits=torch.ones(1 << 19))
-    assert not state.commit(1).tensors
+    assert not commit(state, 1).tensors
     assert fields.read()["(left out)"] == [("0", "_batch"), ("0", "output")]
     module.queue, module.losses = torch.ones(1 << 19), [torch.ones(()) for _ in range(300)]
-    assert list(state.commit(2).fields) == ["x.0.queue"]
+    assert list(commit(state, 2).fields) == ["x.0.queue"]
     assert len(state.fields._objects["x"].read()["0.losses"]) == 300
 
 
@@ -250,7 +250,7 @@ def test_a_step_reads_about_one_mebibyte_of_constant_arrays(monkeypatch):
     rank = Rank("module", **{f"table{index}": numpy.zeros(1 << 16) for index in range(8)})
     read, content_of = [], marks._content_of
     monkeypatch.setattr(marks, "_content_of", lambda a: read.append(a.nbytes) or content_of(a))
-    rank.state.commit(5)
+    commit(rank.state, 5)
     assert sum(read) == 1 << 20
 
 
@@ -281,22 +281,22 @@ def test_a_plain_object_may_have_a_helper_but_gets_no_module(suspects):
     assert new.names(suspects) == ["writer"]
     rank.holder.values.append(nn.Linear(1, 1))
     with pytest.raises(ConfigError, match="Linear inside"):
-        rank.state.commit(2)
+        commit(rank.state, 2)
 
 
 def test_a_submodule_of_another_class_is_suspected(suspects):
     state = attached({"model": (model := nn.Sequential(nn.Dropout()))})
-    state.commit(1)
+    commit(state, 1)
     model[0] = nn.Identity()
     state.fields.follow_modules([])
-    state.commit(2)
+    commit(state, 2)
     assert suspects == ["model.0"]
 
 
 def test_a_parameter_of_another_type_gets_a_warning(capfd):
     rank = Rank("module")
     rank.holder.bias.data = rank.holder.bias.data.double()
-    rank.state.commit(4)
+    commit(rank.state, 4)
     assert "x.0.bias has got another shape" in capfd.readouterr().err
 
 

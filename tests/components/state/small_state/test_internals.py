@@ -7,7 +7,7 @@ import torch
 from torch.utils.data import TensorDataset
 
 from resilient.adapter import Internals
-from tests.components.state.test_rank_state import Meter
+from tests.components.state.test_rank_state import Meter, commit
 from tests.ext.script_checks.components.test_unrestored import Call
 
 framework = types.ModuleType("framework")
@@ -38,7 +38,7 @@ def test_small_values_return_and_a_late_set_up_stays(suspects):
     old, new = Call(set_up), Call(set_up)
     old.data._limit, old.data.size, old.data.inner.level, new.data.length = 2, 3, 4, 5
     new.take_over(old)
-    new.state.commit(6)
+    commit(new.state, 6)
     new.state.fields.detach(resets=False)
     assert (new.data._limit, new.data.size, new.data.inner.level, new.data.length) == (2, 3, 4, 5)
     assert not suspects

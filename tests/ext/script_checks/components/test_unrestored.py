@@ -23,7 +23,7 @@ from resilient.core.torch_private import ddp
 from resilient.ext.script_checks.state import RestoreChecks
 from resilient.ext.script_checks.unsaved.unrestored import UnrestoredValues
 from tests.components.ranks import run_ranks
-from tests.components.state.test_rank_state import committed
+from tests.components.state.test_rank_state import commit, committed
 
 
 class Call:
@@ -46,7 +46,7 @@ class Call:
         self.model(torch.ones(2)).sum().backward()
 
     def interrupt(self) -> None:
-        self.state.commit(7)
+        commit(self.state, 7)
         self.state.fields.detach(resets=True)
 
     def take_over(self, old: Call, *, is_survivor: bool = True, is_start: bool = False) -> None:
@@ -118,7 +118,7 @@ def test_a_variable_of_code_is_suspected_if_it_has_changed_or_nobody_has_looked(
     changed = call()
     codes[-1]()
     for step in 1, 2, 3, 4:
-        changed.state.commit(step)
+        commit(changed.state, step)
     assert not suspects, "no step looks"
     changed.interrupt()
     assert suspects == expected
@@ -191,10 +191,10 @@ def test_a_change_that_cannot_be_restored_is_suspected_without_a_survivor(
 ):
     old, new = Call(), Call()
     if not is_in_first_step:
-        old.state.commit(3)
+        commit(old.state, 3)
     CHANGES[path](old)
     new.take_over(old, is_survivor=False)
-    new.state.commit(6)
+    commit(new.state, 6)
     assert suspects == [path]
 
 
@@ -223,7 +223,7 @@ def test_a_hook_after_protect_is_suspected_before_the_optimizer_unless_it_return
 def test_the_state_of_a_hook_after_protect_is_suspected(suspects):
     call = Call()
     call.model.register_forward_hook(counting())
-    call.state.commit(1)
+    commit(call.state, 1)
     assert suspects == ["model.<hooks>.0.count"]
 
 
@@ -264,9 +264,9 @@ def test_a_removed_hook_is_suspected_and_freed(suspects):
         call.handle = call.model.register_forward_hook(lambda _, __, output: teacher(output))
 
     call = Call(set_up)
-    call.state.commit(5)
+    commit(call.state, 5)
     call.handle.remove()
-    call.state.commit(6)
+    commit(call.state, 6)
     assert suspects == ["model.<hooks>"] and call.teacher() is None
 
 
@@ -302,7 +302,7 @@ def test_protected_values_in_a_closure_and_hooks_of_one_step_are_not_suspected(s
         call.optimizer.step()
         call.optimizer.zero_grad()
         prune.l1_unstructured(call.model, "weight", 1)
-        call.state.commit(step)
+        commit(call.state, step)
     assert call.stats.seen == [2, 3, 4]
     call.interrupt()
     assert not suspects
@@ -393,7 +393,7 @@ def test_carried_gradients_are_suspected_in_the_first_steps(habit, is_first, sus
     call, backward = Call(), torch.autograd.backward
     for step in 1, 2, 3:
         train(call)
-        call.state.commit(step)
+        commit(call.state, step)
     assert torch.autograd.backward is backward
     assert suspects == ["model.bias.grad", "model.weight.grad"] * (habit in ("kept", "decayed"))
 
@@ -402,7 +402,7 @@ def test_a_gradient_without_an_optimizer_is_suspected(suspects):
     call = Call(lambda call: {"head": nn.Linear(1, 1, bias=False)})
     for step in 1, 2, 3:
         call.head.weight.sum().backward()
-        call.state.commit(step)
+        commit(call.state, step)
     assert suspects == ["head.weight.grad"]
 
 
@@ -410,10 +410,10 @@ def test_a_commit_makes_no_call_for_each_module_or_parameter():
     def num_calls(num_layers: int) -> int:
         layers = nn.Sequential(*(nn.Linear(1, 1) for _ in range(num_layers)))
         call, events = Call(lambda call: {"layers": layers}), []
-        call.state.commit(3)
-        call.state.commit(5)
+        commit(call.state, 3)
+        commit(call.state, 5)
         sys.setprofile(lambda frame, event, argument: events.append(event))
-        call.state.commit(6)
+        commit(call.state, 6)
         sys.setprofile(None)
         return events.count("call")
 

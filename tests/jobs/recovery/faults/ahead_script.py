@@ -9,7 +9,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import resilient
-from resilient.core.state.snapshot import MAX_DOUBLED_BYTES, local_of
+from resilient.core.state.snapshot import local_of
 
 parser = argparse.ArgumentParser()
 parser.add_argument("layout", choices=["ddp", "fsdp"])
@@ -24,7 +24,7 @@ def main(job):
     torch.manual_seed(0)
     net = nn.Sequential(nn.Linear(8, 8), nn.Dropout(), nn.Linear(8, 2))
     net.register_buffer("small", torch.zeros(2))
-    net.register_buffer("large", torch.zeros(MAX_DOUBLED_BYTES // 2))
+    net.register_buffer("large", torch.zeros(1 << 19))
     net.to(job.device)
     model = fully_shard(net) if args.layout == "fsdp" else nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
