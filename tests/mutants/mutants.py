@@ -83,10 +83,9 @@ MUTANTS = {
     ),
     "a copy is not read back": Mutant(
         "resilient/core/state/copies/copier.py",
-        old="return self._watch.written({name: copies[name] for name in names})",
+        old="return self._watch.written({name: copies[name] for name in self._names})",
         new="return set()",
-        killer="tests/components/state/copies/test_memory_checkpoint.py::"
-        "test_a_torn_copy_is_repeated_or_is_no_checkpoint[False]",
+        killer=CHECKPOINTS + "test_a_torn_copy_of_a_device_is_no_checkpoint",
     ),
     "a restored attribute of an optimizer is taken for one of the set-up": Mutant(
         "resilient/core/state/objects/optimizer_attributes.py",
@@ -147,33 +146,34 @@ MUTANTS = {
     # ------------------------------------------------------------ memory checkpoints
     "a checkpoint is whole when the fastest rank has sent it": Mutant(
         "resilient/core/state/copies/schedule.py",
-        old="progress=min(a.progress, b.progress)",
-        new="progress=max(a.progress, b.progress)",
+        old='Readiness._fields.index("cost_us")',
+        new='Readiness._fields.index("transfer")',
         killer=CHECKPOINTS + "test_the_training_waits_only_once_for_a_node_that_does_not_answer",
     ),
     "a checkpoint that has failed replaces the whole one": Mutant(
         "resilient/core/state/copies/schedule.py",
-        old="if progress != FAILED:",
+        old="if of_all.copy == DONE:",
         new="if True:",
         killer=CHECKPOINTS + "test_a_step_stays_if_one_rank_has_no_copy_of_the_next_one",
     ),
     "a shard overwrites its last whole checkpoint": Mutant(
         "resilient/core/state/copies/memory_checkpoint.py",
-        old="free -= order.keys()",
+        old="free -= self._kept_slots(slots)",
         new="pass",
         killer=CHECKPOINTS + "test_a_shard_never_overwrites_the_only_whole_step",
     ),
     "an older checkpoint is taken for the one that has failed": Mutant(
         "resilient/core/state/copies/memory_checkpoint.py",
-        old="if newest is None or newest.turn < self.schedule.pending:",
-        new="if newest is None:",
+        old="for image in images if image.turn == turn",
+        new="for image in images",
         killer=CHECKPOINTS + "test_a_step_stays_if_one_rank_has_no_copy_of_the_next_one",
     ),
     "a slot keeps its label while it is overwritten": Mutant(
         "resilient/core/state/copies/memory_checkpoint.py",
         old="self.memory.erase(slot)",
         new="pass",
-        killer=CHECKPOINTS + "test_a_slot_is_no_checkpoint_while_it_is_overwritten",
+        killer=CHECKPOINTS
+        + "test_an_unconfirmed_copy_is_no_checkpoint_and_spares_the_newest",
     ),
     # ------------------------------------------------------------ the small state
     "the spare value of random.gauss is lost": Mutant(

@@ -65,12 +65,13 @@ def new_state(page: Page, training: TrainingSpec, client: AgentClient | None = N
     settings, checkpoints = startup.read_settings(), None
     if client is not None and settings.memory_path:
         every = AUTOMATIC if settings.memory_every is None else settings.memory_every
+        if every and settings.commits == "all":
+            every = 1
         try:
             memory = NodeMemory(os.open(settings.memory_path, os.O_RDWR | os.O_CLOEXEC))
             checkpoints = MemoryCheckpoints(
                 memory, every, say, client.is_aborting, is_durable=settings.is_durable
             )
-            checkpoints.schedule.set_commits(settings.commits, settings.grace_s)
         except OSError as error:  # a security policy may hide the files of the agent
             if training.parallel is not None and training.parallel.copy_every != 0:
                 warn(

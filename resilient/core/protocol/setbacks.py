@@ -111,16 +111,16 @@ def best_interval(mttf_s: float, save_s: float) -> float:
 
 
 def steps_between_copies(
-    copy_s: float, step_s: float, between_s: float, share: float = FREE_SHARE
+    copy_s: float, step_s: float, between_s: float, share: float = SPARSE_SHARE
 ) -> int:
     """Return the best interval in steps, or a shorter one if that costs only this share.
 
     Args:
         copy_s: the time that one memory checkpoint adds to the steps.
         step_s: the time of a step.
-        between_s: the mean time between two setbacks.
+        between_s: the mean time between two faults.
     """
-    return max(math.ceil(worthwhile_s(copy_s, between_s, share) / step_s), MIN_INTERVAL)
+    return max(math.ceil(worthwhile_s(copy_s, between_s, share) / step_s), 1)
 
 
 def worthwhile_s(cost_s: float, between_s: float, share: float = FREE_SHARE) -> float:

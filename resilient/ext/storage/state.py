@@ -148,7 +148,7 @@ class DiskSaver(StateExtension):
             with self._waiting_for_storage(), suppress(CheckpointError):
                 on_disk = next((folder.step for folder in checkpoints_in(self.directory)), 0)
         checkpoints, is_writing = self._context.memory_checkpoints, self._is_writing()
-        must_wait = checkpoints is not None and checkpoints.copier.must_wait
+        must_wait = checkpoints is not None and checkpoints.must_wait
         words = [is_writing, not self._live.has_step(step), on_disk, must_wait]
         is_busy, is_lost, on_disk, any_must_wait = self._context.reduce(words)
         if checkpoints is not None:

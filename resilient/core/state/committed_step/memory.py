@@ -85,13 +85,11 @@ class MemorySaver:
         every = _common_interval([of_rank.checkpoint_every for of_rank in options])
         copy_every = _common_interval([of_rank.copy_every for of_rank in options])
         racks = [of_rank.rack for of_rank in options]
-        checkpoints.schedule.setbacks = context.resume_point.setbacks
-        checkpoints.schedule.faults = context.resume_point.faults
+        faults = context.resume_point.faults
         if context.has_own_comparison and every:
             # With an interval of 1, each call of `checkpoint` makes a checkpoint.
-            checkpoints.enter(step - 1, 1, rank, places, generation, int(copy_every != 0), racks)
-        else:
-            checkpoints.enter(step, every, rank, places, generation, copy_every, racks)
+            step, every, copy_every = step - 1, 1, int(copy_every != 0)
+        checkpoints.enter(step, every, rank, places, generation, copy_every, racks, faults)
         self._newest_step = self._agreed_step = -1
 
     def begin(self, needed: ResumePoint | None) -> None:
@@ -115,13 +113,9 @@ class MemorySaver:
 
     def note_step(self, step: int) -> None:
         """Measure the step that has just ended. This waits for no device and for no rank."""
-        if self._context.memory_checkpoints is not None:
-            self._context.memory_checkpoints.note_step(step)
 
     def note_commit_time(self, commit_s: float) -> None:
-        """See `MemorySchedule.commit_s`."""
-        if self._context.memory_checkpoints is not None:
-            self._context.memory_checkpoints.schedule.commit_s = commit_s
+        """Do nothing."""
 
     def begin_training(self) -> None:
         """Begin to give up checkpoints under memory pressure. Call this after the restore."""
@@ -201,7 +195,8 @@ class MemorySaver:
             self._context.settle()  # a wait for the device takes processor time, but is no cost
             began_s = time.thread_time()
             self.copy(committed.step, checks=checks)
-            checkpoints.training_thread_s = time.thread_time() - began_s
+            checkpoints.confirm()
+            checkpoints.note_cost(time.thread_time() - began_s)
         return begins
 
     def copy(
@@ -246,6 +241,7 @@ class MemorySaver:
                 labels[shard], part, request, watch=watch, is_kept=is_kept, checks=of_shard
             ):
                 begun.append(shard)
+        checkpoints.confirm()
         self._wait_if_written_early(step)
         return begun
 

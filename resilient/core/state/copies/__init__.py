@@ -2,9 +2,9 @@
 
 memory_checkpoint.py   the checkpoints in the memory of the node, with these parts:
 roles.py           which rank copies which shard
-schedule.py        at which steps; pace.py measures what a copy costs
+schedule.py        at which steps
 slots.py           the memory; pinning.py lets a GPU write to it
-copier.py          the threads that copy, and read the copies back
+copier.py          the copies in progress
 held_image.py          the result of a training, and the state for a new process
 part_files.py          the bytes that all checkpoints and held images share
 frozen.py              lets frozen parameters go to each place only once

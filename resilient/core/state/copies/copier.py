@@ -1,13 +1,17 @@
-"""Copies the state into a slot, while the next forward and backward passes run.
+"""Copies the state into a slot. A copy counts once it is both complete and confirmed.
 
-The script may write to the state meanwhile. **So a copy counts only after the watch of its commit
-has read it back.** A copy that differs is *torn*. After the first torn copy of any rank, all ranks
-wait for each copy before the script goes on.
+The training thread copies the tensors on the CPU at once. A device copies on a stream of its own,
+while the next forward and backward passes run, and only the optimizer waits for it.
+
+The script may write to the state meanwhile. **So the copy of a device counts only after a thread
+has read it back, and has found the checksums that the tensors had before.** A second checksum on
+the device would not do: it misses a script that changes its weights and puts them back, as for an
+evaluation with averaged ones. A copy that differs is *torn*. After the first torn copy of any rank,
+the devices of all ranks finish each copy before they go on.
 """
 
 import mmap
 import threading
-import time
 from collections.abc import Callable, Collection, Sequence
 
 import torch
@@ -15,197 +19,148 @@ from torch import Tensor
 
 from resilient.core.state.copies.part_files import read_tensors
 from resilient.core.state.extension import CopyCheck, objection_of
-from resilient.core.state.parts import Part
-from resilient.core.state.snapshot import Tensors, ToHost
+from resilient.core.state.snapshot import ToHost
 from resilient.core.state.threads import start_thread
 from resilient.core.state.watch import WriteWatch
-from resilient.errors import CheckpointError
-
-_ABORT_CHECK_S = 0.05
 
 
 class Copier:
-    """The last copy to each pair of slots, and to each slot for the disk.
+    """The last copy to each slot.
 
     Attributes:
-        must_wait: a copy was torn, so each one must be complete before the script continues.
+        must_wait: a copy was torn, so each one must be complete before the device continues.
     """
 
-    def __init__(self, is_aborted: Callable[[], bool]) -> None:
+    def __init__(self) -> None:
         self.must_wait = False
-        self._is_aborted = is_aborted
-        self._copies: dict[range, Copy] = {}
+        self._copies: dict[int, Copy] = {}
 
-    def add(self, slots: range, copy: Copy) -> None:
+    def add(self, slot: int, copy: Copy) -> None:
         """Note a copy that has begun, and wait for it if that is necessary."""
-        self._copies[slots] = copy
+        self._copies[slot] = copy
         if self.must_wait:
-            self.wait_for_copies()
+            copy.wait_for_copies()
 
-    def last_to(self, slots: range) -> Copy | None:
-        return self._copies.get(slots)
+    def to(self, slots: Collection[int] | None = None) -> list[Copy]:
+        """Return the last copy to each of these slots, or to all slots."""
+        return [copy for slot, copy in list(self._copies.items()) if slots is None or slot in slots]
 
     def join(self, slots: Collection[int] | None = None) -> None:
-        """Wait for the end of the copies to any of these slots, or of all copies."""
-        for targets, copy in list(self._copies.items()):
-            if slots is None or any(slot in slots for slot in targets):
+        """Wait until nothing writes to these slots, or to any slot. This needs no confirmation."""
+        for copy in self.to(slots):
+            copy.join()
+
+    def discard(self, slots: Collection[int] | None = None) -> None:
+        """Wait for the copies to these slots or to all slots, and drop the unconfirmed ones."""
+        for slot, copy in list(self._copies.items()):
+            if slots is None or slot in slots:
                 copy.join()
-
-    def wait_for_copies(self) -> None:
-        """Wait until the state may change."""
-        for copy in self._copies.values():
-            copy.wait_for_copies(self._is_aborted)
-
-    def stop(self) -> None:
-        for copy in self._copies.values():
-            copy.stop()
+                if not copy.is_confirmed:
+                    del self._copies[slot]
 
 
 class ReadBack:
-    """Compares the image in a slot with the watch of its commit. It keeps no tensor alive.
-
-    Args:
-        has_frozen: the frozen parameters are copied, too. Otherwise they were compared before.
-    """
+    """Compares the copies of device tensors with their checksums. It keeps no tensor alive."""
 
     def __init__(
-        self,
-        part: Part,
-        watch: WriteWatch | None,
-        data: mmap.mmap,
-        num_bytes: int,
-        *,
-        has_frozen: bool,
+        self, watch: WriteWatch, names: Collection[str], data: mmap.mmap, num_bytes: int
     ) -> None:
-        self._watch, self._data, self._num_bytes = watch or WriteWatch({}), data, num_bytes
-        self._watch.fetch()
-        self._views: Tensors = {}
-        entries, is_apart = part.manifest.entries, part.manifest.frozen_id and not has_frozen
-        self._is_on_cpu = {
-            name: tensor.is_cpu
-            for name, tensor in part.tensors.items()
-            if name in self._watch and not (is_apart and entries[name].is_frozen)
-        }
+        self._watch, self._names, self._data, self._num_bytes = watch, names, data, num_bytes
+        watch.fetch()
 
-    def copies(self) -> Tensors:
-        """Return the tensors in the slot, as a restore would read them.
-
-        Reading an image takes the GIL from the training. So the result is kept if it has only
-        views, which show each later write to the slot.
-        """
-        if self._views:
-            return self._views
-        manifest, tensors = read_tensors(memoryview(self._data)[: self._num_bytes])
-        sharded = (entry for entry in manifest.entries.values() if entry.axes)
-        if all(len(spans) <= 1 for entry in sharded for spans in entry.spans):  # one box each
-            self._views = tensors
-        return tensors
-
-    def torn(self, copies: Tensors, *, of_cpu: bool) -> set[str]:
-        """Return the names of the wrong copies, of the tensors on the CPU or of the other ones."""
-        names = (name for name, is_on_cpu in self._is_on_cpu.items() if is_on_cpu == of_cpu)
-        return self._watch.written({name: copies[name] for name in names})
+    def torn(self) -> set[str]:
+        """Return the names of the wrong copies. They are read as a restore would read them."""
+        _, copies = read_tensors(memoryview(self._data)[: self._num_bytes])
+        return self._watch.written({name: copies[name] for name in self._names})
 
 
 class Copy:
-    """A copy of the state that a background thread is making.
-
-    The copies of GPU tensors must follow the work that is queued on the current stream. So the
-    training thread starts these copies. If that of the CPU tensors is torn, the thread repeats it
-    when the training waits. The script has often put its weights back by then.
+    """A copy of the state. A thread waits for it if a device takes part.
 
     Attributes:
-        waited_s: the time that the training thread has waited, unless a device works meanwhile.
+        is_confirmed: `confirm` has been called.
+        is_torn: the script has written to a tensor while it was copied.
 
     Args:
         pairs: (copy, source) for each tensor.
-        done: is called at the end. It gets the reason why the copy has failed, or "", and whether
-            the script has written to a tensor while it was copied.
         checks: see `MemoryCheckpoints.begin`.
+        done: is called when the copy has ended and is confirmed, with the reason why it has failed,
+            or with "".
     """
 
     def __init__(
         self,
         pairs: Sequence[tuple[Tensor, Tensor]],
-        read_back: ReadBack,
-        done: Callable[[str, bool], None],
+        read_back: ReadBack | None,
         checks: Sequence[CopyCheck],
+        done: Callable[[str], None],
     ) -> None:
-        self.waited_s = 0.0
-        self._read_back, self._done = read_back, done
-        self._may_change = False  # True after `wait_for_copies`: the sources may change
-        self._is_stopped = self._was_torn = False
-        self._is_awaited = threading.Event()  # set when the training thread waits for the copy
-        self._is_read = threading.Event()  # set when the CPU tensors have been copied
-        self._on_cpu = [pair for pair in pairs if pair[1].is_cpu]
+        self.is_confirmed = self.is_torn = False
+        self._done, self._lock = done, threading.Lock()
+        self._problem: str | None = None  # None until the copy has ended
+        self._wait: tuple[torch.Event, torch.Event] | None = None
+        self._thread: threading.Thread | None = None
+        self._device = next((source.device for _, source in pairs if not source.is_cpu), None)
         self._to_host = ToHost()
-        self._to_host.start([pair for pair in pairs if not pair[1].is_cpu])
-        self._is_from_device = len(self._on_cpu) < len(pairs)
-        self._thread = start_thread("resilient-memory-checkpoint", self._run, checks)
-
-    def _run(self, checks: Sequence[CopyCheck]) -> None:
-        try:
-            self._done(self._copy_and_check(checks), self._was_torn)
-        except Exception as error:
-            self._done(str(error) or type(error).__name__, self._was_torn)
-        finally:
-            self._on_cpu = []  # an optimizer may replace its tensors, whose memory is then free
-            del self._read_back  # its checksums take memory on the device
-            self._is_read.set()
-
-    def _copy_and_check(self, checks: Sequence[CopyCheck]) -> str:
-        """Return why the copy must not become a checkpoint, or ""."""
-        read_back = self._read_back
-        self._copy_on_cpu()
-        if torn := read_back.torn(copies := read_back.copies(), of_cpu=True):
-            self._was_torn = True
-            self._is_awaited.wait()
-            self._copy_on_cpu()
-            torn = read_back.torn(copies := read_back.copies(), of_cpu=True)
+        self._to_host.start(pairs)
         for check in checks:
-            check.read_host(copies)
-        self._is_read.set()
-        if self._is_from_device:
+            check.read_host()
+        if self._device is None:
+            self._finish(read_back, checks)
+        else:
+            name = "resilient-memory-checkpoint"
+            self._thread = start_thread(name, self._finish, read_back, checks)
+
+    def _finish(self, read_back: ReadBack | None, checks: Sequence[CopyCheck]) -> None:
+        try:
             self._to_host.wait()
-            torn |= read_back.torn(read_back.copies(), of_cpu=False)
-        if torn:
-            self._was_torn = True
-            return (
-                f"the script has changed {min(torn)} between two steps, while it was copied. From "
-                "now on, the training waits for each copy"
-            )
-        return str(objection_of(checks) or "")
+            if read_back is not None and (torn := read_back.torn()):
+                self.is_torn = True
+                problem = (
+                    f"the script has changed {min(torn)} between two steps, while it was copied. "
+                    "From now on, the training waits for each copy"
+                )
+            else:
+                problem = str(objection_of(checks) or "")
+        except Exception as error:
+            problem = str(error) or type(error).__name__
+        with self._lock:
+            self._problem = problem
+            if self.is_confirmed:
+                self._done(problem)
 
-    def _copy_on_cpu(self) -> None:
-        with torch.no_grad():
-            for copy, source in self._on_cpu:
-                if self._is_stopped:
-                    raise CheckpointError("the generation has ended during the copy")
-                copy.copy_(source)
+    def confirm(self) -> None:
+        """Call `done` now, or let the thread call it when the copy has ended."""
+        with self._lock:
+            if not self.is_confirmed and self._problem is not None:
+                self._done(self._problem)
+            self.is_confirmed = True
 
-    def wait_for_copies(self, is_aborted: Callable[[], bool]) -> None:
-        if self._may_change:
+    @property
+    def is_running(self) -> bool:
+        return self._problem is None or (self._thread is not None and self._thread.is_alive())
+
+    def wait_for_copies(self) -> None:
+        """Let the current stream wait until the sources may change. The host does not wait."""
+        if self._device is None or not self.is_running:
             return
-        began_s = time.monotonic()
-        self._is_awaited.set()
-        while not self._is_read.wait(_ABORT_CHECK_S):
-            self._is_stopped |= is_aborted()
-        self._may_change = True
+        if self._wait is not None:
+            self._to_host.wait_for_copies()
+            return
+        stream = torch.accelerator.current_stream(self._device)
+        before, after = (torch.Event(self._device, enable_timing=True) for _ in range(2))
+        before.record(stream)
         self._to_host.wait_for_copies()
-        if not self._is_from_device:
-            self.waited_s += time.monotonic() - began_s
+        after.record(stream)
+        self._wait = before, after
+
+    @property
+    def waited_s(self) -> float:
+        """The time for which the device has waited for the copy, as far as the host knows it."""
+        if self._wait is None or not self._wait[1].query():
+            return 0.0
+        return self._wait[0].elapsed_time(self._wait[1]) / 1000
 
     def join(self) -> None:
-        self._is_awaited.set()
-        self._thread.join()
-
-    def join_unless_slow(self) -> bool:
-        """Return whether the copy has ended. Wait for this, unless the host must read back the
-        state of a device. That takes much longer than the copy itself."""
-        self._is_awaited.set()
-        self._thread.join(0 if self._is_from_device else None)
-        return not self._thread.is_alive()
-
-    def stop(self) -> None:
-        self._is_stopped = True
-        self.join()
+        if self._thread is not None:
+            self._thread.join()

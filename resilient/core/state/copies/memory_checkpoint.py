@@ -1,24 +1,27 @@
-"""Checkpoints in the memory of the node, for the case that all ranks die at once.
+"""Checkpoints in the memory of the node, to which the job returns after a fault.
 
-At intervals, the first rank of each shard on a node copies the committed state into memory that
-the agent holds. `wait_for_copies` waits for the end of the copy before anything changes the state.
-A checkpoint on disk also begins as such a copy, which the writer process then writes to disk.
+If `is_due`, all ranks combine their `report`, and `agree` on whether a checkpoint begins. Each rank
+then calls `begin` for its `shards`, which copies them into memory that the agent holds. **Nobody
+else sees a copy until the rank calls `confirm`,** when it knows that all ranks have finished the
+step. `wait_for_copies` precedes the next change of the state. A checkpoint on disk also begins as
+such a copy, which the writer process then writes to disk.
 
 `MemoryCheckpoints` joins three parts: the `MemorySchedule` decides when, the `CopySlots` have the
-memory, and the `Copier` has the threads that copy.
+memory, and the `Copier` has the copies in progress.
 
-The budget of the node may shrink between two commits, as in an evaluation. So a thread watches it
+The budget of the node may shrink between two steps, as in an evaluation. So a thread watches it
 while the rank trains, and shares a lock with the methods that use the slots.
 """
 
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import wraps
 from typing import Concatenate, NamedTuple
 
 from resilient.core.protocol.model import ResumePoint, StateCopy, Version
+from resilient.core.protocol.node_memory.budget import Turn
 from resilient.core.protocol.node_memory.images import (
     SLOTS_PER_SHARD,
     Image,
@@ -26,13 +29,13 @@ from resilient.core.protocol.node_memory.images import (
     is_received,
 )
 from resilient.core.protocol.setbacks import (
-    MIN_INTERVAL,
+    CopyInterval,
+    Setbacks,
 )
 from resilient.core.state.copies.copier import Copier, Copy, ReadBack
 from resilient.core.state.copies.part_files import PartImage, read_image
 from resilient.core.state.copies.roles import (
     CopyRole,
-    CopyTask,
     Places,
     encode_labels,
     redundancy_of,
@@ -41,8 +44,8 @@ from resilient.core.state.copies.roles import (
 from resilient.core.state.copies.schedule import (
     DONE,
     FAILED,
-    NOT_SENT,
-    SENDING,
+    RUNNING,
+    WARM_UP_STEPS,
     MemorySchedule,
     Readiness,
 )
@@ -96,13 +99,12 @@ class MemoryCheckpoints:
     Attributes:
         memory: the store of the node.
         every: the number of steps between two checkpoints that the user wants, or AUTOMATIC.
-        training_thread_s: processor time that the training thread has spent on the last checkpoint.
         schedule: says when the checkpoints are made.
         copier: has the copies in progress.
 
     Args:
         note: is called with each line that the user should read.
-        is_aborted: returns True if the generation is being aborted. A copy in progress then stops.
+        is_aborted: returns True if the generation is being aborted.
         is_durable: the job writes checkpoints to disk while it trains.
     """
 
@@ -116,14 +118,15 @@ class MemoryCheckpoints:
         is_durable: bool = False,
     ) -> None:
         self.memory, self.every, self.is_aborted = memory, every, is_aborted
-        self.training_thread_s = 0.0
-        self.schedule = MemorySchedule()
-        self.copier = Copier(is_aborted)
+        self.schedule = MemorySchedule(CopyRole())
+        self.copier = Copier()
         self._slots = CopySlots(memory, self.copier, note, is_durable=is_durable)
         self._note = note
         self._role = CopyRole()
         self._racks: Sequence[int] = ()  # of each rank
-        self._has_checkpoint = False
+        self._cost_s = 0.0
+        self._last: dict[int, Copy] = {}  # of the last agreement, by shard
+        self._unconfirmed_step: int | None = None  # from an agreement until `confirm`
         self._lock = threading.RLock()
         self._watch: tuple[threading.Thread, threading.Event] | None = None  # and its end
 
@@ -138,6 +141,7 @@ class MemoryCheckpoints:
         generation: int = -1,
         copy_every: int = 0,
         racks: Sequence[int] = (),
+        faults: Setbacks = Setbacks(),  # noqa: B008
     ) -> None:
         """Begin a generation that continues from this step.
 
@@ -146,20 +150,23 @@ class MemoryCheckpoints:
                 checkpoints.
             racks: see `role_of`.
             copy_every: the interval that applies if a single fault would lose a shard.
+            faults: see `ResumePoint.faults`.
         """
         self.end_watch()
+        self.discard()
         role = self._role = role_of(rank, places, racks, has_copies=copy_every != 0)
-        self._racks, self._has_checkpoint = racks or [node for node, _ in places], False
+        self._racks = racks or [node for node, _ in places]
+        self._cost_s, self._last, self._unconfirmed_step = 0.0, {}, None
         self._slots.enter(role, was_idle=generation > self.schedule.generation + 1)
-        self.schedule.enter(
-            step,
+        self.schedule = MemorySchedule(
             role,
+            step,
             time.monotonic(),
-            rank=rank,
             world_size=len(places),
             generation=generation,
             every=every,
             copy_every=copy_every,
+            faults=faults,
         )
 
     def keep_best(
@@ -189,12 +196,11 @@ class MemoryCheckpoints:
 
         if redundancy and not self.is_aborted():
             best = max(redundancy, key=worth)
-            self.schedule.whole = best.generation, best.step
             is_needed, _, _, num_racks, *_ = worth(best)
             is_safe = best.sharding_id == sharding_id and num_racks >= 1 + self._role.has_peers
-            if is_safe and is_needed:
-                self.schedule.continue_after(best.step)
-            self._erase_up_to((self.schedule.generation, -1))
+            is_enough = is_safe and bool(is_needed)
+            self.schedule.continue_after(best.turn, is_enough=is_enough)
+            self._erase_before((self.schedule.generation, -1))
 
     @property
     def shards(self) -> list[int]:
@@ -206,31 +212,28 @@ class MemoryCheckpoints:
         """Whether the ranks make memory checkpoints now. It is the same on all ranks."""
         return self.schedule.is_on
 
+    @property
+    def step_s(self) -> float:
+        """The time of a step, or 0 if it is not known yet. It is the same on all ranks."""
+        return self.schedule.step_s
+
     def is_due(self, step: int) -> bool:
         """Return whether all ranks have to call `agree` at this step."""
-        return self.schedule.is_due(step)
+        return self.schedule.is_due(step) and step != self._unconfirmed_step
 
     @property
-    @_locked
     def has_checkpoint(self) -> bool:
         """Whether this node has a complete checkpoint, and the ranks go on making them."""
-        self._has_checkpoint = self.is_on and (self._has_checkpoint or bool(self.steps()))
-        return self._has_checkpoint
+        return self.is_on and bool(self.steps())
 
     @property
     def is_given_up(self) -> bool:
         """Whether this node has freed its checkpoints. The other nodes may not know this yet."""
         return self.memory.ledger.is_short and not self.steps()
 
-    def note_step(self, step: int) -> None:
-        """Note that a step begins, and whether the measured copy of this rank is over."""
-        self.schedule.note_step(step, time.monotonic())
-        if (
-            self.schedule.awaits_copy(step)
-            and all(copy.join_unless_slow() for copy in self._own_copies())
-            and self._progress() != SENDING
-        ):
-            self.schedule.note_copy_end(step)
+    def note_cost(self, seconds: float) -> None:
+        """Note the time that the training thread has spent on the last checkpoint."""
+        self._cost_s = seconds
 
     @_locked
     def report(self, step: int, sizes: Mapping[int, int]) -> Readiness:
@@ -240,85 +243,115 @@ class MemoryCheckpoints:
             sizes: the bytes of each shard of this rank.
         """
         self._slots.set_sizes(sizes)
-        if step >= self.schedule.first_step + MIN_INTERVAL:
+        if step >= self.schedule.first_step + WARM_UP_STEPS:
             self.memory.ledger.note_training()
         self._slots.prepare_again()
-        now_s, progress = time.monotonic(), self._progress()
-        return self.schedule.report(
-            step,
-            now_s,
-            status=self._slots.status,
-            progress=progress,
-            delay_s=self.training_thread_s + sum(copy.waited_s for copy in self._own_copies()),
-            must_wait=self.copier.must_wait,
+        cost_s = self._cost_s + sum(copy.waited_s for copy in self._last.values())
+        progress = self._copy_progress()
+        return Readiness(
+            self._slots.status,
+            num_slots=min(map(self._num_slots, self.shards), default=SLOTS_PER_SHARD),
+            copy=progress,
+            transfer=self._transfer_progress(),
+            step_us=math.ceil(1e6 * self.schedule.time_of_step_s(step, time.monotonic(), cost_s)),
+            cost_us=math.ceil(1e6 * cost_s),
+            must_wait=self.must_wait,
         )
 
-    def _own_copies(self) -> list[Copy]:
-        """Return the last copy to each pair of this rank."""
-        return [
-            copy for task in self._role.tasks.values() if (copy := self.copier.last_to(task.own))
-        ]
+    @property
+    def must_wait(self) -> bool:
+        """Whether a copy of any rank was torn, as far as this rank knows; see `Copier`."""
+        self.copier.must_wait |= any(copy.is_torn for copy in self.copier.to())
+        return self.copier.must_wait
 
-    def _progress(self) -> int:
-        """Return the progress of this rank's shards of the last checkpoint."""
-        return min(map(self._progress_of, self._role.tasks.values()), default=DONE)
+    def _num_slots(self, shard: int) -> int:
+        """Return the number of slots that could take a copy of a shard, or that keep one."""
+        own = self._role.tasks[shard].own
+        usable = set(own).difference(self.memory.submitted())
+        return len(usable if self._role.is_sharded else usable | self._kept_slots(own))
 
-    def _progress_of(self, task: CopyTask) -> int:
-        if self.schedule.pending is None:
+    def _kept_slots(self, slots: Collection[int]) -> set[int]:
+        """Return those of the slots of one shard whose checkpoints no new one may replace."""
+        images = self.memory.images(slots)
+        if not self._role.is_sharded:
+            return {image.slot for image in images[:1]}
+        newest = {image.turn: image.slot for image in reversed(images)}
+        return {newest[turn] for turn in newest.keys() & self.schedule.kept}
+
+    def _images_of(self, turn: Turn) -> dict[int, Image | None]:
+        """Return the complete checkpoint of this turn for each of the `shards`, if there is one."""
+        found = {}
+        for shard, task in self._role.tasks.items():
+            images = self.memory.images(task.own)
+            found[shard] = next((image for image in images if image.turn == turn), None)
+        return found
+
+    def _copy_progress(self) -> int:
+        """Return the progress of this rank's copies for the pending checkpoint."""
+        if (turn := self.schedule.pending) is None:
             return DONE
-        copy = self.copier.last_to(task.own)
-        if self._role.is_sharded and copy is not None and not copy.join_unless_slow():
-            return SENDING
-        memory = self.memory
-        newest = next((image for image in memory.checkpoints() if image.slot in task.own), None)
-        if newest is None or newest.turn < self.schedule.pending:
-            return FAILED
-        if not task.sends:
+        if any(copy.is_running for copy in self._last.values()):
+            return RUNNING
+        return DONE if all(self._images_of(turn).values()) else FAILED
+
+    def _transfer_progress(self) -> int:
+        """Return the progress of this rank's shards on their way to the next node."""
+        if (turn := self.schedule.sending) is None:
             return DONE
-        if newest in memory.unsent() and memory.is_writer_alive:
-            return SENDING
-        return DONE if memory.has_arrived(newest) else NOT_SENT
+        if turn == self.schedule.pending and self._copy_progress() == RUNNING:
+            return RUNNING
+        memory, tasks = self.memory, self._role.tasks
+        images = self._images_of(turn)
+        if memory.is_writer_alive and any(image in images.values() for image in memory.unsent()):
+            return RUNNING
+        for shard, image in images.items():
+            if image is None or (tasks[shard].sends and not memory.has_arrived(image)):
+                return FAILED
+        return DONE
 
     def is_sending(self) -> bool:
-        """Wait for the copy of this rank, and return whether it is on its way to the next node."""
+        """Wait for the copy of this rank, and return whether one is on its way to the next node."""
         self.copier.join()
-        return self._progress() == SENDING
+        return self._transfer_progress() == RUNNING
 
     @_locked
     def agree(self, step: int, of_all: Readiness, *, is_extra: bool = False) -> bool:
-        """Agree with the other ranks on whether to write a checkpoint now, and on the next one.
+        """Agree with the other ranks on whether a checkpoint begins now, and on the next one.
 
         If the training has to wait, `is_due` stays True for this step.
 
         Args:
             of_all: the combination of the results of `report` on all ranks.
-            is_extra: write one if possible, even if it is not time. The next one does not move.
+            is_extra: begin one if possible, even if it is not time. The next one does not move.
         """
         self._slots.prepare()
         self.copier.must_wait |= bool(of_all.must_wait)
         role, schedule = self._role, self.schedule
-        begins, ended, interval = schedule.agree(step, of_all, time.monotonic(), is_extra=is_extra)
-        if begins and interval is not None and interval.is_sparse:
-            self._has_checkpoint = False  # the copy may take the only slot of the node
-        if ended is not None and role.leads and of_all.progress != FAILED:
-            self.memory.free_except(role.used)
-        if ended is not None and role.is_sharded:
-            self._erase_up_to(ended)
-        if interval is not None and role.leads:
-            self.memory.set_interval(interval)
+        begins = schedule.agree(step, of_all, time.monotonic(), is_extra=is_extra)
+        if role.is_sharded and schedule.whole is not None:
+            self._erase_before(schedule.pending or (schedule.generation, step + 1))
+        if role.leads:
+            self.memory.set_interval(schedule.choice or CopyInterval(0, 0.0, 0.0, 0.0))
+            if schedule.kept and min(schedule.kept)[0] == schedule.generation and schedule.whole:
+                self.memory.free_except(role.used)  # the slots of another mesh
+        if begins:
+            self.discard()
+            self._last, self._unconfirmed_step = {}, step
         return begins
 
-    def _erase_up_to(self, turn: tuple[int, int]) -> None:
-        """Erase this turn and all older ones from the pairs, except for the whole one.
+    def _erase_before(self, turn: Turn) -> None:
+        """Erase the checkpoints before this turn, except for those that the ranks keep.
 
         Only one rank erases each slot. A second rank could be late, and erase the next checkpoint.
         """
-        with_whole = set()  # the pair of an unsharded state can have the same turn twice
+        role = self._role
+        kept = set[int]().union(*(self._kept_slots(task.own) for task in role.tasks.values()))
         for image in self.memory.checkpoints():
-            is_own, pair = image.slot in self._role.own, image.slot // SLOTS_PER_SHARD
-            if image.turn == self.schedule.whole and not (is_own and pair in with_whole):
-                with_whole.update([pair] if is_own else [])
-            elif image.turn <= turn and (is_own or (is_received(image.slot) and self._role.leads)):
+            if is_received(image.slot):
+                is_useless = role.leads and image.turn not in self.schedule.kept
+            else:
+                is_useless = image.slot in role.own - kept
+            if is_useless and image.turn < turn:
                 self.memory.erase(image.slot)
 
     # ------------------------------------------------------------ memory
@@ -332,8 +365,8 @@ class MemoryCheckpoints:
 
     def keep_budget(self, step: int) -> None:
         """Give up the slots for which the node has no room any more, now and until `end_watch`.
-        Call this after each commit."""
-        if step > self.schedule.first_step + MIN_INTERVAL:
+        Call this after each step."""
+        if step > self.schedule.first_step + WARM_UP_STEPS:
             self.memory.ledger.note_training()
         if self._role.tasks and self._watch is None:
             has_ended = threading.Event()
@@ -356,7 +389,6 @@ class MemoryCheckpoints:
     @_locked
     def _give_up_surplus(self) -> None:
         if not self._slots.is_reserving():
-            self._has_checkpoint = False
             self._slots.give_up_surplus()
 
     def unmap(self) -> None:
@@ -388,8 +420,8 @@ class MemoryCheckpoints:
         Args:
             label: says to which version, generation and shard the state belongs.
             part: the shard.
-            watch: knows the right bits of the tensors that it has. The others must not change
-                before `wait_for_copies`.
+            watch: has the checksums of the tensors at this moment. A tensor on a device that it
+                lacks must not change before `wait_for_copies`.
             request: see `SlotContent`. Do not pass a request while `has_submitted_slot`.
             is_kept: False: the copy only goes to disk, and does not become a memory checkpoint.
             checks: must find nothing before the copy counts as complete.
@@ -400,20 +432,17 @@ class MemoryCheckpoints:
         self._slots.wait_reserved()
         task = self._role.tasks[label.shard]
         slots = task.own if request is None else task.durable
-        self.copier.join(slots)
+        self.copier.discard(slots)
         part = part._replace(hashes=watch.hashes(part.tensors) if watch else {})
         image = PartImage(part, encode([request, time.monotonic_ns()]))
         step, num_bytes = part.manifest.step, image.num_bytes
         fitting = self._slots.find(label.shard, num_bytes, is_durable=request is not None)
-        # An empty slot is used first, then one with this step, then the oldest one. So a section
-        # that writes its step again leaves an older step.
-        order = {old.slot: (old.step != step, old.number) for old in self.memory.checkpoints()}
         free = fitting - self.memory.submitted().keys()
-        if self._role.is_sharded and request is None:
-            free -= order.keys()  # these stay until the next checkpoint is whole
+        if slots == task.own and self.is_on:  # or else the only slot has a copy for the disk
+            free -= self._kept_slots(slots)
         if not free:
             return False
-        slot = min(free, key=lambda slot: order.get(slot, (False, 0)))
+        slot = min(free)
         self.memory.erase(slot)
         checkpoint = Image(time.monotonic_ns(), label, num_bytes, slot)
         mapped, frozen = self._slots[slot], image.frozen
@@ -423,28 +452,54 @@ class MemoryCheckpoints:
             if isinstance(piece, bytes):
                 mapped.data[start : start + len(piece)] = piece
 
-        def done(problem: str, is_torn: bool) -> None:
-            self.copier.must_wait |= is_torn
+        sends = task.sends and label.turn == self.schedule.sending
+
+        def done(problem: str) -> None:
             if not problem:
                 self.memory.set_frozen(slot, frozen)
                 if request is not None:
                     self.memory.submit(checkpoint)
-                elif task.sends:
+                elif sends:
                     self.memory.request_sending(checkpoint)
                 if is_kept:
                     self.memory.publish(checkpoint)
             elif request is not None:
                 self._note(f"checkpoint of step {step} was not written: {problem}")
 
-        read_back = ReadBack(part, watch, mapped.data, num_bytes, has_frozen=not first)
-        self.copier.add(slots, Copy(mapped.pairs(pieces), read_back, done, checks))
+        entries, read_back = part.manifest.entries, None
+        on_device = [
+            name
+            for name, tensor in part.tensors.items()
+            if not tensor.is_cpu and not (first and entries[name].is_frozen)
+        ]
+        if watch is not None and (names := [name for name in on_device if name in watch]):
+            read_back = ReadBack(watch, names, mapped.data, num_bytes)
+        self.copier.add(slot, copy := Copy(mapped.pairs(pieces), read_back, checks, done))
+        if slots == task.own:
+            self._last[label.shard] = copy
         return True
+
+    @_locked
+    def confirm(self) -> None:
+        """Let the copies count that have begun, because all ranks have finished their step.
+
+        A complete copy is published before this returns, and any other one when it is complete,
+        even if the generation is aborted.
+        """
+        self._unconfirmed_step = None
+        for copy in self.copier.to():
+            copy.confirm()
+
+    @_locked
+    def discard(self) -> None:
+        """Drop the copies that are not confirmed. `begin` may then be called again."""
+        self.copier.discard()
 
     def finish(self) -> None:
         """Let no thread write to the slots any more. The agent frees them when the job is over."""
         self.end_watch()
         self._slots.wait_reserved()
-        self.copier.join()
+        self.discard()
 
     def has_submitted_slot(self) -> bool:
         """Return whether the writer process is still writing a slot of this rank to disk."""
@@ -465,16 +520,17 @@ class MemoryCheckpoints:
             time.sleep(0.005)
 
     def wait_for_copies(self) -> None:
-        """Wait until the state may change."""
-        self.copier.wait_for_copies()
+        """Let the current stream wait until the state may change. The host does not wait."""
+        for copy in self.copier.to():
+            copy.wait_for_copies()
 
     def stop(self) -> None:
-        """Stop the copy in progress, because the state is about to be replaced.
+        """Complete the confirmed copies and drop the others, before the state is replaced.
 
         The writer process then waits only briefly for the files of other ranks.
         """
         self.memory.mark_stale()
-        self.copier.stop()
+        self.discard()
         self.end_watch()
 
     def erase_after(self, version: Version) -> None:

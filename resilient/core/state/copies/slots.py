@@ -236,7 +236,7 @@ class CopySlots:
                 mapped.pop().close()
             self._memory.free(slots)
 
-        self._copier.join(slots)
+        self._copier.discard(slots)
         for slot in slots - self._memory.submitted().keys():
             self._memory.erase(slot)
         mapped = [self._mapped.pop(slot) for slot in self._mapped.keys() & slots]
@@ -251,8 +251,8 @@ class CopySlots:
 
     def _unmap(self, slots: Iterable[int]) -> None:
         """Unmap the slots in this process. Their content stays in the memory of the node."""
-        self._copier.join()
         for slot in self._mapped.keys() & slots:
+            self._copier.discard([slot])
             self._mapped.pop(slot).close()
 
     def unmap(self) -> None:

@@ -83,7 +83,6 @@ def test_each_slot_gets_them_once_unless_they_change(memory, monkeypatch):
 
     monkeypatch.setattr(memory_checkpoint, "Copy", counted)
     job = Tuning(memory)
-    job.train()  # the first agreement only finds the memory
     for changed in 4 * [()] + 4 * [(job.average,)] + [(job.base,), (), ()]:
         job.train(*changed)
         job.assert_current(newest_in(memory))

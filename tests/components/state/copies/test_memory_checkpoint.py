@@ -1,7 +1,6 @@
 """Checkpoints in the memory of a node are complete or absent, whenever their writer dies."""
 
 import math
-import mmap
 import os
 import random
 import signal
@@ -17,21 +16,16 @@ import pytest
 import torch
 from msgspec.structs import astuple, replace
 
-from resilient.core.protocol.model import StateCopy, Version
+from resilient.core.protocol.model import StateCopy
 from resilient.core.protocol.node_memory import ledger
 from resilient.core.protocol.node_memory.budget import Room, Use
 from resilient.core.protocol.node_memory.images import NodeMemory, is_received
 from resilient.core.protocol.setbacks import Setbacks
-from resilient.core.state.boxes import MeshAxis
-from resilient.core.state.copies import copier, memory_checkpoint
+from resilient.core.state.copies import memory_checkpoint
 from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
-from resilient.core.state.copies.part_files import PartImage
 from resilient.core.state.copies.roles import role_of
 from resilient.core.state.copies.schedule import AUTOMATIC, Readiness
 from resilient.core.state.encoding import encode
-from resilient.core.state.manifest import Entry, Manifest, Metadata, Scope
-from resilient.core.state.parts import Part
-from resilient.core.state.watch import WriteWatch
 from resilient_run.core.helpers import peer_checkpoint
 from tests.components.state.writing import part_of, used_mib
 from tests.support.waiting import wait_until
@@ -45,10 +39,11 @@ def state_of(step: int, num_elements: int = 1 << 20) -> dict[str, torch.Tensor]:
 
 
 def begin(checkpoints: MemoryCheckpoints, step: int, state=None, request=None) -> bool:
+    """Begin a copy, and confirm it."""
     part = part_of(step, state or state_of(step))
-    return checkpoints.begin(
-        StateCopy(step, "memory"), part, request, watch=WriteWatch(part.tensors)
-    )
+    has_begun = checkpoints.begin(StateCopy(step, "memory"), part, request)
+    checkpoints.confirm()
+    return has_begun
 
 
 def copied(checkpoints: MemoryCheckpoints, step: int) -> dict[str, torch.Tensor]:
@@ -63,7 +58,7 @@ def ready(memory: NodeMemory, num_bytes: int = 5 << 20) -> MemoryCheckpoints:
     checkpoints = MemoryCheckpoints(memory, 1, print)
     checkpoints.enter(0, 1, *ALONE)
     assert not checkpoints.agree(1, checkpoints.report(1, {0: num_bytes}))
-    assert checkpoints.agree(2, checkpoints.report(2, {0: num_bytes}))
+    assert checkpoints.agree(1, checkpoints.report(1, {0: num_bytes}))
     assert checkpoints.can_write
     return checkpoints
 
@@ -104,33 +99,37 @@ def test_a_writer_that_is_killed_at_any_moment_leaves_a_complete_checkpoint(warm
     memory.close()
 
 
-def test_a_slot_is_no_checkpoint_while_it_is_overwritten(monkeypatch):
-    checkpoints, seen = ready(NodeMemory.create()), []
-    copy = copier.Copy._copy_on_cpu
+def test_an_unconfirmed_copy_is_no_checkpoint_and_spares_the_newest():
+    checkpoints = ready(memory := NodeMemory.create())
+    begin(checkpoints, 1)
+    begin(checkpoints, 2)
+    for number in range(3):  # each section takes the checkpoint again
+        checkpoints.discard()
+        label = StateCopy(3, "memory", num_sections=number)
+        assert checkpoints.begin(label, part_of(3, state_of(number)), b"a request")
+        assert not checkpoints.has_submitted_slot() and checkpoints.steps() == [2]
+    checkpoints.confirm()
+    assert checkpoints.steps() == [3, 2] and memory.submitted()
+    assert (checkpoints.open(label).tensors["a"] == 2).all()
 
-    def look_and_copy(self) -> None:
-        seen.append(checkpoints.steps())
-        copy(self)
 
-    monkeypatch.setattr(copier.Copy, "_copy_on_cpu", look_and_copy)
-    for step in 1, 2, 3:
-        begin(checkpoints, step)
-        checkpoints.copier.join()
-    assert seen == [[], [1], [2]]
+def test_the_end_of_a_generation_drops_an_unconfirmed_copy():
+    checkpoints = ready(NodeMemory.create())
+    checkpoints.begin(StateCopy(2, "memory"), part_of(2, state_of(2)))
+    checkpoints.stop()
+    checkpoints.confirm()
+    assert not checkpoints.steps()
 
 
 def test_a_checkpoint_that_is_written_to_disk_is_not_written_over():
     memory = NodeMemory.create()
     checkpoints = ready(memory)
-    begin(checkpoints, 10, request=b"a request")
-    for step in (11, 12, 13):
-        begin(checkpoints, step)
+    assert begin(checkpoints, 10, request=b"a request") and begin(checkpoints, 11)
+    assert not begin(checkpoints, 12)
     assert checkpoints.has_submitted_slot() and (copied(checkpoints, 10)["a"] == 10).all()
-    assert [its.step for its in memory.checkpoints()] == [13, 10]
     memory.release(*memory.submitted())
-    begin(checkpoints, 14)
-    assert not checkpoints.has_submitted_slot()
-    assert [its.step for its in memory.checkpoints()] == [14, 13]
+    assert begin(checkpoints, 13) and not checkpoints.has_submitted_slot()
+    assert checkpoints.steps() == [13, 11]
 
 
 def test_checkpoints_on_disk_reuse_their_only_slot_if_memory_checkpoints_are_off():
@@ -144,23 +143,14 @@ def test_checkpoints_on_disk_reuse_their_only_slot_if_memory_checkpoints_are_off
     assert checkpoints.steps() == [16] and memory.ledger.taken_bytes(1) == 0
 
 
-def test_a_checkpoint_stays_if_the_sections_after_the_newest_one_are_dropped():
-    checkpoints = ready(NodeMemory.create())
-    for step, number in (4, 0), (8, 0), (8, 1), (8, 2):  # each section writes its step again
-        checkpoints.begin(StateCopy(step, num_sections=number), part_of(step, state_of(step)))
-    checkpoints.copier.join()
-    assert [its.version for its in checkpoints.labels()] == [(8, 2), (4, 0)]
-    checkpoints.erase_after(Version(8, 1))
-    assert checkpoints.steps() == [4]
-
-
-def test_the_state_may_change_after_the_fence():
-    checkpoints = ready(NodeMemory.create())
-    state = state_of(1)
-    begin(checkpoints, 1, state)
-    checkpoints.wait_for_copies()
+def test_a_state_on_the_cpu_may_change_at_once():
+    checkpoints, state = ready(NodeMemory.create()), state_of(1)
+    threads = set(threading.enumerate())
+    checkpoints.begin(StateCopy(1, "memory"), part_of(1, state))
     state["a"].zero_()
-    assert (copied(checkpoints, 1)["a"] == 1).all()
+    assert set(threading.enumerate()) <= threads
+    checkpoints.confirm()
+    assert checkpoints.steps() == [1] and (copied(checkpoints, 1)["a"] == 1).all()
 
 
 def test_a_state_that_has_grown_gets_larger_slots():
@@ -171,15 +161,44 @@ def test_a_state_that_has_grown_gets_larger_slots():
     assert begin(checkpoints, 4, large)
 
 
-def test_the_first_checkpoint_comes_after_one_interval():
+@pytest.mark.parametrize(
+    ("every", "cost_s", "faults", "expected"),
+    [
+        (20, 1.0, Setbacks(), [1, 20, 40, 60, 80]),
+        (1, 1.0, Setbacks(), range(1, 81)),
+        (AUTOMATIC, 1 / 256, Setbacks(), range(1, 81)),
+        (AUTOMATIC, 1 / 8, Setbacks(), [1, 2, 3, 5, 9, 17, 33, 58]),  # 0.5 % of the time
+        (AUTOMATIC, 1 / 8, Setbacks(given_s=1600), [1, 2, 3, 5, 9, 17, 33, 53, 73]),
+    ],
+)
+def test_the_first_step_has_a_checkpoint_and_the_interval_then_doubles_up_to_the_best_one(
+    monkeypatch, every, cost_s, faults, expected
+):
+    now_s, begun = 0.0, []
+    clock = SimpleNamespace(monotonic=lambda: now_s, monotonic_ns=time.monotonic_ns)
+    monkeypatch.setattr(memory_checkpoint, "time", clock)
+    checkpoints = MemoryCheckpoints(NodeMemory.create(), every, print)
+    checkpoints.enter(0, every, *ALONE, faults=faults)
+    assert checkpoints.is_on and checkpoints.step_s == 0
+    for step in range(1, 81):
+        now_s += 1
+        while checkpoints.is_due(step):
+            if checkpoints.agree(step, checkpoints.report(step, {0: 1000})):
+                assert begin(checkpoints, step, state_of(step, 1))
+                begun.append(step)
+                now_s += cost_s
+                checkpoints.note_cost(cost_s)
+    assert begun == list(expected) and checkpoints.step_s == 1
+
+
+def test_each_step_is_due_until_a_checkpoint_is_complete():
     checkpoints = MemoryCheckpoints(NodeMemory.create(), 20, print)
-    checkpoints.enter(100, 20, *ALONE)
-    written = [
-        step
-        for step in range(101, 161)
-        if checkpoints.is_due(step) and checkpoints.agree(step, checkpoints.report(step, {0: 1000}))
-    ]
-    assert written == [120, 140, 160]
+    checkpoints.enter(0, 20, *ALONE)
+    assert not agree([checkpoints], 1)
+    for step in 1, 2, 3:
+        assert checkpoints.is_due(step) and agree([checkpoints], step)
+    begin(checkpoints, 3)
+    assert not agree([checkpoints], 4) and not checkpoints.is_due(19)
 
 
 def ranks_at(places: list[tuple[int, int]]) -> list[MemoryCheckpoints]:
@@ -192,8 +211,6 @@ def ranks_at(places: list[tuple[int, int]]) -> list[MemoryCheckpoints]:
 
 
 def agree(ranks: list[MemoryCheckpoints], step: int) -> bool:
-    for rank in ranks:
-        rank.note_step(step)
     of_all = reduce(Readiness.combine, [rank.report(step, SIZES) for rank in ranks])
     (agreed,) = {rank.agree(step, of_all) for rank in ranks}
     return agreed
@@ -223,54 +240,6 @@ def test_each_component_is_copied_once_on_a_node_and_sent_only_without_a_replica
     sends = [{shard: task.sends for shard, task in role.tasks.items()} for role in roles]
     assert sends == [{0: True, 4: False}, {1: True}, {2: True, 4: False}, {3: True}]
     assert [bool(roles[rank].tasks[4].durable) for rank in (0, 2)] == [True, False]
-
-
-@pytest.mark.parametrize("puts_back", [False, True])
-def test_a_torn_copy_is_repeated_or_is_no_checkpoint(monkeypatch, capsys, puts_back):
-    """The script writes before the thread copies, and may undo this after the copy."""
-    has_changed, has_copied = threading.Event(), threading.Event()
-    copy = copier.Copy._copy_on_cpu
-
-    def copy_late(self) -> None:
-        has_changed.wait()
-        copy(self)
-        has_copied.set()
-
-    monkeypatch.setattr(copier.Copy, "_copy_on_cpu", copy_late)
-    checkpoints, other = ranks_at([(0, 0), (1, 0)])
-    assert not agree([checkpoints, other], 4) and agree([checkpoints, other], 8)
-    state = state_of(8)
-    begin(checkpoints, 8, state, b"a request")
-    state["a"].numpy()[77] = 0
-    has_changed.set()
-    has_copied.wait()
-    state["a"].numpy()[77] = 8 * puts_back
-    checkpoints.wait_for_copies()
-    assert checkpoints.has_submitted_slot() == puts_back
-    assert ("changed a between" in capsys.readouterr().out) != puts_back
-    assert checkpoints.steps() == [8] * puts_back
-    assert not puts_back or (copied(checkpoints, 8)["a"] == 8).all()
-    agree([checkpoints, other], 9)
-    state = state_of(9)
-    begin(other, 9, state)
-    assert other._own_copies()[0]._may_change, "each rank now waits for its copies"
-
-
-@pytest.mark.parametrize("num_boxes", [1, 2])
-def test_an_image_is_read_again_only_if_views_cannot_show_a_late_write(num_boxes):
-    entry = Entry(
-        "parameters", "float32", (8,), (4,), Scope.SHARED, (MeshAxis(0, 2, 0, num_boxes),)
-    )
-    part = Part(Manifest(entries={"a": entry}), Metadata(), {"a": torch.zeros(4)})
-    image = PartImage(part)
-    image.write(data := mmap.mmap(-1, image.num_bytes))
-    check = copier.ReadBack(part, None, data, image.num_bytes, has_frozen=True)
-    early = check.copies()
-    part.tensors["a"].fill_(1)
-    data.seek(0)
-    image.write(data)
-    assert check.copies()["a"].tolist() == [1] * 4
-    assert (check.copies() is early) == (num_boxes == 1)
 
 
 # ---------------------------------------------------------------- shards on several nodes
@@ -313,7 +282,7 @@ class Ring:
         for shard, rank in enumerate(self.ranks if begins else ()):
             label = StateCopy(step, "memory", self.generation, shard, size, sharding_id=size)
             assert rank.begin(label, part_of(step, state_of(step + shard), shard))
-            rank.copier.join()
+            rank.confirm()
         return begins
 
     def send(self, *nodes: int, kind: type[socket.socket] = socket.socket) -> list[str]:
@@ -354,7 +323,7 @@ def test_a_step_stays_until_the_next_one_has_arrived_on_all_nodes(copy_every):
     ring.send(0, 1, 2)
     assert ring.step(2)
     ring.send(0, 1)
-    assert not ring.step(4) and ring.safe_step() == 0
+    assert not ring.step(4) and not ring.step(4) and ring.safe_step() == 0
     assert ring.ranks[0].is_due(4) == (copy_every == 2), "only copy_every makes the training wait"
     ring.send(2)
     assert ring.step(5) and ring.safe_step() == 2
@@ -379,48 +348,17 @@ def test_a_shard_never_overwrites_the_only_whole_step():
     assert ring.safe_step() == 0
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("num_steps", "added_s", "setbacks", "expected"),
-    [
-        (1, 0.0, Setbacks(), 4),
-        (12, 0.0, Setbacks(), 18),
-        (3, 1 / 64, Setbacks(), 47),  # 0.1 % of the time
-        (3, 1 / 64, Setbacks(given_s=4200), 20),  # sqrt(2 * 3 / 64 * 4200)
-    ],
-)
-def test_the_interval_follows_from_the_whole_transfer(
-    monkeypatch, num_steps, added_s, setbacks, expected
-):
-    """The transfer of one node takes some steps of 1 s, and adds some time to each of them."""
-    now_s, step, begun, met = 0.0, 0, [0], []
-    clock = SimpleNamespace(monotonic=lambda: now_s, monotonic_ns=time.monotonic_ns)
-    monkeypatch.setattr(memory_checkpoint, "time", clock)
-    ring = Ring([0, 1], every=AUTOMATIC)
-    while len(begun) < 8:
-        step += 1
-        now_s += 1.0 + added_s * (step <= begun[-1] + num_steps)
-        ring.send(*([0, 1] if step == begun[-1] + num_steps else [0]))
-        for rank, memory in zip(ring.ranks, ring.memories, strict=True):
-            memory.heartbeat()
-            rank.schedule.setbacks = setbacks
-            rank.note_step(step)
-        if ring.ranks[0].is_due(step):
-            met.append(step)
-            begun += [step] * ring.step(step)
-    assert begun[-1] - begun[-2] == ring.memories[0].interval.num_steps == expected, begun
-    assert met[-7:] == begun[1:], "the ranks meet only for their copies"
-
-
 def test_the_training_waits_only_once_for_a_node_that_does_not_answer():
     ring = Ring([0, 1], copy_every=2)
     ring.send(0)
     ring.memories[1].end_sending(*ring.memories[1].unsent(), has_arrived=False)
-    assert ring.step(2)
-    assert not ring.step(4) and not ring.ranks[0].is_due(4)
+    assert ring.step(2) and ring.step(4)
     ring.send(0, 1)
-    assert ring.step(5)
-    assert not ring.step(7) and ring.ranks[0].is_due(7), "it waits again after a copy has arrived"
+    assert not ring.ranks[0].schedule.arrived
+    ring.step(5)
+    assert ring.step(6)
+    for _ in range(2):
+        assert not ring.step(8) and ring.ranks[0].is_due(8), "it waits again after an arrival"
 
 
 def test_a_new_mesh_keeps_the_safe_step_and_then_frees_unused_slots():
@@ -507,7 +445,7 @@ def test_a_recovery_keeps_the_checkpoint_that_two_racks_have(racks, step):
         rank = MemoryCheckpoints(memory, AUTOMATIC, print)
         rank.enter(9, AUTOMATIC, 0, [(0, [0]), (1, [0]), (2, [1])], 1, AUTOMATIC, racks)
         rank.keep_best(lambda _: [of_node(4, 8), of_node(4, 8), of_node(4)], None, 5)
-        assert rank.schedule.whole == (0, step)
+        assert rank.schedule.kept == {(0, step)}
 
 
 # ---------------------------------------------------------------- the budget
