@@ -85,7 +85,7 @@ def main() -> None:
     times: dict[str, list[float]] = defaultdict(list)
     with scratch() as directory:
         out = directory / "run"
-        command = [*command_of("resilient-run"), "--nproc-per-node=1", "--arena=no"]
+        command = [*command_of("resilient-run"), "--nproc-per-node=1"]
         command += [f"--checkpoint-dir={directory}/checkpoints", f"--checkpoint-every={EVERY}"]
         run([*command, __file__, *sys.argv[1:], f"--out={out}"], out)
         for name, seconds in map(str.split, (out / "times.txt").read_text().splitlines()):

@@ -45,8 +45,7 @@ class Case(NamedTuple):
 CASES = {
     "resnet": Case("ResNet-50, DDP", "resnet", 0.03, 10),
     "1b": Case("1B, DDP", "1b", 0.15, 10),
-    "llama": Case("Llama-8B, FSDP2", "llama", 2.5, 4, ("--arena=no",)),
-    "arena": Case("Llama-8B, FSDP2, arena", "llama", 2.5, 4, ("--arena=yes",)),
+    "llama": Case("Llama-8B, FSDP2", "llama", 2.5, 4),
 }
 Facts = dict[str, Any]
 

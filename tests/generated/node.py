@@ -1,6 +1,6 @@
 """A node with the real coordinator, and with a small agent that carries out its effects.
 
-It has real sockets, pages, stores, arenas and checkpoints. Its clock stands still, so no limit of
+It has real sockets, pages, stores and checkpoints. Its clock stands still, so no limit of
 the coordinator passes on a busy machine.
 """
 
@@ -21,8 +21,6 @@ from typing import Any
 
 import torch.distributed as dist
 from msgspec.structs import replace
-from resilient.ext.arena.messages import ArenaSettings
-from resilient.ext.arena.node_arenas import NodeArenas
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import startup, wire
@@ -152,8 +150,7 @@ class Node(ExitStack):
         self._processes, self._order = processes, order
         self._directory = Path(tempfile.mkdtemp(dir=directory))
         self.memory = self.enter_context(closing(NodeMemory.create()))
-        self._arenas, self._pages = NodeArenas.create(), self.enter_context(closing(RankPages()))
-        self.callback(os.close, self._arenas.fd)
+        self._pages = self.enter_context(closing(RankPages()))
         if checkpoints is not None:
             self.enter_context(writer_of(self.memory))
             self.callback(self.memory.mark_stale)
@@ -164,7 +161,6 @@ class Node(ExitStack):
             job_directory=str(self._directory),
             is_durable=checkpoints is not None and checkpoints.is_regular,
             extras=extras(
-                ArenaSettings(arenas_path=f"/proc/{os.getpid()}/fd/{self._arenas.fd}"),
                 NanSettings(checks_finite=True),
                 StorageSettings(checkpoints),
                 TrainingSettings(results_directory=str(self._directory)),
@@ -252,7 +248,7 @@ class Node(ExitStack):
         self._pages.on_exit(worker, life.page)
 
     def _note_copies(self) -> None:
-        found = [*self.memory.checkpoints(), *self._arenas.orphans().values()]
+        found = self.memory.checkpoints()
         if (copies := in_runs(its.label for its in found)) != self._copies:
             self._copies = copies
             self._events.append(ev.CheckpointsInMemory(NAME, copies))
@@ -344,7 +340,4 @@ class Node(ExitStack):
         point = plan.resume_point
         if point.kind is not ResumeKind.MEMORY:
             return "disk" if point.kind is ResumeKind.DURABLE else "beginning"
-        held = [its for its in self._copies if point.is_in(its)]
-        if any(its.source == "arena" for its in held):
-            return "arena"
         return "live" if point.step in self._live_steps else "memory"

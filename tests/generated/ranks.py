@@ -4,8 +4,8 @@ A new process costs more than ten small jobs. So one process has many *lives*. A
 from its first line, with the real `@resilient.train`, a new socket and a new progress page. So it
 knows nothing of the life before.
 
-A life *dies* by an exception, but leaves behind only what SIGKILL would: it loses its arena at
-once, looks for no copies of the state, and its unfinished checkpoints stay unfinished. The agent
+A life *dies* by an exception, but leaves behind only what SIGKILL would: it looks for no
+copies of the state, and its unfinished checkpoints stay unfinished. The agent
 copies the progress page before the exception. Only a worker that asks for a new process gets one.
 """
 
@@ -26,7 +26,6 @@ from contextlib import suppress
 from typing import Any, NoReturn
 
 import torch
-from resilient.ext.arena.node_arenas import NodeArenas
 
 from resilient import notices
 from resilient.core import imports
@@ -38,7 +37,6 @@ from resilient.core.process.watcher import Watcher
 from resilient.core.protocol import startup
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.state.protect import Protected
-from resilient.core.system_calls import memfd_create
 from resilient.ext.storage.messages import MayPersist
 from resilient.ext.trainings.jobs import SEQUENCE
 from resilient.ext.trainings.sequence import Trainings
@@ -204,9 +202,7 @@ class Lives:
         self._is_dead = False
         sys.path.insert(0, "")  # Python keeps the folder of the script there
         self._pinned: set[int] = set()
-        self._nowhere = memfd_create("nowhere")
         self._clients: list[AgentClient] = _instances_of(AgentClient)
-        self._arenas: list[NodeArenas] = _instances_of(NodeArenas)
         self._memories: list[NodeMemory] = _instances_of(NodeMemory)
         _wrap(Watcher, "_run", lambda *_: None)  # this thread would never end
         take_over = functools.cache(nccl_hooks.take_over_groups)
@@ -247,7 +243,6 @@ class Lives:
             self._copies.held.clear()
             suspicions.clear()  # so that it passes on nothing of what it finds from now on
             self._clients[0]._notices[MayPersist] = MayPersist(allowed=False)
-            self._leave_arenas()
             raise Death
         if answer == WAIT:
             self._clients[0].wait_abort(self._clients[0].page.read().generation, ENDLESS_S)
@@ -264,16 +259,8 @@ class Lives:
         self._pinned.remove(address)
         return unregister(address)
 
-    def _leave_arenas(self) -> None:
-        """Release the lock of the arena, and let no later write of this life reach its file."""
-        while self._arenas:
-            arenas = self._arenas.pop()
-            fd, arenas.fd = arenas.fd, self._nowhere
-            os.close(fd)
-
     def _end(self) -> None:
         self._copies.settle()
-        self._leave_arenas()
         while self._pinned:
             torch.cuda.synchronize()
             torch.cuda.cudart().cudaHostUnregister(min(self._pinned))

@@ -140,7 +140,7 @@ def test_many_scripts(
     # Scripts that always began again, or never met a checkpoint, would show nothing.
     assert {"live", "memory"} <= {report.source for report in reports}
     if count == NUM_IN_CASE:
-        assert {"arena", "disk"} <= {report.source for report in reports}
+        assert "disk" in {report.source for report in reports}
 
 
 @pytest.mark.slow

@@ -283,7 +283,6 @@ def test_a_healthy_step_and_a_recovery(launcher, figure, size, monkeypatch, tmp_
 def test_a_usual_step_waits_only_for_a_verdict(launcher, tmp_path, kind):
     """It counts the waits of a committed step, so it commits each one."""
     options = ["--commits=all", "--memory-checkpoint-every=28"]
-    options += ["--arena=yes"] if kind == "FSDP2" else []
     script, arguments = SCRIPT.with_name("counting_script.py"), (kind, str(tmp_path))
     run = Launch(launcher, *options, script=script, arguments=arguments, num_ranks=2).wait()
     assert (run.code, run.generations) == (0, 1), run.text()

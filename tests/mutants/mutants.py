@@ -136,13 +136,6 @@ MUTANTS = {
         new="not has_own",
         killer="tests/components/state/test_transfer.py::test_the_newest_record_reaches_its_rank",
     ),
-    "a fork without Python's hooks shares the arena": Mutant(
-        "resilient/ext/arena/host.py",
-        old="_advise(pages, mmap.MADV_DONTFORK)",
-        new="pass",
-        killer="tests/ext/deferred_init/components/test_arena.py::"
-        "test_a_forked_child_has_the_values_of_its_moment_or_none[no_hooks]",
-    ),
     # ------------------------------------------------------------ memory checkpoints
     "a checkpoint is whole when the fastest rank has sent it": Mutant(
         "resilient/core/state/copies/schedule.py",

@@ -25,7 +25,6 @@ from msgspec.structs import replace
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import resume_point as resume_points
 from resilient.core.protocol.model import (
-    Copies,
     Group,
     Outcome,
     Phase,
@@ -1084,32 +1083,6 @@ def blames_each_node_of_a_failed_pair(right: Callable[..., Any], results: Any, *
 @mistake((inspection, "watch_standby"), seed=7, has_machines=True)
 def tests_no_waiting_node(right: Callable[..., Any], draft: DecisionDraft) -> None:
     """While the job trains, nobody notices that a node without ranks breaks, or is repaired."""
-
-
-# ---------------------------------------------------------------- arenas
-
-
-@mistake((JobState, "is_continued"), seed=3, family="arenas")
-def ignores_arenas(right: Callable[..., bool], state: JobState, copy: StateCopy) -> bool:
-    """The job returns to a checkpoint, although the dead rank has left its shard behind."""
-    return right(state, copy) and copy.source != "arena"
-
-
-@mistake(
-    *((coordinator.TABLE[ev.CheckpointsInMemory], phase) for phase in Phase),
-    seed=4,
-    family="arenas",
-)
-def keeps_a_wrong_arena(
-    right: Callable[..., None], draft: DecisionDraft, event: ev.CheckpointsInMemory
-) -> None:
-    """The leader does not hear that a node has only lost a copy."""
-
-    def each(runs: Copies) -> set[StateCopy]:
-        return {run.of_shard(shard) for run in runs for shard in run.shards}
-
-    if not each(event.state_copies) < each(draft.state.in_memory.get(event.node, ())):
-        right(draft, event)
 
 
 # ---------------------------------------------------------------- resilient drain

@@ -7,7 +7,6 @@ from tests.simulation.test_cluster import FIRST_NEW_SEED, describe
 from tests.support.forms import nightly
 
 EXPECTED = {
-    "arenas": (12, (" arena", "wrong checksums")),
     "drains": (12, ("AnswerRelease", "stays, because")),
     "notices": (16, ("KeepState", "the job waits for more nodes")),
     "growth": (12, ("with sparse commits", "adding standby nodes", "ends: drained")),

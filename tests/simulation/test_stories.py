@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from resilient_run.ext.arena import policy as arena_policy
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol.model import Outcome, Phase, WaitKind
@@ -37,10 +36,8 @@ from resilient_run.core.decisions.job import (
     transitions,
 )
 from resilient_run.core.decisions.job.handlers import failures as failure_handlers
-from resilient_run.core.decisions.job.handlers import nodes as node_handlers
 from resilient_run.core.decisions.members import donors, waits
 from resilient_run.core.decisions.state import GenerationState, JobState
-from resilient_run.ext.machines import blame as machines
 from resilient_run.ext.machines import policy as machines_policy
 from resilient_run.ext.machines.messages import OpenTrials
 from resilient_run.ext.nan.messages import NanHistory
@@ -82,19 +79,7 @@ def wrap(patch: pytest.MonkeyPatch, where: Any, name: str, wrong: Callable[..., 
     patch.setattr(where, name, lambda *args, **kwargs: wrong(right, *args, **kwargs))
 
 
-# ---------------------------------------------------------------- arenas, drains and roll-backs
-
-
-@story(Outcome.DONE)
-def an_arena_is_wrong_before_the_first_checkpoint(patch: pytest.MonkeyPatch) -> None:
-    """An arena counts as a checkpoint, so the job ends instead of beginning again."""
-    patch.setattr(node_handlers, "has_checkpoint", bool)
-
-
-@story(Outcome.UNRECOVERABLE)
-def an_arena_is_wrong_during_the_first_checkpoint(patch: pytest.MonkeyPatch) -> None:
-    """The job blames its script for the shard that is lost."""
-    patch.setattr(recovery, "MISSING_COPY", "")
+# ---------------------------------------------------------------- drains and roll-backs
 
 
 @story(Outcome.UNRECOVERABLE)
@@ -107,13 +92,6 @@ def a_new_leader_loses_the_first_memory_checkpoint(patch: pytest.MonkeyPatch) ->
         return rest
 
     wrap(patch, failover, "_see_memories", see_memories)
-
-
-@story(Outcome.DONE)
-def a_donor_reads_an_arena_with_wrong_checksums(patch: pytest.MonkeyPatch) -> None:
-    """The next plans count on the same arena, and the job blames its script."""
-    patch.setattr(arena_policy, "MISSING_COPY", "")
-    patch.setattr(machines, "_may_be_of_age", lambda *_: False)  # a third attempt would hide it
 
 
 @story(Outcome.DONE)

@@ -19,11 +19,11 @@ from resilient.core.torch_private import ddp, names
 from resilient.core.torch_private.process_groups import forget_process_groups
 from resilient.errors import ConfigError
 from resilient.ext.deferred_init import fills
-from resilient.ext.deferred_init.torch_private import ARENA, FILLS
+from resilient.ext.deferred_init.torch_private import FILLS
 from resilient.ext.rehearsal.torch_private import REHEARSAL
 from resilient_run.commands import run
 
-FEATURES = [ARENA, FILLS, REHEARSAL, *(v for v in vars(names).values() if isinstance(v, Feature))]
+FEATURES = [FILLS, REHEARSAL, *(v for v in vars(names).values() if isinstance(v, Feature))]
 
 
 @pytest.fixture(autouse=True)

@@ -30,12 +30,12 @@ from tests.support.warm import ROOT, WarmServer, start_server
 SCRIPT = Path(__file__).with_name("script.py")
 HABITS = (
     "ddp log",
-    "fsdp arena log lag",
+    "fsdp log lag",
     "ddp scaler accumulate kept",
     "ddp sgd sections lag",
     "fsdp accumulate sections",
     "ddp after log",
-    "fsdp arena after sections kept",
+    "fsdp after sections kept",
     "hsdp accumulate log",
     "tensor after lag",
     "pipeline sections",
@@ -47,7 +47,7 @@ HABITS = (
 them stops doing so when it has noticed its write."""
 SPARSE_HABITS = (
     "sparse ddp foreach saves",
-    "sparse fsdp arena log lag",
+    "sparse fsdp log lag",
     "sparse ddp log",
     "sparse ddp scaler accumulate kept",
     "sparse ddp sgd average seldom after",
@@ -117,7 +117,7 @@ def _run_with_faults(order: KillOrder, out: Path) -> tuple[str, int]:
     """Return the error of the job or "", and the number of ranks that SIGKILL has ended."""
     options = ["--standalone", f"--nproc-per-node={order.num_ranks}"]
     options += [f"--memory-checkpoint-every={COPY_EVERY}"]
-    options += [f"--arena={'yes' if order.has('arena') else 'no'}", "--slow-ranks=off"]
+    options += ["--slow-ranks=off"]
     options += ["--hang-timeout=off"]  # the test's clock finds a hang
     if order.has("sparse"):
         options += ["--commits=sparse"]
@@ -196,9 +196,9 @@ def main() -> int:
     add = parser.add_argument
     add("--kills", type=int, default=100, help="without the second kills of some faults")
     add("--seed", type=int, default=SEED)
-    add("--habits", nargs="+", help="kinds of jobs, such as 'fsdp arena'")
+    add("--habits", nargs="+", help="kinds of jobs, such as 'fsdp log'")
     add("--sparse", action="store_true", help="the kinds with sparse commits")
-    mutants = "vote", "gate", "seal", "guard"
+    mutants = "vote", "gate", "guard"
     add("--mutant", default="", choices=mutants, help="leave this out")
     add("--jobs", type=int, default=2, help="at a time")
     add("--logs", type=Path, default=ROOT / "build" / "kills", help="for the jobs that are wrong")

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from resilient.ext.arena.arena import Arena
 
 import resilient
 from resilient.core.devices.gate import Gate
@@ -60,7 +59,6 @@ MUTANTS = {
         "_when_confirmed",
         lambda _, sparse, save, *args, **more: save(*args, **more),
     ),
-    "seal": (Arena, "_send_ticket", lambda send, arena, side, _: send(arena, side, None)),
 }
 """The patches that take one part of the protocol away."""
 

@@ -8,7 +8,6 @@ The habits add the rest:
     tensor       two replicas of two tensor-parallel ranks
     pipeline     two replicas of two stages
     shrink       the only fault costs a rank, so only the restored state has torchrun's bits
-    arena        a weight that is large enough to stay on its own pages in an arena
     foreach      an AdamW that is not fused
     sgd          fused SGD with momentum, which torch does not support with FSDP2
     kept         the job keeps the script's loader
@@ -77,7 +76,7 @@ class Training:
     def __init__(self, device: torch.device, job: Any = None) -> None:
         self.device, self.job = device, job
         torch.manual_seed(0)
-        width = 128 if ORDER.has("arena") else 6
+        width = 6
         layers = nn.Linear(width, width, bias=False), nn.BatchNorm1d(width), nn.Dropout(0.2)
         self.net = net = nn.Sequential(*layers).to(device)
         self.frequencies = torch.rand(width)

@@ -24,17 +24,9 @@ RESUMED = {
         "bad on the victim": CHECKPOINT,
         "good only on the victim": BEFORE,
     },
-    "fsdp arena": {
-        "ahead": BEFORE,
-        "updated": CHECKPOINT,
-        "done": AFTER,
-        "bad on the victim": CHECKPOINT,
-        "good only on the victim": CHECKPOINT,
-    },
     "fsdp": {"ahead": CHECKPOINT},
     "ddp scaler after": {"ahead": BEFORE, "bad on all": BEFORE, "done": AFTER},
     "ddp shrink": {"ahead": BEFORE},
-    "fsdp arena shrink": {"ahead": BEFORE},
 }
 """For each kind of job and each window, the place at which the job continues. It continues after
 the step only if each rank has finished it, and if the victim has left its record."""
@@ -65,12 +57,6 @@ def test_a_rank_that_trusts_its_own_word_logs_wrong_parameters(tmp_path):
     """The job repeats this step in any case, because the other ranks have not finished it."""
     result = in_windows(tmp_path, "ddp log", "ahead", mutant="vote")
     assert any(line.endswith("log: bias") for line in result.wrong), result
-
-
-@pytest.mark.slow
-def test_a_seal_without_the_verdict_lets_a_wrong_shard_count(tmp_path):
-    result = in_windows(tmp_path, "fsdp arena", "bad on the victim", mutant="seal")
-    assert "is inconsistent" in result.error, result  # Adam has counted a step too few
 
 
 @pytest.mark.slow

@@ -28,7 +28,6 @@ LAYOUTS = {
 MODES = {
     "usual": (),
     "new_processes": ("--new-processes",),
-    "no_arena": ("--arena=no", "--memory-checkpoint-every=4"),
     "checkpoints": ("--checkpoint-dir=saved", "--checkpoint-every=10"),
     "all_commits": ("--commits=all",),
     "noise": (),
@@ -56,8 +55,7 @@ class Cell(NamedTuple):
             return False
         if mode == "new_processes":
             return fault in ("kill", "error", "fewer")
-        # A GPU has no arena in any case, and `exact=True` needs deterministic kernels.
-        return (layout, mode) not in (("gpu", "no_arena"), ("exact", "noise"))
+        return (layout, mode) != ("exact", "noise")  # it needs deterministic kernels
 
     @property
     def is_quick(self) -> bool:

@@ -98,7 +98,7 @@ def test_with_the_same_ranks(runs: Runs, cell: Cell) -> None:
             raise OtherWarnings(broken.stderr)
 
 
-KILLED = [its for its in CELLS if (its.fault, its.mode) == ("kill", "no_arena")]
+KILLED = [its for its in CELLS if (its.fault, its.mode) == ("kill", "usual")]
 SUSPECTED_BY_DAY = "code_before_the_batches", "trainer", "lightning_with_dropout_and_buffers"
 
 

@@ -15,7 +15,15 @@ from tests.support import commands
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 
-ON_BY_DEFAULT = {"arena", "machines", "nan", "outages", "script_checks", "trainings", "updates"}
+ON_BY_DEFAULT = {
+    "deferred_init",
+    "machines",
+    "nan",
+    "outages",
+    "script_checks",
+    "trainings",
+    "updates",
+}
 """All other extensions are off unless an option or a call of the script asks for them."""
 
 NEEDED_WHILE_OFF = {
@@ -69,7 +77,6 @@ ON_DEMAND = (
     "resilient.core.devices.libnccl",
     "resilient.core.devices.nccl_hooks",
     "resilient.core.state.sums",
-    "resilient.ext.arena.gpu",
     "resilient_run.ext.machines.health.gpu",
     # for sharded states
     "resilient.core.gradients.allreduce",

@@ -147,7 +147,6 @@ class Checks:
         if record.archive is not None:
             self._excluded = self._excluded | record.archive.records.excluded_slots
         before = self.cluster.roll_backs.checks.on_plan(plan, self.bases.get(last))
-        self.cluster.arenas.check_plan(plan, before)
         base = self._check_resume_point(plan, before)
         self.anomaly_checks.on_plan(plan, base)
         self.pause_checks.on_plan(plan)
@@ -239,7 +238,7 @@ class Checks:
         given = set()
         for rank in resume_point.source_ranks:
             process = self.givers(plan, rank)[0]
-            readable = self._whole(process.copies() + process.agent.held, base)
+            readable = self._whole(process.copies() + process.agent.memory, base)
             valid = [c for c in readable if steps[c] == resume_point.step]
             self.ensure(
                 bool(valid),
@@ -312,7 +311,7 @@ class Checks:
         known += [copy for p in processes if p.stage != "gone" for copy in self.trusted(p)]
         step = self.newest(known, base)
         if self.cluster.recomputations.hidden_step is not None:  # any older checkpoint will do
-            return self.newest([c for p in processes for c in p.copies() + p.agent.held], base)
+            return self.newest([c for p in processes for c in p.copies() + p.agent.memory], base)
         self.ensure(
             step <= plan.resume_point.step,
             "memory checkpoints",
@@ -320,7 +319,7 @@ class Checks:
             f"reported step {step}",
         )
         self._check_others(plan, base, known)
-        whole = self._whole([c for p in processes for c in p.copies() + p.agent.held], base)
+        whole = self._whole([c for p in processes for c in p.copies() + p.agent.memory], base)
         return max((self.cluster.lineage.steps[content] for content in whole), default=-1)
 
     def _check_others(self, plan: Plan, base: int | None, known: list[SimulatedCopy]) -> None:

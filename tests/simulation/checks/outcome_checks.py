@@ -159,8 +159,6 @@ class OutcomeChecks:
             self.checks.fail("legitimate end", f"{outcome}: {closed.reason}")
 
     def _may_end_calm_job(self, outcome: Outcome | None) -> bool:
-        if outcome is Outcome.UNRECOVERABLE:
-            return self.cluster.arenas.has_failed_early
         if outcome is Outcome.DRAINED:
             return self.cluster.is_cancelled
         return self._has_late_fault if outcome is Outcome.SCRIPT_FAILED else outcome is Outcome.DONE

@@ -15,7 +15,6 @@ from tests.simulation.faults.kinds import (
 )
 from tests.simulation.faults.outages import with_outage
 from tests.simulation.features.jobs import (
-    with_arenas,
     with_drains,
     with_growth,
     with_notices,
@@ -29,7 +28,6 @@ Draw = Callable[[int, int], tuple[Settings, list[InjectedFault]]]
 
 FAMILIES: dict[str, tuple[Draw, str]] = {
     "endless": (with_endless_fault, "a fault that comes whenever the job reaches one step"),
-    "arenas": (with_arenas, "arenas, some of which have wrong checksums"),
     "drains": (with_drains, "calls of `resilient drain`"),
     "notices": (with_notices, "preemptions of one or several nodes with a notice"),
     "growth": (with_growth, "nodes that join a running job, and a stop"),

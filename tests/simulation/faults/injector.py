@@ -8,7 +8,6 @@ whenever it reads them.
 """
 
 import dataclasses
-import signal
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -130,16 +129,6 @@ class FaultInjector:
         process = self._process(fault)
         if process is not None and not process.unkillable:
             process.exit_later(fault.arg, 0.0)
-
-    def _sigbus(self, fault: InjectedFault) -> None:
-        self._crash(dataclasses.replace(fault, arg=-int(signal.SIGBUS)))
-
-    def _scribble(self, fault: InjectedFault) -> None:
-        """Let a process write to its committed state, and die."""
-        process = self._process(fault)
-        if process is not None and not process.unkillable:
-            self._cluster.arenas.scribblers.add(process)
-            process.exit_later(-9, 0.0)
 
     def _spike(self, fault: InjectedFault) -> None:
         """Let one rank ask for a roll-back in the next step."""
@@ -373,7 +362,6 @@ class FaultInjector:
         host = self._host(fault)
         if host is not None and host.agent is not None and not host.is_frozen:
             slot = Slot(host.name, fault.slot % host.num_slots)
-            self._cluster.arenas.distrust(host.agent, slot)
             host.agent.see(HealthCheckFailed(slot, "bad memory"))
 
     def _ask(self, host: SimulatedHost, event: nm.NodeEvent, after_s: float) -> None:

@@ -230,7 +230,6 @@ class Settings:
         reaction: what the script does at the notice of a stop. It "returns" on all ranks after the
             next step, "raises" an error, or "ignores" the notice. "": it gets no notice.
         roll_back, resume_from: the values of these options, or 0.
-        has_arenas: a rank without a replica trains in an arena.
         is_calm: see features/jobs.py.
         suspicion: the steps that each recovery repeats are equal ("harmless"), or are "noisy".
         reads_rank: the script reads its rank before the train function.
@@ -262,7 +261,6 @@ class Settings:
     reaction: str = ""
     roll_back: int = 0
     resume_from: int = 0
-    has_arenas: bool = False
     is_calm: bool = False
     suspicion: str = ""
     reads_rank: bool = False

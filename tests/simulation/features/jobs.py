@@ -1,4 +1,4 @@
-"""The jobs that grow, or use arenas, `resilient drain`, roll-backs and updates, with their faults.
+"""The jobs that grow, or use `resilient drain`, roll-backs and updates, with their faults.
 
 An even seed gives a *calm* job, which meets only the events of its feature. More is promised for
 such a job. An odd seed adds all other faults, and puts some of them just after these events.
@@ -24,23 +24,6 @@ from tests.simulation.faults.kinds import (
 Job = tuple[Settings, list[InjectedFault]]
 
 _FOLLOWERS = ("leader", "leader", "crash", "wipe", "power", "pause", "answers", "cutoff", "delay")
-
-
-def with_arenas(seed: int, num_nodes: int) -> Job:
-    """Return a job whose ranks train in arenas, and die."""
-    rng, chosen = Random(f"{seed}/arenas"), settings(seed, num_nodes)
-    chosen = dataclasses.replace(
-        chosen,
-        config=replace(chosen.config, makes_copies=True),
-        has_arenas=True,
-        has_devices=rng.random() < 0.5,
-        reads_rank=rng.random() < 0.2,
-        memory_steps=rng.choice([4, 10]),
-        parallel=rng.choice([None, MESHES[0], MESHES[0], *MESHES]),
-    )
-    kinds = ["crash", "wipe", "scribble", "sigbus", *["nan", "release", "health"] * (seed % 2)]
-    events = [_one(rng, rng.choice(kinds), at_s, num_nodes, 0.0) for at_s in _times_s(rng)]
-    return _with_faults(seed, rng, chosen, events, "scribble")
 
 
 def with_drains(seed: int, num_nodes: int) -> Job:
@@ -113,7 +96,6 @@ def with_roll_backs(seed: int, num_nodes: int) -> Job:
         chosen,
         config=NanConfig.update(config, max_skips=rng.choice([2, 10, 10])),
         length=None,
-        has_arenas=rng.random() < 0.5,
         checkpoint_steps=7 * persists,
         steps_on_disk=(7, 14, 21) if option else (),
         roll_back=rng.choice([3, 7, 10, 14, 15]) * (option == "roll_back"),
@@ -139,7 +121,6 @@ def with_updates(seed: int, num_nodes: int) -> Job:
         config=replace(chosen.config, makes_copies=bool(memory_steps) or chosen.config.is_durable),
         memory_steps=memory_steps,
         parallel=rng.choice([None, None, MESHES[0], *MESHES]) if memory_steps else None,
-        has_arenas=rng.random() < 0.5,
         length=rng.choice([None, None, None, round(rng.uniform(15.0, 30.0) / chosen.step_s)]),
         restart_s=(1.0, 3.0, 3.0),
         steps_on_disk=(),

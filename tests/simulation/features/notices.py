@@ -49,8 +49,8 @@ class Notices:
 
     def _transfer(self, donor: Process, heir: Process, bequest: ev.Bequest) -> None:
         for label, copy in donor.readable().items() if bequest.has_shards else ():
-            if bequest.resume_point.is_in(label) and self._cluster.arenas.passes(donor, copy):
-                heir.inherited.append(copy._replace(is_arena=False))
+            if bequest.resume_point.is_in(label):
+                heir.inherited.append(copy)
 
     def on_change(self, change: ch.Change) -> None:
         cluster = self._cluster

@@ -6,6 +6,7 @@ Nothing else is simulated: the nodes obey each order at once, and the rendezvous
 import random
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from itertools import chain
 from typing import NamedTuple
 
@@ -14,7 +15,6 @@ from resilient.core.protocol.mesh.parallel import Parallel
 from resilient.core.protocol.messages import extras
 from resilient.core.protocol.model import (
     Config,
-    Copies,
     ErrorInfo,
     Member,
     Outcome,
@@ -102,6 +102,10 @@ class LargeJob:
         assert self.job.plan is not None
         return self.job.plan
 
+    @property
+    def _checkpoint_step(self) -> int:
+        return self.step - self.step % COPY_EVERY
+
     # ------------------------------------------------------------ what happens
 
     def start(self) -> None:
@@ -133,38 +137,35 @@ class LargeJob:
             self._feed(ev.TimePassed())
 
     def kill_rank(self) -> None:
-        """Kill a rank. If it has no replica, its shard is in its arena."""
         dead = self.plan.members[self.plan.world_size // 3]
-        exited = ev.WorkerExited(dead.worker, -9, self.step, finished_step=self.step)
+        exited = ev.WorkerExited(dead.worker, -9, self.step)
         self._report({dead.slot.node: [exited]})
         self._leave({dead.rank})
-        assert self.plan.resume_point.step == self.step, self.plan.resume_point
+        assert self.plan.resume_point.step == self._checkpoint_step, self.plan.resume_point
         self._train()
 
     def lose_rack(self) -> None:
-        """Lose the second rack. Without replicas, the job returns to the copies of other racks."""
+        """Lose the second rack. The job returns to the copies of other racks."""
         nodes = self.names[RACK_NODES : 2 * RACK_NODES]
         lost = {rank for node in nodes for rank in self.plan.ranks_on(node)}
         for node in nodes:
             self._feed(ch.NodeGone(node, 1, certain=True))
-        has_replicas = self.layout.num_shards(self.plan.world_size) < self.plan.world_size
         self._leave(lost)
-        wanted = self.step if has_replicas else self.step - self.step % COPY_EVERY
-        assert self.plan.resume_point.step == wanted, self.plan.resume_point
+        assert self.plan.resume_point.step == self._checkpoint_step, self.plan.resume_point
         self._train()
 
     def fail_everywhere(self) -> None:
         """Let a bug hit every second rank. The collectives of the other ranks fail."""
 
-        def failed(member: Member, live: Copies) -> ev.Event:
+        def failed(member: Member) -> ev.Event:
             in_collective = bool(member.rank % 2)
             kind = "RuntimeError" if in_collective else "ValueError"
             error = ErrorInfo(kind, "train.py:7 in main", f"the traceback of rank {member.rank}")
             where = member.worker, self.plan.generation, self.step
-            return ev.WorkerFailed(*where, error, in_collective, live)
+            return ev.WorkerFailed(*where, error, in_collective, ())
 
         self._leave(set(), failed)
-        assert self.plan.resume_point.step == self.step, self.plan.resume_point
+        assert self.plan.resume_point.step == self._checkpoint_step, self.plan.resume_point
         self._train()
 
     def change_leader(self) -> None:
@@ -189,13 +190,12 @@ class LargeJob:
     def stop(self) -> None:
         """Signal all nodes, as a scheduler does. The job writes its last step, and ends."""
         self._report({node: [ev.DrainRequested(15, node=node)] for node in self.state.nodes})
-        self._leave(set())
+        self._leave(set(), partial(self._with_state, ev.WorkerInterrupted))
         self._end(Outcome.DRAINED)
 
     def finish(self) -> None:
         """Let the train function return on every rank. The job writes its last step, and ends."""
-        generation = self.plan.generation
-        self._leave(set(), lambda m, live: ev.WorkerFinished(m.worker, generation, self.step, live))
+        self._leave(set(), partial(self._with_state, ev.WorkerFinished))
         self._end(Outcome.DONE)
 
     # ------------------------------------------------------------ the nodes
@@ -216,6 +216,10 @@ class LargeJob:
         num_shards = self.layout.num_shards(self.plan.world_size)
         shard = rank % num_shards, num_shards, 0 if num_shards == 1 else 2**62
         return StateCopy(step, source, self.plan.generation, *shard)
+
+    def _with_state(self, kind: Callable[..., ev.Event], member: Member) -> ev.Event:
+        live = self._label(member.rank, self.step, "live")
+        return kind(member.worker, self.plan.generation, self.step, (live,))
 
     def _start_workers(self) -> None:
         starting, self._starting = self._starting, []
@@ -252,15 +256,13 @@ class LargeJob:
         self._report({n: [ev.WorkerStepped(on[0], generation, first)] for n, on in workers.items()})
         self._report({node: [ev.PaceMeasured(5.0)] for node in workers})
 
-    def _leave(
-        self, dead: set[int], report: Callable[[Member, Copies], ev.Event] | None = None
-    ) -> None:
+    def _leave(self, dead: set[int], report: Callable[[Member], ev.Event] | None = None) -> None:
         """Let all other ranks leave the generation, after their nodes have named their copies.
 
         Args:
-            report: makes the event of a rank with its copies. None: the ranks are interrupted.
+            report: makes the event of a rank. None: the ranks are interrupted.
         """
-        plan, newest = self.plan, self.step - self.step % COPY_EVERY
+        plan, newest = self.plan, self._checkpoint_step
         reports: dict[str, list[ev.Event]] = {}
         for index, node in enumerate(plan.ring):
             if node not in self.state.nodes:
@@ -269,13 +271,10 @@ class LargeJob:
             ranks = *plan.ranks_on(node), *plan.ranks_on(plan.ring[index - 1])
             steps = newest, newest - COPY_EVERY
             labels = [self._label(rank, step, "memory") for step in steps for rank in ranks]
-            if labels[0].num_shards == plan.world_size:
-                labels += [self._label(m.rank, self.step, "arena") for m in own if m.rank in dead]
             reports[node] = [ev.CheckpointsInMemory(node, in_runs(labels))]
             for member in (member for member in own if member.rank not in dead):
-                live = (self._label(member.rank, self.step, "live"),)
-                left = ev.WorkerInterrupted(member.worker, plan.generation, self.step, live)
-                reports[node].append(report(member, live) if report else left)
+                left = ev.WorkerInterrupted(member.worker, plan.generation, self.step, ())
+                reports[node].append(report(member) if report else left)
         self._report(reports)
         if (scanner := self.job[DiskScan].worker) is not None:
             self._report_each([Persisted(scanner, None)])

@@ -1,8 +1,8 @@
 """The bookkeeping of one rank in a restore of FSDP2, with the messages of all other ranks.
 
-The model has the 291 tensors of Llama 3 8B, and no memory. One rank was killed, so the ranks of its
-node offer its arena. Each of the other ranks keeps its own shard. Each node has two memory
-checkpoints of its own shards, and of those of the node before it.
+The model has the 291 tensors of Llama 3 8B, and no memory. The job returns to a memory
+checkpoint, of which each rank offers the shards on its node. Each node has two checkpoints of its
+own shards, and of those of the node before it.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -26,7 +26,7 @@ from resilient.core.state.manifest import Entry, Manifest, Placement, Scope
 from resilient.core.state.moving import restore, shard_checks
 from resilient.core.state.moving.transfer import Link
 
-NUM_SLOTS, STEP, GENERATION = 8, 500, 3
+NUM_SLOTS, STEP, GENERATION = 8, 490, 3
 CHECKPOINT_STEPS = 480, 490
 _SHARDING_ID = 2**60
 _ATTENTION = [(4096, 4096), (1024, 4096), (1024, 4096), (4096, 4096)]
@@ -56,7 +56,7 @@ class LargeRestore:
     """Makes the messages. Each of the `parts` then does some work of rank 0, in their order."""
 
     def __init__(self, size: int) -> None:
-        self.size, self.dead = size, size // 3
+        self.size = size
         self._group = SimpleNamespace(size=lambda: size, rank=lambda: 0)
         axes = (MeshAxis(0, size, 0),)
         entries = (Entry("parameters", "float32", s, s, Scope.SHARED, axes) for s in SHAPES)
@@ -77,16 +77,16 @@ class LargeRestore:
         )
 
     def _copies(self, rank: int) -> list[StateCopy]:
-        places = [("live", rank)] if rank != self.dead else []
-        places += [("arena", self.dead)] if rank // NUM_SLOTS == self.dead // NUM_SLOTS else []
-        return [self._label(STEP, *place) for place in places]
+        first = rank - rank % NUM_SLOTS
+        shards = range(first - NUM_SLOTS, first + NUM_SLOTS)
+        return [self._label(STEP, "memory", shard) for shard in shards]
 
     def _label(self, step: int, source: Any, shard: int) -> StateCopy:
         return StateCopy(step, source, GENERATION, shard % self.size, self.size, _SHARDING_ID)
 
     def _report(self, rank: int) -> bytes:
         record = (1, self.size, 1), True, (0, GENERATION)
-        own = 1, [2**31], True, None
+        own = 1, [2**31], None
         return encode(restore._Report(self._options(rank), *own, *record))
 
     def _offer(self, rank: int) -> bytes:
@@ -114,9 +114,7 @@ class LargeRestore:
             )
 
     def read_reports(self) -> None:
-        holdings: Any = SimpleNamespace(
-            copies=self._copies(0), shard=0, fits_orphans=True, record=None
-        )
+        holdings: Any = SimpleNamespace(copies=self._copies(0), shard=0, record=None)
         with receiving(self._reports + self._offers):
             self._restoration.describe(self._options(0), holdings, self._context.agree)
 
@@ -129,9 +127,9 @@ class LargeRestore:
     def choose_copies(self) -> None:
         restoration = self._restoration
         chosen = restoration._choose(STEP)
-        assert [*chosen[self.dead]] == [self.dead] and [*chosen.of_rank(0)] == [0]
+        assert 0 in chosen[0] and 0 in chosen.of_rank(0)
         need = chosen.need_of(restoration.shard_map.shards)
-        assert restoration.reads_orphan and not restore.rounds_of(need, restoration._nodes)
+        assert restoration.reads_memory and not restore.rounds_of(need, restoration._nodes)
 
     def check_layouts(self) -> None:
         layouts, self._registry.parameters = self._restoration.layouts, self._manifest.entries

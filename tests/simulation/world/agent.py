@@ -33,7 +33,6 @@ from tests.simulation.world.peers import SimulatedPeers
 from tests.simulation.world.processes import Process, SimulatedCopy
 
 if TYPE_CHECKING:
-    from tests.simulation.features.arenas import Orphan
     from tests.simulation.world.cluster import Cluster, SimulatedHost
 
 UNFIT_S = 3.0
@@ -56,7 +55,6 @@ class SimulatedAgent:
         # The complete memory checkpoints of this node, newest first, and the reported ones.
         self.memory: list[SimulatedCopy] = []
         self.reported: list[SimulatedCopy] = []
-        self.orphans: list[Orphan] = []
         self.has_ended = False
         self.outcome: Outcome | None = None  # the outcome with which this node has ended
         self.is_dead = False
@@ -129,29 +127,18 @@ class SimulatedAgent:
             self.feed(nm.Seen(event))
 
     @property
-    def held(self) -> list[SimulatedCopy]:
-        """The memory checkpoints and the orphans on which a plan may count."""
-        return self.memory + [orphan.copy for orphan in self.orphans]
-
-    @property
     def reported_memory(self) -> list[SimulatedCopy]:
         """Those of the reported ones on which a plan must count."""
-        checks, steps = self.cluster.checks, self.cluster.lineage.steps
+        steps = self.cluster.lineage.steps
         last_step = self.cluster.roll_backs.checks.last_step
-        void = [orphan.copy for orphan in self.orphans if not orphan.is_sealed]
-        return [
-            copy
-            for copy in self.reported
-            if copy not in void
-            if (checks.is_trusted(copy) if copy.is_arena else steps[copy.content] <= last_step)
-        ]
+        return [copy for copy in self.reported if steps[copy.content] <= last_step]
 
     def poll_memory(self) -> None:
         self.host.later(POLL_S, self.report_memory)
 
     def report_memory(self) -> None:
-        """Report the memory checkpoints and the sealed orphans if they have changed."""
-        copies = self.memory + [orphan.copy for orphan in self.orphans if orphan.is_sealed]
+        """Report the memory checkpoints if they have changed."""
+        copies = [*self.memory]
         if copies != self.reported:
             self.reported = copies
             found = (copy.report(self.cluster.lineage.steps, "memory") for copy in copies)

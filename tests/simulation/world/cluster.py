@@ -18,7 +18,6 @@ from resilient_run.core.decisions.state import Decision
 from tests.simulation.checks.checkers import Checks
 from tests.simulation.faults.injector import FaultInjector
 from tests.simulation.faults.kinds import HURT_S, InjectedFault, Settings
-from tests.simulation.features.arenas import Arenas
 from tests.simulation.features.completion import Completion
 from tests.simulation.features.drains import Drains
 from tests.simulation.features.notices import Notices
@@ -152,7 +151,6 @@ class Cluster:
         self.bad_starts: Counter[tuple[str, int]] = Counter()
         self._models: dict[int, GenerationModel] = {}
         self.disk = SimulatedDisk(self)
-        self.arenas = Arenas(self)
         self.completion = Completion(self)
         self.drains = Drains(self)
         self.notices = Notices(self)

@@ -81,11 +81,6 @@ class GenerationModel:
     def rank_of(self, process: Process) -> int:
         return self._rank_of[process.worker]
 
-    def wants_alone(self, process: Process, copy: SimulatedCopy) -> bool:
-        """Return whether this rank, and no other one, trains the shard in this copy."""
-        wanted = self.shards[self.rank_of(process)], self._sharding_id
-        return (copy.shard, copy.sharding_id) == wanted and self.shards.count(copy.shard) == 1
-
     def is_over(self) -> bool:
         return self.is_broken and not any(process.inside for process in self.ranks.values())
 
@@ -180,8 +175,6 @@ class GenerationModel:
         elif rank in resume_point.source_ranks:
             givers = self.cluster.checks.givers(self.plan, rank)
             self._given[rank] = self.cluster.checks.assemble(self.plan, givers)
-            if not self.cluster.arenas.open(self, list(dict.fromkeys([process, *givers]))):
-                return
         else:
             self._waiting.append(process)
             self._try_receive(process)
@@ -217,8 +210,6 @@ class GenerationModel:
         have_joined &= all(process.computing != self.generation for process in ranks)
         if have_joined and self._all_can_act() and all(donor.acts for donor in donors):
             given = self.cluster.checks.assemble(self.plan, ranks + donors)
-            if not self.cluster.arenas.open(self, ranks + donors):
-                return
             for process in ranks:
                 self._given[self.rank_of(process)] = given
                 self._soon(process, 0.3, self._restored)
@@ -258,8 +249,6 @@ class GenerationModel:
             return
         process.restored(SimulatedCopy(given.content, self.generation, *shard, given.sections))
         self.cluster.checks.on_restored(self, process)
-        steps = self.cluster.lineage.steps
-        self.cluster.arenas.sweep(process.agent, lambda copy: steps[copy.content] == process.step)
         self.cluster.roll_backs.on_restored(self, given)
         process.finish_if_done()
         self._try_step()

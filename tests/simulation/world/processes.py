@@ -44,7 +44,6 @@ class SimulatedCopy(NamedTuple):
 
     Attributes:
         sections: the generation that has run each section after the step.
-        is_arena: it is in the arena of a process that has ended.
     """
 
     content: int
@@ -53,13 +52,12 @@ class SimulatedCopy(NamedTuple):
     num_shards: int = 1
     sharding_id: int = 0
     sections: tuple[int, ...] = ()
-    is_arena: bool = False
 
     def report(self, steps: list[int], source: SourceName) -> StateCopy:
         """Return what the leader learns of this copy."""
         return StateCopy(
             steps[self.content],
-            "arena" if self.is_arena else source,
+            source,
             self.generation,
             self.shard,
             self.num_shards,
@@ -204,7 +202,6 @@ class Process:
             return
         self.live = None if self.cluster.updates.withholds(self) else self.live
         self.stage = "gone"
-        self.cluster.arenas.leave_behind(self, status)
         if error is None:
             self.cluster.checks.outcome_checks.on_exit(self.worker, self.step, status)
         if self.model is not None:
@@ -266,8 +263,6 @@ class Process:
         self.is_worn = False
         self._next_plan, self._rank_seen = None, plan.rank_of(self.worker)
         self.agent.note(f"{self.cluster.show(self.worker)} continues in a new process")
-        if self.live and self.live.num_shards > 1 and self.cluster.arenas.leave_behind(self):
-            self.live = None
 
         def restarted() -> None:
             if self.stuck or self.doomed:
@@ -365,7 +360,6 @@ class Process:
             self.say(ev.WorkerStepped(self.worker, self.generation, self.step))
         if is_first:
             self._stepped = self.generation
-            self.cluster.arenas.sweep(self.agent, lambda copy: copy.generation >= self.generation)
             self.agent.measure_pace(self.generation)
         if self.leaving:
             self._leave()
@@ -422,7 +416,7 @@ class Process:
         }
         if self.prepared is not None:
             found[self.prepared.report(steps, "prepared")] = self.prepared
-        return found | {copy.report(steps, "memory"): copy for copy in self.agent.held}
+        return found | {copy.report(steps, "memory"): copy for copy in self.agent.memory}
 
     def copies(self) -> list[SimulatedCopy]:
         """Return the complete copies that the process really has."""
@@ -629,8 +623,4 @@ class Process:
     def _shards_for(self, order: Persist) -> list[SimulatedCopy]:
         """Return the copies that the process would write."""
         readable = self.readable()
-        for label, copy in list(readable.items()):
-            if copy.is_arena:  # the worker may have continued in a new process since its report
-                readable.setdefault(replace(label, source="live"), copy)
-        copies = (readable[label] for label in order.copies if label in readable)
-        return [copy for copy in copies if self.cluster.arenas.passes(self, copy)]
+        return [readable[label] for label in order.copies if label in readable]

@@ -14,12 +14,12 @@ NO_LOSS = "no step is lost, except from optimizer.step() to the end of a step"
 PLAN = Plan(0, RUNS, ("a", 1), ResumePoint(ResumeKind.INITIAL, 0), racks=(0, 0, 1, 1))
 
 
-def nodes_with(shards: Sequence[int], sealed: str = "") -> dict[str, NodeCopies]:
+def nodes_with(shards: Sequence[int]) -> dict[str, NodeCopies]:
     """Return nodes at step 20 that have step 10 in memory, also on the next node."""
     nodes = {node: NodeCopies(0, []) for node in PLAN.nodes}
     for node, shard in zip(PLAN.nodes, shards, strict=True):
         live = StateCopy(20, "live", 0, shard, len(set(shards)))
-        nodes[node].labels.extend([live, replace(live, source="arena")][: 1 + (node in sealed)])
+        nodes[node].labels.append(live)
         for holder in (node, PLAN.next_node(node)):
             nodes[holder].labels.append(replace(live, step=10, source="memory"))
     return nodes
@@ -38,22 +38,6 @@ def test_a_replica_helps_only_if_the_fault_spares_it() -> None:
     }
     nodes["c"] = replace(nodes["c"], disk_step=15)
     assert job_copies(PLAN, nodes).setbacks["all ranks die"] == "5 steps back (disk)"
-
-
-def test_arenas_count_only_if_all_nodes_have_sealed_them() -> None:
-    whole, partial = (job_copies(PLAN, nodes_with(range(4), its)) for its in ("abcd", "abc"))
-    assert whole.setbacks["a rank dies"] == NO_LOSS
-    assert whole.setbacks["a node is lost"] == "10 steps back (peer)"
-    assert partial.setbacks["a rank dies"] == "10 steps back (memory)"
-
-
-def test_an_arena_and_a_replica_together_save_the_step() -> None:
-    nodes = nodes_with([0, 0, 0, 0])
-    for copies in nodes.values():
-        copies.labels[:] = [replace(label, num_shards=2) for label in copies.labels]
-    owned = StateCopy(20, "live", 0, 1, 2)
-    nodes["a"].labels.extend([owned, replace(owned, source="arena", sharding_id=7)])
-    assert job_copies(PLAN, nodes).setbacks["a rank dies"].startswith("no step is lost")
 
 
 def test_a_step_counts_when_its_last_shard_has_arrived() -> None:

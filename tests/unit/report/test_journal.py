@@ -150,6 +150,7 @@ def test_nothing_to_find(tmp_path: Path) -> None:
 
 def test_lines_in_the_oldest_form_of_this_version():
     lines = (Path(__file__).parent / "testdata/oldest_lines.jsonl").read_bytes().splitlines()
-    drain, work = map(parse_record, lines)
+    drain, work, in_memory = map(parse_record, lines)
     assert (drain.event.name, drain.effects[0].asker) == ("n1", "n0")
     assert work.event.ranks[0].step_s == 1.75
+    assert [copy.step for copy in in_memory.event.state_copies] == [4, 7]

@@ -63,7 +63,7 @@ def test_the_shards_of_all_components_move_in_the_same_round() -> None:
 
 
 def test_leaving_out_the_ranks_that_have_their_shards_changes_no_route() -> None:
-    sources, num_left_out = ["live", "live", "copy", "arena", "memory"], 0
+    sources, num_left_out = ["live", "live", "copy", "memory"], 0
     for draw in map(random.Random, range(300)):
         wanted, usual = [rank % 3 for rank in range(6)], draw.choice(sources)
         copies = [[(usual, shard)] * (draw.random() < 0.7) for shard in wanted]

@@ -127,7 +127,7 @@ def test_a_slot_that_is_not_fit_gets_no_rank_until_it_is_clean(
 def test_a_standby_node_gets_the_state_that_only_excluded_slots_have(
     launcher, probe, etcd, unbroken, tmp_path, layout, ranks_die
 ):
-    """If the ranks die, a reader finds the memory checkpoint of DDP, or the arenas of FSDP2."""
+    """If the ranks die, a reader finds the memory checkpoint."""
     argument = f"--layout={layout}"
     options = "--nnodes=1:1", "--memory-checkpoint-every=2", "--hang-timeout=off", "--spares=0"
     job = HeldNodes(

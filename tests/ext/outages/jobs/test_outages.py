@@ -63,7 +63,7 @@ if __name__ == "__main__":
     main()
 """
 WAITING = "end of an outage"
-ONLY_IN_PROCESSES = "--new-processes", "--spares=0", "--arena=no", "--memory-checkpoint-every=0"
+ONLY_IN_PROCESSES = "--new-processes", "--spares=0", "--memory-checkpoint-every=0"
 
 
 def line_of_plain_torch(num_ranks: int = 2) -> str:
@@ -123,13 +123,13 @@ def test_a_step_is_saved_if_no_new_process_starts(launch, launcher, tmp_path, li
 
 
 @pytest.mark.slow
-def test_shards_in_arenas_outlast_the_preambles_of_new_processes(launch, launcher):
+def test_shards_outlast_the_preambles_of_new_processes(launch, launcher):
     faults = ["step 5", "preamble", "preamble", "preamble"]
     text = SCRIPT.replace("FAULTS", repr(faults)).replace("if job.rank == 0", "if True")
     text = text.replace("nn.parallel", "distributed.fsdp")
     text = text.replace("DistributedDataParallel", "fully_shard")
     script = launcher.script(text.replace("module.weight", "weight.full_tensor()"))
-    run = launch(*ONLY_IN_PROCESSES, "--arena=yes", script=script, num_ranks=2).wait()
+    run = launch("--new-processes", "--spares=0", script=script, num_ranks=2).wait()
     assert run.code == 0 and line_of_plain_torch().split()[1] in run.stdout, run.text()
     assert len(list(script.parent.glob("fault-*"))) == len(faults), run.text()
     assert run.stdout.count("begins at step 0") == 2, run.text()

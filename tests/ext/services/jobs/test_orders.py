@@ -52,7 +52,7 @@ def answers_in(tmp_path: Path) -> list[str]:
 @pytest.mark.parametrize("arguments", [(), pytest.param(("--sharded",), marks=pytest.mark.slow)])
 def test_faults_in_both_roles_repeat_only_orders_in_flight(launch, tmp_path, arguments):
     faults = "kill:service=gen,step=2", "kill:rank=1,step=6", "kill:service=gen,step=8,times=2"
-    options = *engines(tmp_path), *(f"--inject={fault}" for fault in faults), "--arena=yes"
+    options = *engines(tmp_path), *(f"--inject={fault}" for fault in faults)
     run = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
     assert_plain_weights(run, *arguments)
     cut_loads = run.stderr.count("part of a version")  # the rank may die in a load

@@ -66,7 +66,7 @@ def test_a_recovery_in_a_later_training_keeps_the_survivors(launch, assert_like_
     "arguments", [("--sharded",), ("--hands-on=model",), ("--sharded", "--hands-on=global")]
 )
 def test_any_result_reaches_a_new_process(launch, assert_like_torchrun, arguments):
-    options = "--checkpoint-dir=state", "--arena=yes", *KILLS
+    options = "--checkpoint-dir=state", *KILLS
     run = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=2).wait()
     assert_like_torchrun(run, *arguments, max_repeats=2)
     starts_again = any(its.startswith("--hands-on") for its in arguments)

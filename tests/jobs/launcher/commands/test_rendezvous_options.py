@@ -230,7 +230,7 @@ OTHER_VALUES = {
     "--replace": "no", "--slow-ranks": "off", "--start-method": "spawn", "--numa-binding": "node",
     "--signals-to-handle": "SIGTERM", "--local-addr": "127.0.0.1", "--inject": "kill:rank=0",
     "--health-check": "json:loads", "--long-check": "json:loads", "--logs-specs": "default",
-    "--arena": "no", "--on-nan": "skip", "--service": "reward=http://127.0.0.1:1",
+    "--on-nan": "skip", "--service": "reward=http://127.0.0.1:1",
     "--service-gpus": "gen=0", "--service-port": "gen=1", "--service-probe": "gen=/ready",
     "--commits": "sparse",
 }  # fmt: skip

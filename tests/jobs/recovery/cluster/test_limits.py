@@ -167,7 +167,7 @@ def test_a_growing_training_displaces_the_spare_and_then_the_checkpoints(limit, 
     """The training takes memory only while 5 % are free, so the node must yield before that."""
     limit.write_text(str(512 << 20))
     script = launcher.script(GROWING_SCRIPT), limit.with_name("cgroup.procs"), where
-    run = launcher("--standalone", "--arena=no", "--memory-checkpoint-every=4", *script)
+    run = launcher("--standalone", "--memory-checkpoint-every=4", *script)
 
     def wait_for(condition, what: str) -> None:
         wait_until(lambda: run.status is not None or condition(), what, lambda: run.stderr)

@@ -64,7 +64,7 @@ def test_nodes_are_replaced(launcher, etcd, unbroken, tmp_path, layout):
     options = "--nnodes=2:2", "--memory-checkpoint-every=2", "--hang-timeout=off", "--spares=0"
     job = HeldNodes(
         launcher, etcd.endpoint, tmp_path / "out", argument, "--hold", "5", "5", "6", "10", "12",
-        script=SCRIPT, options=(*options, "--arena=no"), num_slots=num_slots,
+        script=SCRIPT, options=options, num_slots=num_slots,
     )  # fmt: skip
     first, second = job.start(), job.start()
     node, _ = job.wait_held(0)[1]

@@ -109,7 +109,7 @@ def test_the_page_shows_the_step_of_the_ranks_while_steps_are_repeated(
             loss = """
     script = launcher.script(SCRIPT.replace("\n            loss = ", pause))
     options = "--dashboard=0", "--memory-checkpoint-every=20", "--inject=kill:rank=0,step=35"
-    job = launch(*options, "--arena=no", script=script, arguments=(str(end),), num_ranks=1)
+    job = launch(*options, script=script, arguments=(str(end),), num_ranks=1)
     job.wait_until(lambda: "recovered in" in job.output(), "the recovery has ended")
     page.goto(re.findall(r"shown at (\S+)", job.output())[0])
     figures = re.compile("^Steps25of 40,000.*the last at step 35.*with repeated steps")

@@ -83,7 +83,7 @@ def run_loggers(
 ) -> Run:
     """Run these recipes in a job of three ranks that loses rank 0, and later another rank.
 
-    The job uses FSDP2 without arenas, so that each fault repeats steps.
+    The job uses FSDP2, so that each fault repeats steps.
     """
     lines = [line for title in titles for line in recipe(title).splitlines()]
     before = [" " * 4 + line for line in lines if line.endswith("# before the loop")]
@@ -95,7 +95,6 @@ def run_loggers(
     imports += "\nfrom torch.distributed.fsdp import fully_shard"
     run = launch(
         "--replace=no",
-        "--arena=no",
         "--memory-checkpoint-every=10",
         "--inject=kill:rank=0,step=15,generation=0",
         "--inject=kill:rank=1,step=25",

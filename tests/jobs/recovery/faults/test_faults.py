@@ -392,9 +392,9 @@ def test_below_the_minimum_the_job_stops(launch):
 @pytest.mark.parametrize("kind", ["raise", "stop", slow("kill"), "hang-in-python"])
 def test_world_of_one(launch, unbroken, kind):
     """A lone rank that raises goes on with its own state, if it has committed the step. After every
-    other fault, it has only the checkpoint in the memory of the node, because it has no arena."""
+    other fault, it has only the checkpoint in the memory of the node."""
     options = (f"--inject={kind}:rank=0,step=15", *([HANG] if kind in HANGS else []))
-    run = recovered(launch, unbroken, *options, "--arena=no", num_ranks=1)
+    run = recovered(launch, unbroken, *options, num_ranks=1)
     if kind == "raise":
         assert_few_steps_repeated(run, 15)
     else:  # the job makes a copy before step 10, which is the last one of its epoch

@@ -46,7 +46,7 @@ main()
 @pytest.mark.parametrize("layout", ["fsdp", slow("ddp")])
 def test_new_processes_cure_an_error_of_all_old_ones(launch, shared_script, unbroken, layout):
     job = {"script": shared_script(SCRIPT), "num_ranks": 2}
-    options = "--arena=no", "--memory-checkpoint-every=100", "--checkpoint-dir=saved"
+    options = "--memory-checkpoint-every=100", "--checkpoint-dir=saved"
     run = launch(*options, arguments=(layout, "wear"), **job).wait()
     # The line comes at that time, and in the report.
     assert run.code == 0 and run.stderr.count("starting ranks 0 and 1 again") == 2, run.text()

@@ -50,7 +50,7 @@ def test_kills_and_a_stop_change_neither_the_files_nor_the_model(launch, tmp_pat
     for directory in (out, right):
         (older := directory / OLDER.get(kind, "notes")).parent.mkdir(parents=True)
         older.write_text("older")
-    given = [f"--checkpoint-dir={tmp_path}/c", "--memory-checkpoint-every=4", "--arena=no"]
+    given = [f"--checkpoint-dir={tmp_path}/c", "--memory-checkpoint-every=4"]
     own = (*arguments, f"--out={out}")
     faults = dies("1@7", "01@11", "0@19")
     first = finish(launch, "files", *own, *faults, "--stop-at=26", faults=given, code=75)
@@ -82,6 +82,6 @@ def test_a_later_start_saves_to_the_directory_that_the_script_names(launch, tmp_
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["trainer", "lightning"])
 def test_a_training_whose_best_model_is_gone_does_not_end_with_0(launch, name):
-    options = "--arena=no", "--memory-checkpoint-every=6", "--inject=kill:step=10"
+    options = "--memory-checkpoint-every=6", "--inject=kill:step=10"
     run = launch(*options, script=script_of("best"), arguments=(name,), num_ranks=1).wait()
     assert run.code == 2 and "its best model" in run.stderr, run.text()

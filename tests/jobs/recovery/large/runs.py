@@ -22,7 +22,6 @@ FAULTS = (
     "--memory-checkpoint-every=2 --inject=kill:rank=1,step=3 "
     "--inject=kill:rank=0,step=5,at=after-step --inject=raise:rank=1,step=7"
 )
-"""On CPUs, the state comes from the arenas, from a memory checkpoint, and from the survivors."""
 
 
 def nightly(*values: object):

@@ -266,7 +266,7 @@ def test_a_nan_is_undone_and_a_stream_keeps_its_position(launcher, references):
     """The mark of step 8 comes from a loader that has loaded the mark of step 4."""
     faults = "--inject=kill:rank=0,step=5 --inject=nan-gradient:rank=1,step=6 --inject=raise:step=9"
     case = titan("--stream=plain training.steps=11")
-    run = case.run(launcher, f"--arena=yes --memory-checkpoint-every=1 {faults}")
+    run = case.run(launcher, f"--memory-checkpoint-every=1 {faults}")
     case.assert_as_plain(references, run)
 
 

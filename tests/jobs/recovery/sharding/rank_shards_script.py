@@ -17,7 +17,6 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
-from tests.support.waiting import wait_at_gate
 
 NUM_STEPS = 14
 PERIOD = 5  # of the average in local SGD
@@ -145,13 +144,6 @@ def main(job, args):
             dist.all_reduce(param.data)
             param.data /= job.world_size
         job.commit()
-    if args.halve:
-        job._call.steps.votes.wait_for_cast()  # or rank 0 could not return without rank 1
-        if (job.generation, job.rank) == (0, 1):
-            wait_at_gate((args.out / "final-0.pt").exists)
-            os.kill(os.getpid(), signal.SIGKILL)
-        for param in model.parameters():
-            param.data /= 2
     state = getattr(optimizer, "optim", optimizer).state
     result = {"model": module.state_dict(), "num_states": sum(map(bool, state.values()))}
     torch.save(result, args.out / f"final-{job.rank}.pt")
@@ -165,5 +157,4 @@ if __name__ == "__main__":
     parser.add_argument("--local-from", type=int, default=NUM_STEPS)
     parser.add_argument("--hold", action="store_true", help="stop the ranks between two averages")
     parser.add_argument("--strike", action="store_true")
-    parser.add_argument("--halve", action="store_true", help="after the loop, while rank 1 dies")
     main(parser.parse_args())

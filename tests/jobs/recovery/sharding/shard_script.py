@@ -12,16 +12,11 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from resilient.ext.arena.arena import MIN_BLOCK_BYTES
-from resilient.ext.arena.state import arena_of
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import resilient
-from resilient.core.state.boxes import size_of
-from resilient.core.state.moving import transfer
-from resilient.core.torch_private.tensors import assert_on_device, local_tensor
 from tests.support.waiting import wait_at_gate
 
 WIDTH, BATCH_SIZE, NUM_STEPS = 12, 4, 14
@@ -55,7 +50,6 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--average", action="store_true")
     parser.add_argument("--skip", type=int, help="this step has no optimizer step")
     parser.add_argument("--hidden", type=int, default=24)
-    parser.add_argument("--write", type=int, help="this step writes to a parameter through .data")
     return parser.parse_args()
 
 
@@ -65,16 +59,6 @@ FAULTS = [fault.split(":") for fault in ARGS.fault]
 # Without copies in memory, a rank needs no other one between its backward pass and the next batch.
 PARALLEL = resilient.Parallel(shard_data=2 if ARGS.replicas else True, copy_every=0)
 ASIDE: Any = None
-LARGE_RECEIVED: list[int] = []
-
-
-def count_received(plan: Any, *args: Any, carry_out: Any = transfer.carry_out) -> Any:
-    sizes = (4 * size_of(its.box) for its in plan.receives)
-    LARGE_RECEIVED.extend(size for size in sizes if size >= MIN_BLOCK_BYTES)
-    return carry_out(plan, *args)
-
-
-transfer.carry_out = count_received
 
 
 def note(name: str, text: str) -> None:
@@ -101,23 +85,7 @@ def strike(job: resilient.Job, kind: str, at: str) -> None:
         begun = [ARGS.out / f"begun-{rank}" for rank in range(job.world_size)]
         line = f"{job.step}\n"
         wait_at_gate(lambda: all(path.exists() and line in path.read_text() for path in begun))
-    if kind.startswith("next-"):  # once every rank has begun this step, and has made its write
-        paths = [ARGS.out / f"committed-{rank}-{job.step}" for rank in range(job.world_size)]
-        paths += [ARGS.out / f"written-{1 - job.rank}"] if job.step == ARGS.write else []
-        wait_at_gate(lambda: all(map(Path.exists, paths)))
-    if kind.startswith("next-") and job.device.type == "cuda":
-        torch.cuda.synchronize()  # a seal is void until the GPU has reached it
-    if "gated" in kind:
-        note("at-gate", "")
-        wait_at_gate((ARGS.out / "open").exists)
-    if kind == "full":
-        torch.empty(1 << 39, dtype=torch.uint8, device=job.device)
-    if kind.endswith("assert"):
-        assert_on_device(torch.zeros(1, device=job.device))
-        torch.cuda.synchronize()
-    elif kind.endswith("bus"):
-        os.kill(os.getpid(), signal.SIGBUS)
-    elif kind.endswith("kill"):
+    if kind.endswith("kill"):
         os.kill(os.getpid(), signal.SIGKILL)
     elif kind == "collective":
         # A peer's collective is broken at its side: a rank that is interrupted goes the same way.
@@ -140,7 +108,6 @@ def build(job: resilient.Job) -> nn.Module:
 def main(job: resilient.Job) -> None:
     global ASIDE
     ASIDE = dist.new_group()
-    is_new = not job._call.context.protected.context.options
     fault(job, "set-up")
     modules = {"model": build(job)} | ({"average": build(job)} if ARGS.average else {})
     model = modules["model"]
@@ -149,13 +116,8 @@ def main(job: resilient.Job) -> None:
     loader = job.loader(torch.randn(NUM_STEPS * BATCH_SIZE * job.world_size, WIDTH), BATCH_SIZE)
     if job.step == 0:
         torch.manual_seed(50 + job.rank)
-    job.mark_handled("LARGE_RECEIVED", "optimizer.in_the_middle")
+    job.mark_handled("optimizer.in_the_middle")
     job.protect(**modules, optimizer=optimizer, scheduler=scheduler, loader=loader)
-    if is_new and job.generation and (arena := arena_of(job._call.context.protected)):
-        # The set-up has filled these small parameters, so they keep their addresses.
-        params = [local_tensor(param) for param in model.parameters()]
-        kept = sum(p.untyped_storage().nbytes() for p in params if p.nbytes >= MIN_BLOCK_BYTES)
-        note("copied-bytes", f"{arena.entered_bytes - kept + sum(LARGE_RECEIVED)}")
     optimizer.register_step_pre_hook(lambda *_: fault(job, "copied"))
     optimizer.in_the_middle = lambda: fault(job, "middle")
     job._call.steps.hooks.after_commit.append(lambda: note(f"committed-{job.rank}-{job.step}", ""))
@@ -163,9 +125,6 @@ def main(job: resilient.Job) -> None:
         for x in loader:
             note(f"begun-{job.rank}", f"{job.step}")
             fault(job, "batch")
-            if job.step == ARGS.write:
-                model[0].weight.to_local().data.mul_(0.5)
-                note(f"written-{job.rank}", "")
             x = x.to(job.device)
             (model(x) - x.roll(1, 1)).square().mean().backward()
             fault(job, "before")
@@ -183,7 +142,6 @@ def main(job: resilient.Job) -> None:
                     for average, param in pairs:
                         average.lerp_(param, 0.1)
             fault(job, "end")
-    note("shares-memory", str("resilient-arenas" in Path("/proc/self/maps").read_text()))
     note("open-files", str(resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
     tensors = nn.ModuleDict(modules).state_dict()
     tensors |= {f"momentum {i}": its["momentum"] for i, its in enumerate(optimizer.state.values())}

@@ -34,11 +34,10 @@ else:
 )
 
 
-@pytest.mark.parametrize("arena", ["yes", "no"])
-def test_no_global_variable_outlives_a_call_and_the_state_does(launcher, launch, arena):
+def test_no_global_variable_outlives_a_call_and_the_state_does(launcher, launch):
     script = launcher.script(WITH_GLOBALS)
     faults = "raise:rank=0,step=5", "kill:rank=1,step=9", "kill:rank=0,generation=2,at=restoring"
-    options = "--new-processes", "--memory-checkpoint-every=4", f"--arena={arena}"
+    options = "--new-processes", "--memory-checkpoint-every=4"
     run = launch(
         *options, *(f"--inject={its}" for its in faults), script=script, num_ranks=2
     ).wait()

@@ -79,7 +79,7 @@ def test_fsdp_needs_no_parallel(name: str, launcher: Launcher, tmp_path: Path) -
 
 @pytest.mark.slow
 def test_the_console_names_a_memory_checkpoint(launcher: Launcher, tmp_path: Path) -> None:
-    options = ("--memory-checkpoint-every=4", "--arena=no", "--inject=kill:rank=1,step=7")
+    options = ("--memory-checkpoint-every=4", "--inject=kill:rank=1,step=7")
     job = launcher(
         "--standalone", "--nproc-per-node=3", *options, layouts_script.__file__, tmp_path
     )
@@ -88,30 +88,22 @@ def test_the_console_names_a_memory_checkpoint(launcher: Launcher, tmp_path: Pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("num_ranks", "arena", "step"),
-    [(3, "no", 6), (2, "no", 6), pytest.param(2, "yes", 7, marks=pytest.mark.cpu_only)],
-)
-def test_fsdp_without_parallel_continues_from_disk(
-    num_ranks, arena, step, launcher, tmp_path
-) -> None:
-    """The first job ends because too few ranks are left. It writes its memory checkpoint, or the
-    live shards and the arena of the dead rank, which have a step only with `--commits=all`."""
+@pytest.mark.parametrize("num_ranks", [3, 2])
+def test_fsdp_without_parallel_continues_from_disk(num_ranks, launcher, tmp_path) -> None:
+    """The first job ends because too few ranks are left. It writes its memory checkpoint."""
     disk = ("--standalone", f"--checkpoint-dir={tmp_path / 'disk'}", "--memory-checkpoint-every=2")
     script = layouts_script.__file__, tmp_path
     fault = (
         "--replace=no",
         "--min-world-size=3",
-        f"--arena={arena}",
-        *["--commits=all"] * (arena == "yes"),
         "--inject=kill:rank=1,step=7",
     )
     first = launcher(*disk, "--nproc-per-node=3", *fault, *script)
-    assert first.wait() != 0 and f"step {step} is on disk" in first.stderr, first.stderr
+    assert first.wait() != 0 and "step 6 is on disk" in first.stderr, first.stderr
     again = launcher(*disk, f"--nproc-per-node={num_ranks}", "--inject=kill:rank=0,step=9", *script)
     assert again.wait() == 0, again.stderr
     point = again.effects("PublishPlan")[0]["plan"]["resume_point"]
-    assert (point["kind"], point["step"]) == ("disk", step)
+    assert (point["kind"], point["step"]) == ("disk", 6)
     check_results(tmp_path)
 
 

@@ -375,7 +375,7 @@ def test_a_rank_dies_while_it_writes_its_shard_of_the_last_step(
 ):
     """A replica writes the shard instead. Without one, the job writes its memory checkpoint."""
     options = ("--checkpoint-dir", tmp_path / "disk", "--checkpoint-every=1000")
-    options += ("--memory-checkpoint-every=3", "--arena=no")
+    options += "--memory-checkpoint-every=3"
     # If rank 1 heard of the stop too late, the job would reach the memory checkpoint of step 5.
     # Step 4 has none, but is committed in each mode.
     toy = f"drain:before:0:4 await-drain:before:1:4 {kind}:persist_last:1:FROM"
@@ -395,7 +395,7 @@ def test_more_is_lost_than_the_copies_cover_and_it_goes_on_from_disk(launcher, w
     parallel, mesh = "shard_data=True, copy_every=0", (1, 3, 1)
     job = alone(
         launcher, tmp_path / "out", mesh, parallel, "--checkpoint-dir", tmp_path / "disk",
-        "--checkpoint-every", "5", "--memory-checkpoint-every=0", "--arena=no",
+        "--checkpoint-every", "5", "--memory-checkpoint-every=0",
         TOY="saved-kill:before:1:7",
     )  # fmt: skip
     assert job.wait() == 0, job.stderr
@@ -409,7 +409,7 @@ def test_more_is_lost_than_the_copies_cover_and_it_goes_on_from_disk(launcher, w
 def test_a_lost_shard_without_a_checkpoint_ends_the_job_with_a_clear_word(launcher, tmp_path):
     job = alone(
         launcher, tmp_path / "out", (1, 3, 1), "shard_data=True, copy_every=0",
-        "--memory-checkpoint-every=0", "--arena=no", TOY="kill:before:1:2",
+        "--memory-checkpoint-every=0", TOY="kill:before:1:2",
     )  # fmt: skip
     assert job.wait() == 70
     told = "shard 1 of 3 (pp 0, dp 1, tp 0 of pp 1 x dp 3 x tp 1) is lost"
@@ -472,7 +472,7 @@ def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, 
     ranks = range(mesh[0] * mesh[1] * mesh[2])
     toy = f"{kills(ranks, 7)} {kills(ranks, 7).replace('before', 'after')}"
     out = tmp_path / "out"
-    options = ("--memory-checkpoint-every=3", "--arena=no")
+    options = "--memory-checkpoint-every=3"
     job = alone(launcher, out, mesh, parallel, *options, TOY=toy, NOISE="1")
     assert job.wait() == 0, job.stderr
     assert len(resume_points(job)) >= 2 and set(resume_points(job)) == {("memory", 6)}, job.stderr
@@ -481,22 +481,15 @@ def test_all_ranks_die_twice_and_continue_from_memory(parallel, mesh, launcher, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("arena", "steps"), [("no", (6, 12)), pytest.param("yes", (7, 13), marks=pytest.mark.cpu_only)]
-)
-def test_a_smaller_mesh_continues_from_the_memory_of_the_node(
-    launcher, whole, tmp_path, arena, steps
-):
-    """An arena has the newest step only with `--commits=all`."""
+def test_a_smaller_mesh_continues_from_the_memory_of_the_node(launcher, whole, tmp_path):
     parallel = "shard_data=True, copy_every=0"
-    options = ("--memory-checkpoint-every=3", f"--arena={arena}", "--replace=no")
-    options += ("--commits=all",) * (arena == "yes")
+    options = ("--memory-checkpoint-every=3", "--replace=no")
     job = alone(
         launcher, tmp_path / "out", (1, 3, 1), parallel, *options,
         TOY="kill:before:1:7 kill:before:0:13", STEPS="15",
     )  # fmt: skip
     assert job.wait() == 0, job.stderr
-    assert resume_points(job) == [("memory", step) for step in steps], job.stderr
+    assert resume_points(job) == [("memory", 6), ("memory", 12)], job.stderr
     compare(tmp_path / "out", whole(STEPS="15"))
 
 
@@ -508,7 +501,7 @@ def test_all_ranks_of_two_nodes_die_and_continue_from_memory(launcher, etcd, who
     options = ("--memory-checkpoint-every=3", f"--checkpoint-dir={disk}", "--checkpoint-every=8")
     job = MeshJob(
         launcher, etcd.endpoint, out, script=TOY, max_nodes=2,
-        environment=environment_of(out, SHARDED, TOY=toy), options=(*options, "--arena=no"),
+        environment=environment_of(out, SHARDED, TOY=toy), options=options,
     )  # fmt: skip
     job.start()
     job.start()
@@ -527,7 +520,7 @@ def held_job(launcher: Launcher, etcd, out: Path, *options: str, toy: str = "") 
     environment = environment_of(out, f"{SHARDED}, min_world_size=2", TOY=toy, **NOISY)
     job = MeshJob(
         launcher, etcd.endpoint, out, script=TOY, max_nodes=2, environment=environment,
-        options=(NO_HANGS, "--arena=no", *options),
+        options=(NO_HANGS, *options),
     )  # fmt: skip
     job.start()
     job.start()

@@ -78,14 +78,6 @@ def test_a_kill_between_the_collectives_of_the_optimizer(launch, kind: str) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.cpu_only
-def test_an_arena_is_not_combined_with_a_shard_that_was_changed_after_the_loop(launch) -> None:
-    run = run_job(launch, "owner --halve", "--memory-checkpoint-every=4")
-    assert "rank 0 cannot show" in run.stderr, run.text()
-    assert_models(run, [{k: its / 2 for k, its in model.items()} for model in expected("owner")])
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["zero", "owner"])
 def test_fewer_ranks_twice(launch, kind: str) -> None:
     """The second time, no rank may use the state that it has got in vain the first time."""

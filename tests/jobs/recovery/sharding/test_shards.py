@@ -1,7 +1,6 @@
 """A rank with a shard is interrupted at each moment of a step, and the results stay the same.
 
-Before the optimizer step, a process that lives keeps its shard, and one that dies leaves it in its
-arena. Within this step, the job needs a memory checkpoint. test_mesh.py has further deaths.
+test_mesh.py has further deaths.
 """
 
 from collections.abc import Callable
@@ -17,7 +16,7 @@ pytestmark = pytest.mark.any_device
 
 SCRIPT = Path(__file__).with_name("shard_script.py")
 NO_COPIES, ALL_COPIES = "--memory-checkpoint-every=0", "--memory-checkpoint-every=1"
-LARGE = "--hidden=1001"  # the weights lie in the arena, and one shard has padding
+LARGE = "--hidden=1001"  # one shard has padding
 
 
 @pytest.fixture
@@ -33,7 +32,7 @@ def broken(
     expected = whole(*more, num_ranks=num_ranks)
     arguments = (*more, *(f"--fault={fault}" for fault in faults))
     # The search for hangs would open a gate at which a fault waits in vain, and hide this.
-    options = copies, "--hang-timeout=off", *(["--arena=yes"] if LARGE in more else [])
+    options = copies, "--hang-timeout=off"
     job = launch(*options, script=SCRIPT, arguments=arguments, num_ranks=num_ranks, env=env)
     run = job.wait()
     assert run.code == 0, run.text()
@@ -68,70 +67,13 @@ def test_a_rank_is_interrupted_around_the_optimizer_step(launch, whole, num_rank
             assert resume_point["step"] == step, (at, resume_point)
 
 
-def large_bytes_copied(run: Run) -> list[int]:
-    """Return how much each replacement has received, or has copied of its optimizer state."""
-    return list(map(int, (run.out / "copied-bytes").read_text().split()))
-
-
-@pytest.mark.cpu_only  # tests/gpu/test_arena.py adds a sticky error
-def test_a_shard_outlives_its_process(launch, whole):
-    faults = ("next-kill:batch:1:3", "kill:before:1:5", "kill:before:0:7", "next-kill:batch:all:9")
-    run = broken(launch, whole, 2, *faults, more=(LARGE,), copies=NO_COPIES)
-    assert [point["step"] for point in resume_points_of(run)] == [3, 5, 7, 9]
-    assert large_bytes_copied(run) == [0] * 5
-    assert (run.out / "shares-memory").read_text().split() == ["True"] * 2
-
-
 @pytest.mark.cpu_only
 def test_limits_on_the_size_and_on_the_number_of_files_do_no_harm(launch, whole):
-    """Only a memory checkpoint has step 8, and only the arena has step 12."""
     limits = {"RLIMIT_FSIZE": str(100 << 30), "RLIMIT_NOFILE": "256"}
     faults, copies = ("kill:middle:0:9", "kill:before:1:12"), "--memory-checkpoint-every=8"
     run = broken(launch, whole, 2, *faults, more=(LARGE,), copies=copies, env=limits)
-    assert [point["step"] for point in resume_points_of(run)] == [8, 12]
+    assert [point["step"] for point in resume_points_of(run)] == [8, 8]
     assert min(map(int, (run.out / "open-files").read_text().split())) > 256
-
-
-@pytest.mark.parametrize(("replicas", "num_ranks"), [("ddp", 2), slow("hsdp", 4)])
-def test_a_rank_with_a_replica_has_no_arena(launch, whole, replicas, num_ranks):
-    more = LARGE, f"--replicas={replicas}"
-    run = broken(launch, whole, num_ranks, "next-kill:batch:0:5", more=more, copies=NO_COPIES)
-    assert [point["step"] for point in resume_points_of(run)] == [5]
-    assert (run.out / "shares-memory").read_text().split() == ["False"] * num_ranks
-
-
-def test_a_single_rank_repeats_no_step(launch, whole):
-    more = LARGE, "--replicas=ddp"
-    run = broken(launch, whole, 1, "next-kill:before:0:7", more=more, copies=NO_COPIES)
-    assert resume_points_of(run)[0]["step"] == 7 and large_bytes_copied(run) == [0]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("fault", "write", "steps"),
-    [
-        ("kill:middle:1:11", 99, [8]),
-        ("bus:before:1:11", 99, [8]),
-        ("next-kill:batch:1:11", 11, [8]),  # only the survivor has written
-        ("kill:before:all:11", 11, [11, 8]),  # only the checksums know of the write
-    ],
-)
-def test_a_shard_that_may_be_torn_is_not_used(launch, whole, fault, write, steps):
-    """Only with `--commits=all` could the job take step 11 from the arena."""
-    more = LARGE, f"--write={write}"
-    arguments = (*more, f"--fault={fault}")
-    job = launch(
-        "--memory-checkpoint-every=8",
-        "--arena=yes",
-        "--commits=all",
-        script=SCRIPT,
-        arguments=arguments,
-        num_ranks=2,
-    )
-    run = job.wait()
-    assert run.code == 0 and "Traceback" not in run.stderr, run.text()
-    assert [point["step"] for point in resume_points_of(run)] == steps, run.text()
-    assert_same_state(run, whole(*more, num_ranks=2))
 
 
 @pytest.mark.slow
