@@ -68,15 +68,21 @@ def groups_of(copies_by_rank: Iterable[tuple[int, Copies]]) -> list[Group]:
     whole group. It is 0 for replicas, and 1 if each rank has the next shard.
 
     Args:
-        copies_by_rank: in the order of the ranks. Each label stands for one shard.
+        copies_by_rank: in the order of the ranks. A label may stand for a run of shards, whose
+            stride must be 0.
     """
     groups: list[tuple[int, int, Copies, list[int]]] = []  # each with the strides of its shards
     last_kinds, last_shards = list[object](), list[int]()
     for rank, copies in copies_by_rank:
-        kinds, shards = list[object](map(_kind_of, copies)), [label.shard for label in copies]
+        kinds: list[object] = [(_kind_of(label), label.length) for label in copies]
+        shards = [label.shard for label in copies]
         strides = list(map(sub, shards, last_shards))
         first, last, labels, usual = groups[-1] if groups else (0, -2, (), [])
-        is_regular = strides == usual if first < last else {*strides} <= {0, 1}
+        if first < last:
+            is_regular = strides == usual
+        else:
+            pairs = zip(strides, copies, strict=False)
+            is_regular = all(not stride or stride == label.length == 1 for stride, label in pairs)
         if rank == last + 1 and kinds == last_kinds and is_regular:
             groups[-1] = first, rank, labels, strides
         elif copies:
@@ -247,11 +253,14 @@ class Choice:
         return found
 
     @cached_property
-    def _by_shard(self) -> list[_Labels]:
-        found: list[_Labels] = [[] for _ in range(self.num_shards)]
+    def _by_shard(self) -> list[Sequence[tuple[Span, StateCopy]]]:
+        found: list[Sequence[tuple[Span, StateCopy]]] = [()] * self.num_shards
         for pair in self.labels:
+            before = None
             for shard in pair[1].shards:
-                found[shard].append(pair)
+                if found[shard] is not before:  # the shards of a run share one entry
+                    before, after = found[shard], (*found[shard], pair)
+                found[shard] = after
         return found
 
 

@@ -14,6 +14,7 @@ from unittest.mock import patch
 from msgspec.structs import astuple
 
 from resilient.core.protocol.model import StateCopy
+from resilient.core.protocol.resume_point import in_runs
 from resilient.core.state import gather
 from resilient.core.state.boxes import MeshAxis
 from resilient.core.state.committed_step.context import RankContext
@@ -90,7 +91,7 @@ class LargeRestore:
         return encode(restore._Report(self._options(rank), *own, *record))
 
     def _offer(self, rank: int) -> bytes:
-        return encode(restore._OwnParts(rank, tuple(map(astuple, self._copies(rank)))))
+        return encode(restore._OwnParts(rank, tuple(map(astuple, in_runs(self._copies(rank))))))
 
     def _in_memory(self, rank: int) -> bytes:
         shards = () if rank % NUM_SLOTS else range(rank - NUM_SLOTS, rank + NUM_SLOTS)

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from resilient.core.protocol.model import StateCopy
-from resilient.core.protocol.resume_point import choose_copies, groups_of
+from resilient.core.protocol.resume_point import choose_copies, groups_of, in_runs
 from resilient.core.state.moving import routes
 from resilient.core.state.moving.routes import Givers, Need
 
@@ -70,8 +70,9 @@ def test_leaving_out_the_ranks_that_have_their_shards_changes_no_route() -> None
         for own in draw.choices(copies, k=draw.randrange(8)):
             own.append((draw.choice(sources), draw.randrange(3)))
         labels = [tuple(StateCopy(5, source, 0, one, 3) for source, one in own) for own in copies]
-        if choice := choose_copies(groups_of(enumerate(labels))):
+        if choice := choose_copies(groups_of(enumerate(map(in_runs, labels)))):
             givers = Givers(choice)
+            assert givers == Givers(choose_copies(groups_of(enumerate(labels))))
             need, nodes = givers.need_of([wanted]), [0, 0, 0, 1, 1, 1]
             assert routes.rounds_of(need, nodes) == routes.rounds_of(Need(givers, [wanted]), nodes)
             assert -1 not in givers and 2 in givers and 3 not in givers

@@ -28,7 +28,13 @@ import msgspec
 from resilient.core import on_demand
 from resilient.core.protocol.mesh.axes import Axes
 from resilient.core.protocol.model import DISTANCES, Copies, Group, StateCopy
-from resilient.core.protocol.resume_point import choose_copies, groups_of, lost_shards, lost_text
+from resilient.core.protocol.resume_point import (
+    choose_copies,
+    groups_of,
+    in_runs,
+    lost_shards,
+    lost_text,
+)
 from resilient.core.state.encoding import decode, encode
 from resilient.core.state.fingerprint import digest_of
 from resilient.core.state.gather import gather, gather_distinct, gather_words
@@ -125,7 +131,7 @@ class _OwnParts(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         shard: see `Holdings`.
-        labels: the fields of the label of each of its copies.
+        labels: the fields of the labels of its copies, in runs.
     """
 
     shard: int
@@ -334,7 +340,8 @@ class Restoration:
                 version=record.version,
             )
         self._exchange_reports(own)
-        offer = _OwnParts(holdings.shard, tuple(map(msgspec.structs.astuple, holdings.copies)))
+        runs = in_runs(holdings.copies)  # each rank offers all shards in the memory of its node
+        offer = _OwnParts(holdings.shard, tuple(map(msgspec.structs.astuple, runs)))
         self._held = groups_of(enumerate(self._exchange_offers(offer)))
         self.options = [report.options for report in self._reports]
         agree(self.options)
