@@ -56,7 +56,7 @@ class Givers(Mapping[int, dict[int, StateCopy]]):
 
     def of_rank(self, rank: int) -> dict[int, StateCopy]:
         """Return the labels of the copies that a rank gives, by shard, ascending."""
-        groups = [((first, last), (label,)) for (first, last), label in self.choice.labels]
+        groups = ((ranks, (label,)) for ranks, label in self.choice.labels)
         held = (label for group in groups for label in copies_of([group], (rank, rank)))
         givers = {shard: self[shard] for shard in sorted({s for one in held for s in one.shards})}
         return {shard: by_rank[rank] for shard, by_rank in givers.items() if rank in by_rank}
