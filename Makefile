@@ -245,7 +245,7 @@ docs: .venv-docs/.docs ## build the documentation site in build/site
 
 bench: $(VENV)/.dev ## run the main benchmarks of docs/reference/benchmarks.md
 	for bench in recovery.real_size recovery.recovery_time 'hardware.slow_ranks --jobs 2' overhead.step_overhead \
-	  overhead.memory overhead.checkpoint_stall recovery.small_state overhead.exact_cost scale.core_scale \
+	  overhead.memory overhead.checkpoint_stall overhead.exact_cost scale.core_scale \
 	  scale.many_nodes; do $(BIN)/python -m bench.$$bench || exit; done
 
 bench-gpu: gpu-venv ## measure real models on GPUs, or compute the cost of a healthy step on emulated ones

@@ -124,6 +124,7 @@ class Agent:
         with open(log, "wb") as output:
             fds = [output.fileno(), output.fileno(), theirs.fileno(), page.fd]
             run = "tests.components.harness:run_script"
+            environment = self.checkpoints(0) | environment  # the store also has the records
             pid = self._warm.fork(run, [[str(script)]], fds, env=_with_injections(environment))
         theirs.close()
         self.workers.append(Worker(pid, ours, page, log))
@@ -135,7 +136,6 @@ class Agent:
         ranks: Sequence[Worker],
         resume_point: ResumePoint = BEGINNING,
         injections: Sequence[str] = (),
-        predecessors: dict[int, Page] | None = None,
         mesh: tuple[int, int, int] | None = None,
         donors: Sequence[tuple[Worker, int]] = (),
     ) -> None:
@@ -159,7 +159,6 @@ class Agent:
         self.stores[generation] = store
         for rank, worker in enumerate(ranks):
             worker.rank, worker.generation = rank, generation
-            predecessor = (predecessors or {}).get(rank)
             environment = {
                 "RANK": str(rank),
                 "LOCAL_RANK": str(rank),
@@ -181,8 +180,7 @@ class Agent:
                 donors=tuple(number for number, (_, taker) in enumerate(donors) if taker == rank),
                 extras=extras(InjectStart(injections=tuple(injections))),
             )
-            fds = [predecessor.fd] if predecessor is not None else []
-            socket.send_fds(worker.socket, [wire.encode(start)], fds)
+            worker.socket.send(wire.encode(start))
         for number, (worker, _) in enumerate(donors):
             self.tell(
                 wire.Donate(generation, number, "127.0.0.1", store.port, resume_point), worker

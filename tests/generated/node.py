@@ -41,7 +41,6 @@ from resilient.ext.storage.messages import (
 from resilient.ext.trainings.messages import TrainingSettings
 from resilient_run.core.decisions.cluster.parts import NodePlans
 from resilient_run.core.decisions.job import coordinator
-from resilient_run.core.workers.rank_pages import RankPages
 from resilient_run.core.workers.table import exit_event
 from tests.components.state.writing import writer_of
 from tests.generated.ranks import STACKS_SIGNAL, WAIT, RankProcess
@@ -81,9 +80,9 @@ class Life:
     def has_left(self) -> bool:
         return any(isinstance(its, REPORTS) for its in self.messages)
 
-    def tell(self, message: wire.Message, page: Page | None = None) -> None:
+    def tell(self, message: wire.Message) -> None:
         with suppress(ConnectionError):
-            socket.send_fds(self.socket, [wire.encode(message)], [page.fd] if page else [])
+            self.socket.send(wire.encode(message))
 
     def receive(self, ready: list[socket.socket]) -> None:
         with suppress(ConnectionError):  # the life has ended before it has read all orders
@@ -150,7 +149,6 @@ class Node(ExitStack):
         self._processes, self._order = processes, order
         self._directory = Path(tempfile.mkdtemp(dir=directory))
         self.memory = self.enter_context(closing(NodeMemory.create()))
-        self._pages = self.enter_context(closing(RankPages()))
         if checkpoints is not None:
             self.enter_context(writer_of(self.memory))
             self.callback(self.memory.mark_stale)
@@ -228,7 +226,6 @@ class Node(ExitStack):
         if not hasattr(message, "worker"):
             return
         if isinstance(message, ev.WorkerRestored):
-            self._pages.restored(worker)
             self.is_restoring = False
         if isinstance(message, REPORTS):
             self._live_steps |= {its.step for its in message.state_copies if its.source == "live"}
@@ -245,7 +242,7 @@ class Node(ExitStack):
         )
         event = exit_event(process, status, "")
         self._events.append(replace(event, durable_step=self._on_disk(event.durable_step)))
-        self._pages.on_exit(worker, life.page)
+        life.page.close()
 
     def _note_copies(self) -> None:
         found = self.memory.checkpoints()
@@ -272,8 +269,6 @@ class Node(ExitStack):
                     life.tell(wire.Abort(generation, reason))
                     life.process.send(WAIT)  # it may come to the line of the fault only now
             case Persist(worker, step):
-                for page in self._pages.of_step(step):
-                    self._tell([worker], LeaveRandom(step), page)
                 self._tell([worker], LeaveRandom(step))
                 self._tell([worker], effect)
             case ScanCheckpoints(worker):
@@ -287,11 +282,9 @@ class Node(ExitStack):
             case ev.KillWorker() | ev.ExcludeSlot() | ev.PauseGeneration():
                 raise Broken(f"the coordinator has decided {effect}")
 
-    def _tell(
-        self, workers: Sequence[Worker], order: wire.Message, page: Page | None = None
-    ) -> None:
+    def _tell(self, workers: Sequence[Worker], order: wire.Message) -> None:
         for life in filter(None, map(self.lives.get, workers)):
-            life.tell(order, page)
+            life.tell(order)
 
     def _open_store(self) -> tuple[str, int]:
         listener = socket.create_server(("127.0.0.1", 0))
@@ -324,17 +317,13 @@ class Node(ExitStack):
         self.plans.append((whole, self._source_of(whole)))
         self.memory.enter(plan.generation)
         self.is_restoring = True
-        if plan.resume_point.kind is ResumeKind.MEMORY:
-            for page in self._pages.outside(plan):
-                self._tell([plan.members[0].worker], wire.LendRecords(plan.resume_point.step), page)
         for rank, worker in ((its.rank, its.worker) for its in plan.members):
             variables = {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(size)}
             start = wire.Start(
                 plan.generation, rank, rank, size, *plan.store, plan.resume_point, variables, size,
                 in_new_process=plan.in_new_processes or worker in plan.renewed, seed=1,
             )  # fmt: skip
-            self._tell([worker], start, self._pages.predecessor(plan, rank, worker))
-        self._pages.enter(plan, {worker: life.page for worker, life in self.lives.items()})
+            self._tell([worker], start)
 
     def _source_of(self, plan: Plan) -> str:
         point = plan.resume_point

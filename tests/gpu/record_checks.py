@@ -10,7 +10,7 @@ from torch import nn
 
 import resilient
 from resilient.core.loop.metrics import LineQueue
-from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.model import ResumeKind, ResumePoint, Version
 from resilient.core.protocol.page import Page
 from resilient.core.state.objects.optimizers import hyperparameters_in
 from resilient.core.state.objects.values import load
@@ -73,7 +73,7 @@ def a_record_restores_a_new_process() -> None:
     rank.step(6)
     rank.stats.total += 100  # this belongs to the next step
     rank.rate += 100
-    new.restore(rank, 6, rank.state.records.own_record(6))
+    new.restore(rank, 6, rank.state.records.find(Version(6)))
     assert (new.stats.count, new.stats.total.item(), new.model.last.item()) == (6, 21, 42)
     assert new.model.running_mean.tolist() == [6] * 3 and new.model.mask.sum() == 6
     assert (
@@ -97,11 +97,11 @@ def a_write_that_the_host_does_not_see_is_restored_and_undone() -> None:
     rank.model.tables[0].data[1].add_(7)
     rank.step(6)
     rank.model.tables[0].data[2].add_(9)  # this belongs to the next step
-    new.restore(rank, 6, rank.state.records.own_record(6))
+    new.restore(rank, 6, rank.state.records.find(Version(6)))
     assert (table.tolist(), constant.item()) == ([0, 7, 0], first) and not new.notes
-    rank.restore(rank, 6, rank.state.records.own_record(6))
+    rank.restore(rank, 6, rank.state.records.find(Version(6)))
     new.step(7)
-    third.restore(new, 7, new.state.records.own_record(7))
+    third.restore(new, 7, new.state.records.find(Version(7)))
     assert rank.model.tables[0].tolist() == third.model.tables[0].tolist() == [0, 7, 0]
 
 
@@ -143,7 +143,7 @@ def a_record_has_a_copy_that_is_on_its_way_to_pinned_memory() -> None:
         state.commit(5)
         side.synchronize()
         last.zero_()
-        state.rank_state.restore(state.live.snapshot(5), state.records.own_record(5))
+        state.rank_state.restore(state.live.snapshot(5), state.records.find(Version(5)))
         assert last[1] == 5, name
 
 
@@ -156,7 +156,7 @@ def the_records_are_those_of_a_cpu() -> None:
     for rank in Rank("cpu"), Rank():
         rank.step(6)
         torch.cuda.synchronize()
-        found.append(essence(newest := record_of(rank.state.records.own_record(6))))
+        found.append(essence(newest := record_of(rank.state.records.find(Version(6)))))
     assert found[0] == found[1]
     assert not any("mask" in key for key in newest.values)
 
@@ -168,7 +168,7 @@ def the_digest_shows_a_parameter_and_a_learning_rate() -> None:
     for rank in ranks:
         rank.step(6)
     torch.cuda.synchronize()
-    digests = [record_of(rank.state.records.own_record(6)).digests for rank in ranks]
+    digests = [record_of(rank.state.records.find(Version(6))).digests for rank in ranks]
     assert digests[0] == digests[1] and len(set(digests)) == 3
 
 
@@ -196,5 +196,5 @@ def a_record_follows_a_buffer_to_other_memory() -> None:
     for step, change in enumerate(changes, 6):
         change()
         rank.step(step)
-        new.restore(rank, step, rank.state.records.own_record(step))
+        new.restore(rank, step, rank.state.records.find(Version(step)))
         assert all(map(torch.equal, model.buffers(), new.model.buffers()))

@@ -52,7 +52,7 @@ link.open()
 nccl.set_up()
 link.send(ev.WorkerReady(wire.SELF))
 while True:
-    order, _ = link.next_order()
+    order = link.next_order()
     if not isinstance(order, wire.Start):
         break
     generation, world_size = order.generation, order.world_size

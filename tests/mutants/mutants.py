@@ -118,15 +118,16 @@ MUTANTS = {
         killer=SHARDED + "test_ranks_that_become_tensor_parallel_draw_the_same_numbers",
     ),
     "the next node keeps no records for the memory checkpoints": Mutant(
-        "resilient/core/protocol/peer_page.py",
-        old="if write.label is None:",
-        new="if True:",
-        killer="tests/unit/protocol/test_peer_page.py::test_a_record_has_left_when_the_call_returns",
+        "resilient/core/protocol/record_transfer.py",
+        old="self._store(write.label, write.rank, write.data)",
+        new="pass",
+        killer="tests/unit/protocol/test_record_transfer.py::"
+        "test_a_record_has_left_when_the_call_returns",
     ),
     "the records of a checkpoint go before the checkpoint": Mutant(
         "resilient/core/protocol/node_memory/budget.py",
-        old="if turn in newest or turn in of_checkpoints",
-        new="if turn in newest",
+        old="if version in newest or version in of_checkpoints",
+        new="if version in newest",
         killer="tests/components/state/copies/test_held_image.py::"
         "test_a_checkpoint_keeps_the_records_of_its_ranks_and_the_other_ones_go",
     ),
@@ -165,8 +166,7 @@ MUTANTS = {
         "resilient/core/state/copies/memory_checkpoint.py",
         old="self.memory.erase(slot)",
         new="pass",
-        killer=CHECKPOINTS
-        + "test_an_unconfirmed_copy_is_no_checkpoint_and_spares_the_newest",
+        killer=CHECKPOINTS + "test_an_unconfirmed_copy_is_no_checkpoint_and_spares_the_newest",
     ),
     # ------------------------------------------------------------ the small state
     "the spare value of random.gauss is lost": Mutant(

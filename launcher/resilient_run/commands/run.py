@@ -335,7 +335,7 @@ def _own_modules(options: Options) -> tuple[str, ...]:
     named = (module for modules in of_extensions for module in modules)
     own_modules = tuple(module for module in named if extensions.is_installed(module.split(".")[2]))
     if options.rendezvous.has_peers:
-        own_modules += ("resilient.core.protocol.peer_page",)
+        own_modules += ("resilient.core.protocol.record_transfer",)
     return options.program_runner or "resilient.api.train", *own_modules
 
 

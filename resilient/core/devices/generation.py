@@ -6,7 +6,6 @@ import torch.distributed as dist
 
 from resilient.core.protocol.mesh.axes import Axes
 from resilient.core.protocol.model import ResumePoint
-from resilient.core.protocol.page import Page
 
 
 @dataclass
@@ -16,8 +15,6 @@ class GenerationContext:
     Attributes:
         resume_point: the step from which the training continues, and the ranks that have its state.
             Only `Loop.use_checkpoints` replaces it, before the state is restored.
-        predecessor: the page of the process that had this rank before. It has the rank's own small
-            state.
         axes: the axes of the mesh, if the train function needs one.
     """
 
@@ -26,7 +23,6 @@ class GenerationContext:
     local_rank: int
     world_size: int
     resume_point: ResumePoint
-    predecessor: Page | None = None
     axes: Axes | None = None
 
     @property

@@ -269,7 +269,6 @@ class TrainCall:
             group=dist.group.WORLD if dist.is_initialized() else None,
             mesh=mesh,
             copy_every=None if parallel is None else parallel.copy_every,
-            predecessor=generation_context.predecessor,
             confirm=self.steps.votes.confirm,
             needs_first_weights=self.needs_first_weights,
             handled=self.handled_names,

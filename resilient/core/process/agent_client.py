@@ -99,9 +99,8 @@ class AgentClient:
         self._socket.setblocking(True)
         self.page = Page(handover.page_fd)
         self._is_open = False
-        self._orders: deque[tuple[Order, Page | None]] = deque()
+        self._orders: deque[Order] = deque()
         self._num_orders = threading.Semaphore(0)
-        self._lent: deque[tuple[int, bytes]] = deque()
         self._next_node: dict[int, queue.SimpleQueue[socket.socket | None]] = {}  # by generation
         self._lock = threading.Lock()
         self._inside: int | None = None  # the generation of the training thread
@@ -164,7 +163,6 @@ class AgentClient:
         self._aborted = self.paused_generation = -1
         self.has_stop_notice = self.is_unfit = self.pauses_after_commit = False
         self._notices.clear()
-        self._lent.clear()
 
     # ------------------------------------------------------------ the training thread
 
@@ -176,35 +174,27 @@ class AgentClient:
         message = wire.encode(wire.Renew(environment))
         socket.send_fds(self._socket, [message], [self._socket.fileno(), *fds])
 
-    def next_order(self) -> tuple[Order, Page | None]:
-        """Wait for the next order of the agent.
-
-        Returns:
-            The order, and the progress page that was attached to it, if there is one.
-        """
+    def next_order(self) -> Order:
+        """Wait for the next order of the agent."""
         self._num_orders.acquire()
         return self._orders.popleft()
 
-    def put_back(self, order: Order, page: Page | None) -> None:
+    def put_back(self, order: Order) -> None:
         """Let `next_order` return this order again."""
-        self._orders.appendleft((order, page))
+        self._orders.appendleft(order)
         self._num_orders.release()
 
     def has_order(self) -> bool:
         """Return whether an order is waiting. `Import` does not count, because it is not urgent."""
-        return any(not isinstance(order, wire.Import) for order, _ in self._orders.copy())
+        return any(not isinstance(order, wire.Import) for order in self._orders.copy())
 
     def notice[Kind: Notice](self, kind: type[Kind]) -> Kind:
         """Return the newest notice of this class, or one with the defaults."""
         newest = self._notices.get(kind)
         return newest if isinstance(newest, kind) else kind()
 
-    def take_lent_records(self) -> list[tuple[int, bytes]]:
-        """Return the records that the agent has lent since the last call, each after its step."""
-        return [self._lent.popleft() for _ in range(len(self._lent))]
-
     def connect_to_next_node(self, generation: int) -> socket.socket | None:
-        """Wait for a connection to the peer page of this rank. One thread may call this for each
+        """Wait for a connection for the records of this rank. One thread may call this for each
         generation. None: the next node cannot be reached, or the generation has ended."""
         answer = self._next_node[generation] = queue.SimpleQueue()
         try:
@@ -529,9 +519,7 @@ class AgentClient:
             if nccl.aborts.ends_process and is_inside and not is_leaving:
                 os._exit(DEVICE_LOST_EXIT_CODE)
 
-    def _take_with_attachment(
-        self, message: Order | wire.NextNode | wire.LendRecords, fd: int | None
-    ) -> None:
+    def _take_with_attachment(self, message: Order | wire.NextNode, fd: int | None) -> None:
         if fd is not None:
             os.set_inheritable(fd, False)
         if isinstance(message, wire.NextNode):
@@ -541,13 +529,8 @@ class AgentClient:
             elif connection is not None:  # the program before this one has asked
                 connection.close()
             return
-        page = None if fd is None else Page(fd)
-        if not isinstance(message, wire.LendRecords):
-            self._orders.append((message, page))
-            self._num_orders.release()
-        elif page is not None:
-            self._lent.extend([(message.step, data) for data in page.all_kept(message.step)])
-            page.close()
+        self._orders.append(message)
+        self._num_orders.release()
 
     def _find_collective(self) -> None:
         with FLIGHT_RECORDER.attempt():  # without an answer, the agent uses only the stack

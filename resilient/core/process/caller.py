@@ -20,7 +20,6 @@ from resilient.core.process.process import Process
 from resilient.core.process.script import preamble
 from resilient.core.process.training import TrainingSpec
 from resilient.core.protocol import startup, wire
-from resilient.core.protocol.page import Page
 from resilient.core.setup import profilers
 from resilient.core.setup.initial_globals import InitialGlobals
 from resilient.core.stderr import say
@@ -32,9 +31,7 @@ from resilient.core.torch_private.tensors import is_profiling
 class Admission(Protocol):
     """Decides whether a process takes part in a generation."""
 
-    def renew_if_needed(
-        self, context: ProcessContext, start: wire.Start, predecessor: Page | None
-    ) -> None:
+    def renew_if_needed(self, context: ProcessContext, start: wire.Start) -> None:
         """Leave the order to a new process, unless this one may carry it out."""
 
     def check(self, start: wire.Start) -> None:
@@ -78,18 +75,14 @@ class Caller:
                 stack.enter_context(extension.calling(call))
             self._function(call)
 
-    def renew_if_needed(
-        self, context: ProcessContext, start: wire.Start, predecessor: Page | None
-    ) -> None:
+    def renew_if_needed(self, context: ProcessContext, start: wire.Start) -> None:
         is_spent = self._has_called and (self._calls_once or _is_for_one_call())
         extensions = context.extensions.all(WorkerExtension)
         answers = [extension.switch_to(start) for extension in extensions]
         is_unfit = is_spent or not all(answers)
         is_stuck = is_unfit or not self._set_back(context, start) or self._has_leftovers(start)
         if is_stuck and self.can_start_again:
-            self.can_start_again = new_process.start_again(
-                self._client, context, start, predecessor
-            )
+            self.can_start_again = new_process.start_again(self._client, context, start)
         if is_unfit and not self.can_start_again:
             if is_spent:
                 exits.give_up_rank("the train function must not run twice in one process")
@@ -152,9 +145,7 @@ class FailedPreamble:
         self._inherited_fds = [os.dup(fd) for fd in client.handover.continuation[:2]]
         self._first_rank: int | None = None
 
-    def renew_if_needed(
-        self, context: ProcessContext, start: wire.Start, predecessor: Page | None
-    ) -> None:
+    def renew_if_needed(self, context: ProcessContext, start: wire.Start) -> None:
         if self._first_rank is None:
             self._first_rank = start.rank
             return
@@ -164,7 +155,6 @@ class FailedPreamble:
             self._client,
             context,
             start,
-            predecessor,
             inherited_fds=self._inherited_fds,
         )
 

@@ -18,7 +18,6 @@ from resilient.core.process.agent_client import Order
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.model import ErrorInfo, Harm
-from resilient.core.protocol.page import Page
 from resilient.core.state.small_state.rng import Generators
 
 
@@ -77,13 +76,9 @@ class WorkerExtension:
         """Return the report that the worker is ready, with what this extension knows."""
         return report
 
-    def carry_out(self, order: Order, page: Page | None) -> None:
+    def carry_out(self, order: Order) -> None:
         """Carry out an order if it is meant for this extension. This includes `wire.Import`, when
-        its modules are imported.
-
-        Args:
-            page: the progress page that was attached to the order.
-        """
+        its modules are imported."""
 
     def switch_to(self, start: wire.Start) -> bool:
         """Prepare the process for this generation. Return False if only a new one can take part.
@@ -100,7 +95,7 @@ class WorkerExtension:
     def enter(self, start: wire.Start) -> None:
         """From now on, an abort of this generation reaches the worker."""
 
-    def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
+    def prepare(self, start: wire.Start) -> None:
         """The process has the variables of its rank. An error ends the generation."""
 
     def before_groups(self, store: dist.Store) -> None:

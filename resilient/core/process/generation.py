@@ -33,33 +33,23 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import Harm, ResumeKind
-from resilient.core.protocol.page import Page
 from resilient.core.torch_private import lazy_gloo
 from resilient.errors import ConfigError, DeviceFault, Interrupted
 
 if TYPE_CHECKING:
-    from resilient.core.protocol import peer_page
+    from resilient.core.protocol import record_transfer
 else:
-    peer_page = on_demand.module("resilient.core.protocol.peer_page")
+    record_transfer = on_demand.module("resilient.core.protocol.record_transfer")
 
 
 class RankGeneration:
-    """The steps with which a worker carries out one order to enter a generation.
+    """The steps with which a worker carries out one order to enter a generation."""
 
-    Args:
-        predecessor: the progress page of the last process of this rank, if that has died.
-
-    Attributes:
-        call: None before `join`, and when the generation is over.
-    """
-
-    def __init__(
-        self, process: Process, context: ProcessContext, start: wire.Start, predecessor: Page | None
-    ) -> None:
+    def __init__(self, process: Process, context: ProcessContext, start: wire.Start) -> None:
         self._process, self._client, self._context = process, process.client, context
         self._extensions = context.extensions.all(WorkerExtension)
         self._reporter = Reporter(context, start.generation)
-        self.start, self._predecessor = start, predecessor
+        self.start = start
         self.call: TrainCall | None = None
         self._is_joining = False
 
@@ -72,7 +62,7 @@ class RankGeneration:
         context.protected.set_location(start.node, start.rack)
         if start.has_next_node:
             connect = functools.partial(client.connect_to_next_node, start.generation)
-            context.protected.send_records_to(peer_page.RecordSender(connect))
+            context.protected.send_records_to(record_transfer.RecordSender(connect))
         for extension in self._extensions:
             extension.enter(start)
 
@@ -82,7 +72,7 @@ class RankGeneration:
         self._is_joining = True
         client.page.act(Activity.JOINING)
         self._take_rank()
-        device = rank_device.take(start, self._predecessor)
+        device = rank_device.take(start)
         rank_device.rewind_generators()
         assert self._process.watcher is not None
         self._process.watcher.enter(device)
@@ -96,7 +86,6 @@ class RankGeneration:
             start.local_rank,
             start.world_size,
             start.resume_point,
-            self._predecessor,
             context.axes_of(start.mesh),
         )
         self.call = call = TrainCall(context, generation_context, device)
@@ -114,7 +103,7 @@ class RankGeneration:
             context.step = 0
             context.page.set_step(0)
         for extension in self._extensions:
-            extension.prepare(start, self._predecessor)
+            extension.prepare(start)
         if context.parallel is not None and start.mesh is None:
             raise ConfigError("parallel= needs a resilient-run of the same release")
 

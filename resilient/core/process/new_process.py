@@ -35,10 +35,11 @@ from resilient.core.process.extension import Successor, WorkerExtension
 from resilient.core.process.script import preamble
 from resilient.core.protocol import wire
 from resilient.core.protocol.activity import Activity
+from resilient.core.protocol.model import Version
 from resilient.core.protocol.node_memory.images import ImageKind
-from resilient.core.protocol.page import Page
 from resilient.core.state.copies.held_image import HeldImage
 from resilient.core.state.encoding import decode, encode
+from resilient.core.state.small_state.record import RankRecord
 from resilient.core.state.small_state.rng import Generators
 from resilient.core.system_calls import memfd_create
 from resilient.errors import Interrupted
@@ -52,6 +53,7 @@ class _Continuation(msgspec.Struct, frozen=True):
     step: int
     generators: Generators | None
     records: list[tuple[int, bytes]]
+    own_records: list[tuple[Version, RankRecord]]
     open_steps: set[int]
     image: HeldImage
 
@@ -60,7 +62,6 @@ def start_again(
     client: AgentClient,
     context: ProcessContext,
     order: wire.Start,
-    predecessor: Page | None,
     *,
     inherited_fds: Sequence[int] = (),
 ) -> bool:
@@ -68,7 +69,6 @@ def start_again(
 
     Args:
         order: the order to enter a generation.
-        predecessor: the progress page that was attached to the order.
         inherited_fds: the two files of the last process, if the preamble of this one has failed.
 
     Returns:
@@ -104,6 +104,7 @@ def start_again(
                 step=context.step,
                 generators=generators,
                 records=log.borrowed,
+                own_records=list(log.in_process.items()),
                 open_steps=log.open_steps,
                 image=image,
             )
@@ -128,8 +129,7 @@ def start_again(
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(Exception):  # the disk may be full
                 stream.flush()
-        pages = [] if predecessor is None else [predecessor.fd]
-        client.ask_for_new_process(successor.environment, [file.fileno(), image_fd, *pages])
+        client.ask_for_new_process(successor.environment, [file.fileno(), image_fd])
         os._exit(os.EX_TEMPFAIL)  # the agent reports this status only if it cannot fork
 
 
@@ -172,17 +172,14 @@ def restore_handlers() -> None:
                 signal.signal(signum, handler)
 
 
-def continue_order(
-    fds: Sequence[int], context: ProcessContext
-) -> tuple[wire.Start, Page | None] | None:
+def continue_order(fds: Sequence[int], context: ProcessContext) -> wire.Start | None:
     """Take over the state from the process that this one has replaced.
 
     Args:
         fds: see `Handover.continuation`.
 
     Returns:
-        The order to carry out, and the progress page that was attached to it. None: this process
-        has not replaced another one.
+        The order to carry out. None: this process has not replaced another one.
     """
     if not fds:
         return None
@@ -191,8 +188,9 @@ def continue_order(
     start = wire.decode_from_agent(rest.order)
     assert isinstance(start, wire.Start)
     context.protected.borrow_records(rest.records)
+    context.protected.records.in_process = dict(rest.own_records)
     context.protected.borrow_parts(rest.image.open(fds[1]))
     context.protected.records.open_steps = rest.open_steps
-    for fd in fds[:2]:
+    for fd in fds:
         os.close(fd)
-    return start, Page(fds[2]) if fds[2:] else None
+    return start

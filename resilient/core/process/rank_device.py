@@ -13,7 +13,6 @@ from resilient.core.loop.context import ProcessContext
 from resilient.core.process.process import Process
 from resilient.core.process.script import preamble, unseeded
 from resilient.core.protocol import wire
-from resilient.core.protocol.page import Page
 from resilient.core.state.committed_step.live import FIRST_STEPS
 from resilient.core.torch_private import gloo
 
@@ -35,19 +34,19 @@ class RankDevice:
         self._keeps_heap = False
         self.unseeded = unseeded.find()
 
-    def take(self, start: wire.Start, predecessor: Page | None) -> torch.device:
+    def take(self, start: wire.Start) -> torch.device:
         """Choose the device, which this process then keeps, and prepare its kind of collectives."""
         if self._context.device is not None:
             return self._context.device
         preamble.check_nccl(nccl.READ_ONCE)
         is_first = self._process.device is None
         if is_first:
-            self._wait_for_gpu(start, predecessor)
+            self._wait_for_gpu(start)
         is_aborting = self._client.is_aborting
         device = self._process.device = self._context.device = groups.pick_device(start.local_rank)
         gloo.leave_lost_operations(is_aborting, in_all_waits=device.type == "cpu")
         if device.type == "cpu":
-            needed = predecessor.needed_bytes if predecessor else 0
+            needed = start.needed_bytes
             self._keeps_heap = heap.has_room(needed or None)
             if self._keeps_heap:
                 heap.keep_freed_memory(needed)
@@ -58,14 +57,14 @@ class RankDevice:
         self.unseeded = unseeded.with_device(self.unseeded)
         return device
 
-    def _wait_for_gpu(self, start: wire.Start, predecessor: Page | None) -> None:
+    def _wait_for_gpu(self, start: wire.Start) -> None:
         """Wait for the GPU of the last process of this rank, or of this worker."""
 
         def progress() -> None:
             self._context.check(start.generation)
             self._client.page.progress()
 
-        num_bytes = max(page.needed_bytes for page in (predecessor, self._client.page) if page)
+        num_bytes = max(start.needed_bytes, self._client.page.needed_bytes)
         if torch.cuda.is_available() and not groups.shares_device():
             wait_for_memory(lambda: groups.pick_device(start.local_rank), num_bytes, progress)
 

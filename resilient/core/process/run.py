@@ -127,8 +127,8 @@ def wait_for_rank() -> None:
     assert process is not None
     client, waiting = process.client, WorkerLoop(process, TrainingSpec())
     waiting.open(reports=True)
-    start, predecessor = waiting.wait_for_start()
-    client.put_back(start, predecessor)
+    start = waiting.wait_for_start()
+    client.put_back(start)
     for extension in waiting.extensions:  # they prepare the process for the rest of the preamble
         extension.switch_to(start)
     # The rest of the preamble may fork, and may install its own handlers.

@@ -28,7 +28,6 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol import startup, wire
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import Harm
-from resilient.core.protocol.page import Page
 from resilient.core.stderr import say, say_directly
 from resilient.core.torch_private import gloo, late_sigterm
 from resilient.errors import ConfigError, DeviceFault, Interrupted, ResilientError
@@ -86,7 +85,7 @@ class WorkerLoop:
             timeouts.note_default_group()
             self.open(reports=taken_over is None and not is_ready)
             if taken_over is not None:
-                self._enter(*taken_over)
+                self._enter(taken_over)
             order = self.serve()
             try:
                 groups.leave()
@@ -122,54 +121,51 @@ class WorkerLoop:
     def serve(self) -> wire.ReturnFromMain | wire.EndScript:
         """Carry out orders, and return the one that ends the job."""
         while True:
-            order, predecessor = self._next_order()
+            order = self._next_order()
             if isinstance(order, wire.Start):
-                self._enter(order, predecessor)
+                self._enter(order)
             elif isinstance(order, wire.Import):
                 imports.import_all(_safe_to_import(order.modules), stop=self._client.has_order)
                 for extension in self.extensions:
-                    extension.carry_out(order, None)
+                    extension.carry_out(order)
             else:
                 self._client.page.act(Activity.STARTING)  # the rest of the script may take any time
                 return order
 
-    def wait_for_start(self) -> tuple[wire.Start, Page | None]:
+    def wait_for_start(self) -> wire.Start:
         """Carry out orders up to the next `Start`. End this process if the job ends before."""
         while True:
-            order, predecessor = self._next_order()
+            order = self._next_order()
             if isinstance(order, wire.Start):
-                return order, predecessor
+                return order
             # Modules are not imported ahead, because the preamble may still set their options.
             if not isinstance(order, wire.Import):
                 exits.end_at_once(order.exit_code if isinstance(order, wire.EndScript) else 0)
 
-    def _next_order(
-        self,
-    ) -> tuple[wire.Start | wire.Import | wire.ReturnFromMain | wire.EndScript, Page | None]:
+    def _next_order(self) -> wire.Start | wire.Import | wire.ReturnFromMain | wire.EndScript:
         """Carry out the orders that need nothing of the script, and return the next other one."""
         while True:
-            order, page = self._client.next_order()
+            order = self._client.next_order()
             if isinstance(order, wire.Start | wire.Import | wire.ReturnFromMain | wire.EndScript):
-                return order, page
+                return order
             if isinstance(order, wire.Donate):
                 self._donate(order)
             elif isinstance(order, ev.GiveState | ev.KeepState):
                 self._pass_on(order)
             else:
                 for extension in self.extensions:
-                    extension.carry_out(order, page)
+                    extension.carry_out(order)
 
-    def _enter(self, start: wire.Start, predecessor: Page | None) -> None:
+    def _enter(self, start: wire.Start) -> None:
         """Run one generation, and answer its order with exactly one report."""
         context = self.context
         self._take_rank(start.rank)
         context.protected.include_section(start.resume_point.version)
-        context.protected.borrow_records(self._client.take_lent_records())
         self._error = None  # its traceback may keep the objects of the last call
-        self._admission.renew_if_needed(context, start, predecessor)
+        self._admission.renew_if_needed(context, start)
         leave_groups()  # they still exist if the last call has returned
         # The script may go on to another job within its call, which replaces this attribute.
-        self.generation = RankGeneration(self.process, context, start, predecessor)
+        self.generation = RankGeneration(self.process, context, start)
         self.generation.enter()
         try:
             self._admission.check(start)
@@ -190,8 +186,6 @@ class WorkerLoop:
             self.generation.leave()
         finally:
             self.generation.call = None  # the call must not keep its objects alive
-            if predecessor is not None:
-                predecessor.close()
         for extension in self.extensions:
             extension.reached("waiting")
 
@@ -210,7 +204,6 @@ class WorkerLoop:
         client = self._client
         client.enter(order.generation, (order.store_host, order.store_port), 2)
         client.page.act(Activity.RESTORING)
-        self.context.protected.borrow_records(client.take_lent_records())
         check = functools.partial(self.context.check, order.generation)
         try:
             check()
@@ -231,7 +224,6 @@ class WorkerLoop:
         """Give or receive the state of a node that leaves. After a failure, the job has the same
         copies as before."""
         client, state = self._client, self.context.protected
-        state.borrow_records(client.take_lent_records())
         try:
             if isinstance(order, ev.GiveState):
                 idle_rank_transfer.bequeath(order, state, client.has_order)

@@ -657,7 +657,7 @@ class Plan(Struct, frozen=True, dict=True):
         return {node: index for index, node in enumerate(self.ring)}
 
     def next_node(self, node: str) -> str:
-        """Return the node that keeps the peer checkpoints and the peer pages of this one."""
+        """Return the node that keeps the peer checkpoints and the records of this one."""
         return self.ring[(self.position_of[node] + 1) % self.num_nodes]
 
     def members_on(self, node: str) -> list[Member]:

@@ -4,7 +4,7 @@ The training thread writes the page, and the agent reads it. No messages are nee
 only a few memory writes, and the agent can still read the page if the worker is stopped or never
 releases the GIL. The page is a memfd that the agent holds open, so its content survives the worker.
 
-The page has five parts:
+The page has four parts:
 
 * The *progress words* are the step, the activity, the time of the last progress and similar
   numbers. Each word is written with a single aligned 64-bit store. So a reader may see one word
@@ -14,65 +14,35 @@ The page has five parts:
 * The *times* of the newest steps say how long the rank has worked, and how long it has waited for
   the other ranks.
 * The *services* are the sums of `job.wait` for each name; see ext/services/waiting.py.
-* The *records* and *areas* keep the small state of the rank at the last steps, such as its random
-  number generators. No other rank could provide this state after a fault. The next node has a copy
-  of this part; see peer_page.py.
-
-A record has a sequence number, the step, and the length and checksum of the bytes in its own area.
-A write replaces the oldest record, but spares the newest one of each of the three steps before. So
-if the worker is killed while it writes, only this write is lost.
-
-The worker may leave the *tail* of a record to its GPU, which then also writes a *ticket*; see
-state/small_state/record_writer.py. Such an area has the ticket, the tail, and then the worker's
-bytes. **The record counts only if its ticket is the sum of `ticket_base` and the words of the
-tail.**
-
-The records for the memory checkpoints must stay longer. They are in node_memory/loose.py.
 """
 
 import ctypes
 import math
 import mmap
 import os
-import resource
 import struct
 import time
-import zlib
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from resilient.core.protocol.activity import Activity, Sight
 from resilient.core.system_calls import memfd_create, sem_init, sem_post
 
-HEADER_BYTES = max(8192, mmap.ALLOCATIONGRANULARITY)
-AREA_BYTES = 16 << 20  # virtual memory, of which only the written part takes physical memory
-NUM_RECORDS = 8
-PAGE_BYTES = HEADER_BYTES + NUM_RECORDS * AREA_BYTES
-TICKET_BYTES, NO_TICKET = 8, b"\xff" * 8
+PAGE_BYTES = 8192
 _SECTION_OFFSET, _PLACE_OFFSET, TEXT_BYTES = 1024, 1152, 128
 
 # Indexes of the progress words.
 _GENERATION, _STEP, _ACTIVITY, _PROGRESS_NS, _SECTION_NS, _TICKS, _DURABLE_STEP, _FAULT_NS = range(
     8
 )
-_SEQUENCE, _COMMIT_NS, _TOTAL_STEPS, _LOSS = range(9, 13)
+_COMMIT_NS, _TOTAL_STEPS, _LOSS = range(10, 13)
 _LOOKED_NS, _WAITED_MS, _TIMEOUT_MS, _IS_DEBUGGED, _IS_IN_VOTE, _WAITS_FOR_DATA = range(13, 19)
 _OPEN_STEP, _NUM_SHARDS, _NEEDED_BYTES, _IS_PROVISIONAL, _NUM_OWN_SHARDS, _SHARDS = range(19, 25)
 _WAITS_WITH_GIL, _ABORT_SEMAPHORE = 31, 32  # the semaphore takes four words
 
 MAX_OWN_SHARDS = 4
 """The most shards that one rank holds. Each of them belongs to another component of the state."""
-
-_NUM_SPARED = 3
-"""A write spares the newest record of this many steps before. The last of them may still lack its
-ticket, and the other ranks may be a step behind the GPU of this one."""
-
-# Index of the first record. Its words are the sequence number, the step, the length and the
-# checksum of the worker's bytes, and the length of the ticket with the tail.
-_RECORDS, _RECORD_WORDS = 192, 5
-_STARTS = range(_RECORDS, _RECORDS + NUM_RECORDS * _RECORD_WORDS, _RECORD_WORDS)
 
 # index of the times of the newest steps, in rotation; each is a `StepTimes`
 _TIMES, _TIMES_WORDS, _NUM_TIMES = 296, 5, 32
@@ -156,37 +126,27 @@ class Reading:
 
 
 class Page:
-    """The progress page of a worker. The agent creates it, and the worker maps the same memory.
-
-    Attributes:
-        area_bytes: the size of the largest record. It is AREA_BYTES, if `ulimit -f` allows this.
-    """
+    """The progress page of a worker. The agent creates it, and the worker maps the same memory."""
 
     def __init__(self, fd: int) -> None:
         """Map the memory behind the file descriptor. `close` also closes the descriptor."""
         self.fd = fd
-        self.area_bytes = (os.fstat(fd).st_size - HEADER_BYTES) // NUM_RECORDS
-        self._map = mmap.mmap(fd, HEADER_BYTES)
+        self._map = mmap.mmap(fd, PAGE_BYTES)
         self.words = memoryview(self._map).cast("q")
-        self._areas: dict[int, mmap.mmap] = {}  # only as far as written, because of `ulimit -v`
 
     @classmethod
     def create(cls, name: str = "worker") -> Page:
         fd = memfd_create(f"resilient-{name}")
-        num_bytes, limit_bytes = PAGE_BYTES, resource.getrlimit(resource.RLIMIT_FSIZE)[0]
-        if limit_bytes != resource.RLIM_INFINITY and limit_bytes < num_bytes:
-            unit_bytes = NUM_RECORDS * mmap.ALLOCATIONGRANULARITY
-            num_bytes = limit_bytes - (limit_bytes - HEADER_BYTES) % unit_bytes
-        os.ftruncate(fd, num_bytes)
+        os.ftruncate(fd, PAGE_BYTES)
         page = cls(fd)
         page.reset()
         return page
 
     def reset(self) -> None:
         """Forget a training while the worker waits. What belongs to its process stays."""
-        kept = self.words[LASTING_WORD], self.words[_SEQUENCE]
-        self._map[:] = bytes(HEADER_BYTES)
-        self.words[LASTING_WORD], self.words[_SEQUENCE] = kept
+        kept = self.words[LASTING_WORD]
+        self._map[:] = bytes(PAGE_BYTES)
+        self.words[LASTING_WORD] = kept
         self.words[_GENERATION] = self.words[_DURABLE_STEP] = -1
         self.words[_PROGRESS_NS] = time.monotonic_ns()
         self.set_loss(None)
@@ -194,7 +154,6 @@ class Page:
     def close(self) -> None:
         self.words.release()
         self._map.close()
-        self._areas.clear()
         os.close(self.fd)
 
     # ------------------------------------------------------------ writer (the worker)
@@ -320,69 +279,6 @@ class Page:
         """Record that a fault is about to happen, so that the report knows when it has begun."""
         self.words[_FAULT_NS] = time.monotonic_ns()
 
-    def keep(self, step: int, data: bytes, device_bytes: int = 0) -> int | None:
-        """Keep the small state of the rank at a step.
-
-        Args:
-            device_bytes: the room for a ticket and a tail, in whole words.
-
-        Returns:
-            The number of its area. None: it is larger than `area_bytes`, and is not kept.
-        """
-        if len(data) + device_bytes > self.area_bytes:
-            return None
-        self.words[_SEQUENCE] += 1
-        self._write(area := self.next_area(step), self.words[_SEQUENCE], step, data, device_bytes)
-        return area
-
-    def free_records(self) -> None:
-        """Forget all records, and give their memory to the kernel."""
-        self._areas.clear()
-        for record in _STARTS:
-            self.words[record] = 0
-            # A sandbox may lack this call, and `ulimit -f` may leave no room for areas.
-            with (
-                suppress(OSError, ValueError),
-                mmap.mmap(self.fd, self.area_bytes, offset=self._start_of(record)) as area,
-            ):
-                area.madvise(mmap.MADV_REMOVE)
-
-    def next_area(self, step: int) -> int:
-        """Return the area that `keep` would overwrite."""
-        words, to_spare = self.words, set(range(step - _NUM_SPARED, step))
-        for record in sorted(_STARTS, key=words.__getitem__)[::-1]:
-            if words[record] and words[record + 1] in to_spare:
-                to_spare.remove(words[record + 1])
-            else:
-                oldest = record
-        return oldest
-
-    def ticket_base(self, area: int) -> int:
-        """Return a number that no other record of this page has, and that looks random."""
-        return self.words[area] * 0x9E3779B97F4A7C15 % 2**63
-
-    def map_areas(self, num_bytes: int) -> dict[int, mmap.mmap]:
-        """Return a new mapping of the first bytes of each area."""
-        return {a: mmap.mmap(self.fd, num_bytes, offset=self._start_of(a)) for a in _STARTS}
-
-    def _start_of(self, record: int) -> int:
-        """Return the position of the first byte in the area of a record."""
-        return HEADER_BYTES + _STARTS.index(record) * self.area_bytes
-
-    def _write(
-        self, record: int, sequence: int, step: int, data: bytes, device_bytes: int = 0
-    ) -> None:
-        words, end = self.words, device_bytes + len(data)
-        if (area := self._areas.get(record)) is None or len(area) < end:
-            num_bytes = min(2 * end + TICKET_BYTES, self.area_bytes)
-            area = mmap.mmap(self.fd, num_bytes, offset=self._start_of(record))
-            self._areas[record] = area
-        words[record] = 0  # the record is invalid while it is being written
-        area[:TICKET_BYTES] = NO_TICKET
-        area[device_bytes:end] = data
-        words[record + 1], words[record + 2], words[record + 3] = step, len(data), zlib.crc32(data)
-        words[record + 4], words[record] = device_bytes, sequence
-
     # ------------------------------------------------------------ reader (agent, next worker)
 
     def read(self) -> Reading:
@@ -441,28 +337,3 @@ class Page:
             if times.step == step:
                 found.append(times)
         return found
-
-    def kept(self, step: int) -> bytes | None:
-        """Return the newest small state of the rank at this step, or None if there is no intact
-        copy."""
-        return next(self.all_kept(step), None)
-
-    def all_kept(self, step: int) -> Iterator[bytes]:
-        """Yield the intact small states of the rank at this step, newest first."""
-        for record in sorted(_STARTS, key=self.words.__getitem__, reverse=True):
-            if (data := self._read_record(record, step)) is not None:
-                yield data
-
-    def _read_record(self, record: int, step: int) -> bytes | None:
-        words = self.words[record : record + _RECORD_WORDS].tolist()
-        sequence, kept_step, length, checksum, device_bytes = words
-        is_within = 0 <= device_bytes <= device_bytes + length <= self.area_bytes
-        if sequence <= 0 or kept_step != step or not is_within or device_bytes % TICKET_BYTES:
-            return None
-        start = self._start_of(record)
-        if of_device := os.pread(self.fd, device_bytes, start):
-            numbers = memoryview(of_device).cast("Q")
-            if numbers[0] != sum(numbers[1:], self.ticket_base(record)) % 2**64:
-                return None
-        data = os.pread(self.fd, length, start + device_bytes)
-        return data + of_device[TICKET_BYTES:] if zlib.crc32(data) == checksum else None

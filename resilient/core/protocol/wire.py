@@ -101,7 +101,7 @@ class Renew(FromWorker, frozen=True):
 
 
 class ConnectToNextNode(FromWorker, frozen=True):
-    """Open a connection to the peer page of this rank. The answer is `NextNode`."""
+    """Open a connection for the records of this rank. The answer is `NextNode`."""
 
     generation: int
 
@@ -111,9 +111,6 @@ class ConnectToNextNode(FromWorker, frozen=True):
 
 class Start(FromAgent, frozen=True):
     """Enter this generation.
-
-    If another process had the rank before, the progress page of that process is attached as a file
-    descriptor. It has the small state of the rank.
 
     Attributes:
         environment: the environment variables of the generation, such as RANK and MASTER_ADDR.
@@ -125,9 +122,11 @@ class Start(FromAgent, frozen=True):
         donors: the numbers of the `Donate` messages whose state this rank receives, in order.
         in_new_process: a worker that has called the train function before continues in a new
             process.
-        has_next_node: another node of the generation keeps a peer page for this rank.
+        has_next_node: another node of the generation keeps the records of this rank.
         seed: see `Plan`.
         node, rack: the position of this node in `Plan.ring`, and the number of its rack.
+        needed_bytes: the memory that the last worker with this rank on this node has taken, on the
+            CPU or on its GPU. 0: it is not known, or this worker has trained itself.
     """
 
     generation: int
@@ -146,6 +145,7 @@ class Start(FromAgent, frozen=True):
     seed: int = 0
     node: int = 0
     rack: int = 0
+    needed_bytes: int = 0
     extras: installed.Extras = ()
 
 
@@ -153,15 +153,6 @@ class NextNode(FromAgent, frozen=True):
     """The answer to `ConnectToNextNode`. The connection is attached, if there is one."""
 
     generation: int
-
-
-class LendRecords(FromAgent, frozen=True):
-    """The attached page has small state of this step, which any rank may lack.
-
-    `Start`, `Donate` or `GiveState` follows.
-    """
-
-    step: int
 
 
 class Donate(FromAgent, frozen=True):

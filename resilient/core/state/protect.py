@@ -48,7 +48,7 @@ from resilient.core.torch_private.waits import never_compile
 from resilient.errors import ConfigError
 
 if TYPE_CHECKING:
-    from resilient.core.protocol.peer_page import RecordSender
+    from resilient.core.protocol.record_transfer import RecordSender
 
 
 class Protected:
@@ -60,8 +60,7 @@ class Protected:
         after_checkpoint: functions that are called when a checkpoint on disk has begun.
 
     Args:
-        page: the progress page, which keeps the small state of the rank if this process dies.
-            None: nothing keeps it.
+        page: the progress page, or None if the process has no agent.
         note: is called with each line that the user should read.
         derived_random: the random numbers are a function of the seed, the step and the microbatch,
             so the generators need not be kept.
@@ -86,7 +85,7 @@ class Protected:
         self.context = context = RankContext(page, note, memory_checkpoints, holder)
         self.extensions = context.extensions
         store = None if memory is None else LooseImages(memory)
-        self.rank_state = RankState(page, note, has_derived_random=derived_random, store=store)
+        self.rank_state = RankState(note, has_derived_random=derived_random, store=store)
         self.records, self.fields = self.rank_state.records, self.rank_state.fields
         self.records.may_publish = context.may_publish
         self.live = live = LiveState(context, self.rank_state)
@@ -124,7 +123,6 @@ class Protected:
         group: Any = None,
         mesh: Mesh | None = None,
         copy_every: int | None = None,
-        predecessor: Page | None = None,
         confirm: Callable[[], None] = lambda: None,
         needs_first_weights: bool = False,
         handled: Collection[str] = (),
@@ -142,7 +140,6 @@ class Protected:
             group: the process group of all ranks, or None if there is only one rank.
             mesh: the sizes of the new mesh, or None if the job has no mesh.
             copy_every: see `Parallel`.
-            predecessor: the progress page of the process that had this rank before.
             confirm: see `Link`.
             needs_first_weights: see `RankOptions`.
             handled: see `RankState.settle`.
@@ -184,7 +181,7 @@ class Protected:
         options = self.context.own_options(copy_every, needs_first_weights)
         options = options._replace(late_writes=self.live.known_writes.late)
         resumption = self._resumption
-        registry, restoration = resumption.load(registry, place, options, predecessor, confirm)
+        registry, restoration = resumption.load(registry, place, options, confirm)
 
         self.live.known_writes.learn(late=any(rank.late_writes for rank in self.context.options))
         hashes = {} if resume_point.may_lack_objects else restoration.hashes
@@ -351,10 +348,6 @@ class Protected:
     def borrow_records(self, records: Iterable[tuple[int, bytes]]) -> None:
         """Keep these records of any ranks, each after its step, until a restore is complete."""
         self.records.borrow(records)
-
-    def stored_records(self, step: int, local_rank: int | None = None) -> list[bytes]:
-        """Return the records of a step in the memory of the node, of one local rank or of all."""
-        return self.records.stored(step, local_rank)
 
     def send_records_to(self, sender: RecordSender) -> None:
         """Send the records of this rank to the next node, until `end_sending`."""

@@ -7,7 +7,6 @@ from resilient.core.loop.context import ProcessContext
 from resilient.core.process.extension import WorkerExtension
 from resilient.core.process.process import connect
 from resilient.core.protocol import wire
-from resilient.core.protocol.page import Page
 from resilient.ext.deferred_init import fills
 from resilient.ext.deferred_init.call import DeferredInitialization
 from resilient.ext.deferred_init.torch_private import FILLS
@@ -31,7 +30,7 @@ class FillRecord(WorkerExtension):
         if process.watcher is not None and process.device is None:
             fills.try_out()
 
-    def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
+    def prepare(self, start: wire.Start) -> None:
         self._is_new = self.context.device is None and not dist.is_initialized()
 
     def before_groups(self, store: dist.Store) -> None:

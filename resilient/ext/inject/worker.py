@@ -7,7 +7,6 @@ from resilient.core.loop.call import TrainCall
 from resilient.core.loop.context import ProcessContext
 from resilient.core.process.extension import WorkerExtension
 from resilient.core.protocol import wire
-from resilient.core.protocol.page import Page
 from resilient.core.state.small_state.rng import seed_rank
 from resilient.ext.inject.check_records import TRIAL_SEED, note_suspicion, read_trial
 from resilient.ext.inject.injector import Injector
@@ -30,7 +29,7 @@ class InjectWorker(WorkerExtension):
         injections = InjectStart.of(start).injections
         self.injector.arm(injections, rank=start.rank, generation=start.generation)
 
-    def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
+    def prepare(self, start: wire.Start) -> None:
         if self.trial is not None:
             suspicions.reviewer = partial(note_suspicion, self.trial)
         if self.trial is not None and self.trial.is_seeded:

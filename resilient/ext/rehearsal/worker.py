@@ -13,7 +13,6 @@ from resilient.core.process.extension import WorkerExtension
 from resilient.core.process.training import new_state
 from resilient.core.protocol import wire
 from resilient.core.protocol.activity import Activity
-from resilient.core.protocol.page import Page
 from resilient.ext.rehearsal.messages import Rehearsal, RehearsalOrder
 from resilient.ext.rehearsal.rehearsal import Rehearsed, rehearse
 from resilient.ext.rehearsal.torch_private import REHEARSAL
@@ -25,7 +24,7 @@ class RehearsalWorker(WorkerExtension):
         super().__init__(context)
         self._rehearsed: Rehearsed | None = None  # until this process joins a generation
 
-    def carry_out(self, order: Order, page: Page | None) -> None:
+    def carry_out(self, order: Order) -> None:
         if (
             isinstance(order, wire.Import)
             and (rehearsal := RehearsalOrder.of(order).rehearsal) is not None

@@ -190,17 +190,12 @@ class ScanCheckpoints(WorkerOrder, FromAgent, frozen=True):
 
 
 class LeaveRandom(FromAgent, frozen=True):
-    """Write the small state of a rank, which may not have done so itself.
+    """Write the records of a step in the store of the node, whose ranks may not have done so.
 
-    It becomes a part of the checkpoint for which `Persist` follows. The progress page of
-    the rank is attached, as with `Start`. Without a page, write all records of this step that the
-    store of the node has.
-
-    is_peer_page: its peer page is attached instead, which may lack the newest record.
+    They become a part of the checkpoint for which `Persist` follows.
     """
 
     step: int
-    is_peer_page: bool = False
 
 
 class MayPersist(Notice, frozen=True):

@@ -90,7 +90,7 @@ class DiskSaver(StateExtension):
 
     def _write_record_in_background(self, step: int) -> None:
         """Write the record of one step. The training does not wait for the storage."""
-        records = {self._records.num_sections: self._records.own_record(step)}
+        records = {self._records.num_sections: encode(self._records.committed)}
         threading.Thread(target=self._write_records, args=(step, records), daemon=True).start()
 
     def _write_records(self, step: int, records: Mapping[int, bytes]) -> bool:

@@ -13,7 +13,7 @@ from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
 from resilient.core.protocol.activity import Activity
 from resilient.core.protocol.model import ErrorInfo, ResumeKind
-from resilient.core.protocol.page import Page
+from resilient.core.protocol.node_memory.loose import RECEIVED
 from resilient.core.state.small_state.record import by_sections, outline_of
 from resilient.core.transient_errors import transient_cause_of
 from resilient.errors import CheckpointCorrupt, CheckpointError, ConfigError
@@ -52,15 +52,15 @@ class StorageWorker(WorkerExtension):
     def describe_worker(self, report: ev.WorkerReady) -> ev.WorkerReady:
         return replace(report, durable_step=self._durable_step())
 
-    def carry_out(self, order: Order, page: Page | None) -> None:
+    def carry_out(self, order: Order) -> None:
         if isinstance(order, LeaveRandom):
-            self._leave_records(order, page)
+            self._leave_records(order.step)
         elif isinstance(order, Persist):
             self._persist(order)
         elif isinstance(order, ScanCheckpoints):
             self._report_checkpoint(order)
 
-    def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
+    def prepare(self, start: wire.Start) -> None:
         """Check that the job may begin, or complete a checkpoint that a dead rank has left."""
         checkpoints, point = self._checkpoints, start.resume_point
         self.context.protected.extensions[DiskSaver].start_id = start.seed
@@ -78,10 +78,9 @@ class StorageWorker(WorkerExtension):
             turn = None if copies is None else DiskTurn.noted_in(copies.memory)
             timed = turn.step if turn is not None and turn.step <= point.step else 0
             due = max(checkpoints.newest_regular(point.step), timed)
-            if due > (self._durable_step() or 0) and predecessor is not None:
-                self._write_records(due, predecessor.all_kept(due))
-                stored = self.context.protected.stored_records(due, start.local_rank)
-                self._write_records(due, stored, replaces=False)
+            records = self.context.protected.records
+            if due > (self._durable_step() or 0) and records.local_rank is None:  # a new process
+                self._write_records(due, records.stored(due, start.local_rank), replaces=False)
 
     def _wait_for_claim(self, start: wire.Start) -> None:
         """Raise ConfigError if another job uses a checkpoint location. The other ranks touch no
@@ -139,14 +138,15 @@ class StorageWorker(WorkerExtension):
         """Return the step of the newest complete checkpoint that is known."""
         return self.context.page.read().durable_step
 
-    def _leave_records(self, order: LeaveRandom, page: Page | None) -> None:
-        if page is None:
-            stored = self.context.protected.stored_records(order.step)
-            self._write_records(order.step, stored, replaces=False)
-        else:
-            records = page.all_kept(order.step)
-            self._write_records(order.step, records, replaces=not order.is_peer_page)
-            page.close()
+    def _leave_records(self, step: int) -> None:
+        """Write the records in the store. Only the newest ones of this node replace a file, because
+        a received one may be older than what its rank has written."""
+        records = self.context.protected.records
+        stored, received = records.stored(step), set(records.stored(step, RECEIVED))
+        newest = max((outline_of(data).generation for data in stored), default=0)
+        own = (data for data in stored if data not in received)
+        self._write_records(step, [data for data in own if outline_of(data).generation == newest])
+        self._write_records(step, stored, replaces=False)
 
     def _write_records(self, step: int, records: Iterable[bytes], *, replaces: bool = True) -> None:
         """Write the first record of each rank and version, for the checkpoint of a step.

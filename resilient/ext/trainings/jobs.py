@@ -27,7 +27,6 @@ from resilient.core.process.script import preamble
 from resilient.core.process.training import TrainingSpec
 from resilient.core.process.worker import WorkerLoop
 from resilient.core.protocol import startup, wire
-from resilient.core.protocol.page import Page
 from resilient.core.torch_private import ddp
 from resilient.errors import ConfigError, Interrupted, UnsupportedFormat
 from resilient.ext.trainings.call import SkippedLoop
@@ -114,9 +113,9 @@ class TrainingSequence:
         gc.collect()
         number = self.trainings.num_passed + 1 + is_unmodified
         client.send(TrainingAsked(wire.SELF, number, is_unmodified=is_unmodified))
-        order, _ = client.next_order()
+        order = client.next_order()
         while isinstance(order, wire.Import | wire.ReturnFromMain):  # a new leader repeats the end
-            order, _ = client.next_order()
+            order = client.next_order()
         if not isinstance(order, NextTraining):
             exits.end_at_once(order.exit_code if isinstance(order, wire.EndScript) else 1)
         client.stop()
@@ -180,8 +179,8 @@ class TrainingSequence:
         self._wait_for_next_job(process)
         running.create_state()
         running.open(reports=True)
-        start, _ = running.wait_for_start()
-        running.generation = RankGeneration(process, running.context, start, None)
+        start = running.wait_for_start()
+        running.generation = RankGeneration(process, running.context, start)
         if (start.rank, start.world_size) != (last.rank, last.world_size):
             running.caller.renew_if_needed(running.context, start, None)  # it will lack a result
         running.generation.enter()
@@ -236,9 +235,7 @@ class _WithoutResult:
         self._client, self._request = client, TrainingAsked(wire.SELF, *behind)
         client.send(self._request)
 
-    def renew_if_needed(
-        self, context: ProcessContext, start: wire.Start, predecessor: Page | None
-    ) -> None:
+    def renew_if_needed(self, context: ProcessContext, start: wire.Start) -> None:
         pass
 
     def check(self, start: wire.Start) -> None:

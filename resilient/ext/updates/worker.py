@@ -8,7 +8,6 @@ from resilient.core.process import worker
 from resilient.core.process.extension import Successor, WorkerExtension
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import startup, wire
-from resilient.core.protocol.page import Page
 from resilient.errors import ConfigError
 from resilient.ext.updates import trackers
 from resilient.ext.updates.loading import CODE
@@ -31,7 +30,7 @@ class UpdatesWorker(WorkerExtension):
             # The new preamble may have another seed.
             successor.generators = None
 
-    def prepare(self, start: wire.Start, predecessor: Page | None) -> None:
+    def prepare(self, start: wire.Start) -> None:
         running = worker.running()
         is_stuck = running is not None and not running.caller.can_start_again
         if is_stuck and not CODE.enter(RunsCode.of(start).code):

@@ -171,7 +171,7 @@ def test_a_process_that_lost_its_device_is_replaced(tmp_path, warm: WarmServer, 
         reports = answers(agent, 0, survivors)
         new = [ranks[0], spare, *ranks[2:]]
         resume_point = resume_point_of(reports, survivors, new)
-        agent.start(1, new, resume_point, predecessors={1: ranks[1].page})
+        agent.start(1, new, resume_point)
         ranks[1].status = 0  # seen, and as it should be
         finish(agent, 1, new, tmp_path, unbroken)
 

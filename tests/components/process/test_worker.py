@@ -128,7 +128,7 @@ def test_a_killed_rank_is_replaced(tmp_path: Path, warm: WarmServer, unbroken: s
         survivors = [ranks[0], ranks[1], ranks[3]]
         reports = answers(agent, 0, survivors)
         new = [ranks[0], ranks[1], spare, ranks[3]]
-        agent.start(1, new, resume_point_of(reports, survivors, new), predecessors={2: victim.page})
+        agent.start(1, new, resume_point_of(reports, survivors, new))
         finish(agent, 1, new, tmp_path, unbroken)
         assert spare.of(ev.WorkerRestored, 1)
 
@@ -205,7 +205,7 @@ def test_a_swallowed_error_is_met_again(tmp_path: Path, warm: WarmServer, unbrok
         assert len(swallowed) == len(set(swallowed)), "a rank has got a further batch"
         new = [*ranks[:3], workers[4]]
         resume_point = resume_point_of(reports, ranks[:3], new)
-        agent.start(1, new, resume_point, predecessors={3: ranks[3].page})
+        agent.start(1, new, resume_point)
         finish(agent, 1, new, tmp_path, unbroken)
     once = ["group", "late", "early"]
     assert sorted(lines(tmp_path, "calls")) == [[*once * count, "wait"] for count in (2, 2, 2, 1)]
@@ -231,7 +231,7 @@ def test_a_second_fault_during_recovery(
         new = [ranks[0], workers[4], ranks[2], ranks[3]]
         resume_point = resume_point_of(reports, survivors, new)
         injection = f"stop:rank=1,generation=1,at={at}"
-        agent.start(1, new, resume_point, injections=[injection], predecessors={1: ranks[1].page})
+        agent.start(1, new, resume_point, injections=[injection])
         agent.wait(lambda: workers[4].page.read().fault_ns, "the injection to strike")
         agent.abort(1, *survivors)
         again = answers(agent, 1, survivors)
@@ -247,7 +247,7 @@ def test_a_second_fault_during_recovery(
         assert any(held) and all(kept for had, kept in zip(held, holds, strict=True) if had), again
         agent.kill(workers[4])
         new[1] = workers[5]
-        agent.start(2, new, resume_point_of(again, survivors, new), predecessors={1: ranks[1].page})
+        agent.start(2, new, resume_point_of(again, survivors, new))
         finish(agent, 2, new, tmp_path, unbroken)
 
 

@@ -16,11 +16,12 @@ from msgspec.structs import replace
 from torch import nn
 
 from resilient.core import system_calls
-from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy
-from resilient.core.protocol.page import Page
+from resilient.core.protocol.model import ResumeKind, ResumePoint, StateCopy, Version
+from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.state import watch
 from resilient.core.state.committed_step.replicas import Replicas
 from resilient.core.state.committed_step.resumption import Resumption
+from resilient.core.state.copies.memory_checkpoint import MemoryCheckpoints
 from resilient.core.state.encoding import encode
 from resilient.core.state.manifest import Metadata
 from resilient.core.state.moving import direct, restore, transfer
@@ -179,8 +180,17 @@ def _assert_equal_on_all_ranks(objects: dict) -> None:
     assert all(other == found[0] for other in found)
 
 
+def _on_node(memory: NodeMemory) -> Protected:
+    """Return the state of a process whose node keeps its records, but no memory checkpoints."""
+    return Protected(memory_checkpoints=MemoryCheckpoints(memory, 0, print))
+
+
 def _enter(
-    protected: Protected, resume_point: ResumePoint, rank: int, world_size: int, predecessor=None
+    protected: Protected,
+    resume_point: ResumePoint,
+    rank: int,
+    world_size: int,
+    generation: int = -1,
 ) -> dict:
     objects = _build()
     if resume_point.kind is ResumeKind.INITIAL:
@@ -192,7 +202,7 @@ def _enter(
         rank=rank,
         world_size=world_size,
         group=dist.group.WORLD,
-        predecessor=predecessor,
+        generation=generation,
     )
     assert step == resume_point.step
     return objects
@@ -212,26 +222,25 @@ def joiners_become_twins(rank: int, world_size: int, directory: Path) -> None:
 
     expected = unbroken()
     torch.manual_seed(100 + rank)
-    page = Page.create()
-    protected = Protected(page)
+    memory = NodeMemory.create()
+    protected = _on_node(memory)
     objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
     for step in range(1, 4):
         _step(objects, protected, step, world_size)
     _step(objects, protected, 4, world_size, steps=rank == 2)
-    predecessor = None
     if rank in (0, 2):
         torch.manual_seed(5)
-        protected, predecessor = Protected(), page
+        protected = _on_node(memory)
     else:
         assert protected.state_copies() == (StateCopy(3, "live"),)
-    objects = _enter(protected, ResumePoint.in_memory(3, (1, 3)), rank, world_size, predecessor)
+    objects = _enter(protected, ResumePoint.in_memory(3, (1, 3)), rank, world_size)
     _assert_equal_on_all_ranks(objects)
     assert objects["model"].tied.weight is objects["model"].b.weight
     for step in range(4, 8):
         _step(objects, protected, step, world_size)
     _assert_equal_on_all_ranks(objects)
     assert _bits_of(objects) + bytes(torch.get_rng_state().numpy()) == expected
-    page.close()
+    memory.close()
 
 
 def ahead_by_one(rank: int, world_size: int, directory: Path) -> None:
@@ -255,8 +264,8 @@ def interrupted_in_the_first_collective(rank: int, world_size: int, directory: P
     """Others may hold step 0 by then; this rank receives it, and nobody has its random numbers."""
     beginning = ResumePoint(ResumeKind.INITIAL, 0)
     for victim, is_replaced in product(range(2), (False, True)):
-        page = Page.create()
-        protected, objects = Protected(page), _build()
+        memory = NodeMemory.create()
+        protected, objects = _on_node(memory), _build()
         torch.manual_seed(5 + rank)
         expected = torch.rand(3)
         torch.manual_seed(5 + rank)
@@ -269,12 +278,10 @@ def interrupted_in_the_first_collective(rank: int, world_size: int, directory: P
         else:
             protected.protect(objects, resume_point=beginning, rank=rank, world_size=2)
         torch.manual_seed(99)
-        again, predecessor = (
-            (Protected(), page) if rank == victim and is_replaced else (protected, None)
-        )
-        _enter(again, ResumePoint.in_memory(0, (1 - victim,)), rank, 2, predecessor)
+        again = _on_node(memory) if rank == victim and is_replaced else protected
+        _enter(again, ResumePoint.in_memory(0, (1 - victim,)), rank, 2)
         assert torch.equal(torch.rand(3), expected)
-        page.close()
+        memory.close()
 
 
 def records_follow_their_ranks(rank: int, world_size: int, directory: Path) -> None:
@@ -293,28 +300,25 @@ def records_follow_their_ranks(rank: int, world_size: int, directory: Path) -> N
 
 
 def gets_its_newest_record(rank: int, world_size: int) -> bool:
-    """Rank 1 has crashed, and exchanges places with rank 2. Its records are on a page that the
-    agent has lent to rank 0. The new process of rank 2 finds only an old record of this rank."""
+    """Rank 1 has crashed, and exchanges places with rank 2. A donor has given its records to
+    rank 0. The new process of rank 2 finds only an old record of this rank."""
     torch.manual_seed(rank)
     protected = Protected()
-    objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size)
-    old = encode(replace(record_of(protected.records.by_step[0]), generation=-2))
+    objects = _enter(protected, ResumePoint(ResumeKind.INITIAL, 0), rank, world_size, generation=0)
+    old = encode(replace(record_of(protected.records.find(Version(0))), generation=-1))
     _step(objects, protected, 1, world_size)
     found: list = [None] * world_size
-    dist.all_gather_object(found, (torch.get_rng_state(), old, protected.records.by_step[1]))
+    dist.all_gather_object(found, (torch.get_rng_state(), old, protected.records.find(Version(1))))
     protected.state_copies()
     if rank == 0:
         protected.records.borrowed = [(1, found[1][1]), (1, found[1][2])]
     elif rank == 1:
         protected = Protected()
-    page = Page.create()
-    if rank == 1:
-        page.keep(1, found[2][1])
+        protected.records.in_process[Version(1)] = record_of(found[2][1])
     group, new_rank = dist.new_group([0, 2, 1], sort_ranks=False), [0, 2, 1][rank]
-    place = {"rank": new_rank, "world_size": 3, "group": group, "predecessor": page}
+    place = {"rank": new_rank, "world_size": 3, "group": group}
     protected.protect(_build(), resume_point=ResumePoint.in_memory(1, (0, 1)), **place)
     assert protected.records.borrowed == []
-    page.close()
     dist.barrier()
     return torch.equal(torch.get_rng_state(), found[new_rank][0])
 
@@ -456,7 +460,7 @@ def generators_come_late(rank: int, world_size: int, directory: Path) -> None:
     for step in (1, 2):
         _step(objects, protected, step, world_size)
     objects["optimizer"].zero_grad()
-    mine = protected.records.by_step[2]
+    mine = protected.records.find(Version(2))
     disk_of(protected, target).persist(2)
     wait_at_gate(lambda: rank != 1 or began)  # the thread that writes begins
     protected.state_copies()

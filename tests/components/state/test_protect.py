@@ -77,7 +77,7 @@ class Cursor:
 class Run:
     """A training of one rank; `objects` are made anew by `build`, as a train function does."""
 
-    def __init__(self, protected, build, resume_point=None, model=None, predecessor=None):
+    def __init__(self, protected, build, resume_point=None, model=None):
         self.protected = protected
         self.objects = build() if model is None else build(model)
         self.step = protected.protect(
@@ -85,7 +85,6 @@ class Run:
             resume_point=resume_point or ResumePoint(ResumeKind.INITIAL, 0),
             rank=0,
             world_size=1,
-            predecessor=predecessor,
         )
         self.model = self.objects["model"]
         self.optimizer = self.objects["optimizer"]
@@ -1023,10 +1022,10 @@ def test_generators_on_disk_for_a_rank_whose_process_left_none(tmp_path):
     Run(protected, BUILDS["SGD"]).train(7)
     disk_of(protected, tmp_path).persist(7)
     first = torch.rand(3)
-    protected.records._records.clear()
+    protected.records.in_process.clear()
     Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
     assert torch.equal(torch.rand(3), first)
-    protected.records._records.clear()
+    protected.records.in_process.clear()
     disk_of(protected, tmp_path / "empty")
     with pytest.raises(RecordsLost, match=r"rank 0.*step 7"):
         Run(protected, BUILDS["SGD"], ResumePoint.in_memory(7, (0,)))
@@ -1051,17 +1050,6 @@ def test_a_checkpoint_that_lacks_a_record_is_passed_over_or_refused(tmp_path, mo
     with pytest.raises(ConfigError, match=r'no older one.* job.mark_handled\("generators"\)'):
         start(2)
     assert start(2, handled=["generators"]) == 2
-
-
-def test_the_records_of_a_predecessor():
-    page = Page.create()
-    protected = Protected(page)
-    Run(protected, BUILDS["SGD"]).train(3).half_step()
-    successor = Protected().records
-    for step in (2, 3):
-        assert successor.find(step, page) == protected.records.by_step[step]
-    assert successor.find(4, page) is None
-    page.close()
 
 
 @pytest.mark.parametrize(
@@ -1205,7 +1193,7 @@ def test_a_new_process_continues_from_the_memory_checkpoint():
     new = Protected(
         memory_checkpoints=MemoryCheckpoints(old.context.memory_checkpoints.memory, 1, print)
     )
-    run = Run(new, build, ResumePoint.in_memory(4, (0,)), predecessor=old.context.page)
+    run = Run(new, build, ResumePoint.in_memory(4, (0,)))
     assert_same(state_of(run.train(4).objects), state_of(unbroken.objects))
 
 

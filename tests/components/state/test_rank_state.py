@@ -3,7 +3,6 @@
 import argparse
 import enum
 import logging
-import os
 import queue
 import random
 import select
@@ -12,7 +11,7 @@ import threading
 import tracemalloc
 from collections import Counter, defaultdict, deque, namedtuple
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
 from functools import partial, reduce
 from pathlib import Path
@@ -24,9 +23,10 @@ from torch import nn
 
 import resilient
 from resilient.core.checks import suspicions
-from resilient.core.protocol.model import LostRecords, ResumeKind, ResumePoint
-from resilient.core.protocol.page import AREA_BYTES, HEADER_BYTES, Page
-from resilient.core.protocol.peer_page import RecordSender
+from resilient.core.protocol.model import LostRecords, ResumeKind, ResumePoint, StateCopy, Version
+from resilient.core.protocol.node_memory.images import NodeMemory
+from resilient.core.protocol.node_memory.loose import LooseImages
+from resilient.core.protocol.record_transfer import RecordSender
 from resilient.core.state.encoding import encode
 from resilient.core.state.manifest import Metadata
 from resilient.core.state.objects.attributes import Attributes
@@ -35,6 +35,7 @@ from resilient.core.state.protect import Protected
 from resilient.core.state.small_state import comparison
 from resilient.core.state.small_state.rank_state import RankSnapshot, RankState, RecordsLost
 from resilient.core.state.small_state.record import (
+    MAX_FIELD_BYTES,
     Outline,
     RankRecord,
     by_sections,
@@ -69,7 +70,7 @@ Pair = namedtuple("Pair", "first second")
 def attached(
     objects: dict, rank: int = 0, world_size: int = 2, notes: list | None = None, others=()
 ):
-    state = RankState(None, print if notes is None else notes.append)
+    state = RankState(print if notes is None else notes.append)
     UnrestoredValues(state)
     state.attach(objects, others, rank, (world_size,))
     state.begin()
@@ -79,7 +80,7 @@ def attached(
 def commit(state: RankState, step: int) -> RankSnapshot:
     """Read and store the record of a step, as a checkpoint does."""
     of_rank = state.read(0, step=step)
-    state.records.keep(step, of_rank.record)
+    state.records.store(StateCopy(step), of_rank.record)
     return of_rank
 
 
@@ -95,7 +96,7 @@ def restored(make, change):
     before = attached({"x": old})
     change(old)
     snapshot = committed(before)
-    attached({"x": new}).restore(snapshot, before.records.by_step[5])
+    attached({"x": new}).restore(snapshot, before.records.find(Version(5)))
     return old, new
 
 
@@ -140,9 +141,9 @@ def test_a_value_of_an_unusual_size_comes_back_with_a_record_that_fits(make):
     before = attached({"stats": old})
     old.x = make()
     snapshot = committed(before)
-    attached({"stats": new}).restore(snapshot, before.records.by_step[5])
+    attached({"stats": new}).restore(snapshot, before.records.find(Version(5)))
     is_same = new.x == make()  # pytest would print the values
-    assert is_same and len(before.records.by_step[5]) < AREA_BYTES
+    assert is_same and len(before.records.find(Version(5))) < MAX_FIELD_BYTES
 
 
 @pytest.mark.parametrize(
@@ -170,7 +171,7 @@ def test_a_restored_value_beyond_the_limit_continues(monkeypatch):
     snapshot = committed(before)
     monkeypatch.setattr("resilient.core.state.objects.values.MAX_ENCODED_BYTES", 16 << 20)
     after = attached({"stats": new})
-    after.restore(snapshot, before.records.by_step[5])
+    after.restore(snapshot, before.records.find(Version(5)))
     assert len(committed(after, 6).metadata.fields["stats.x"]) == 17 << 20
 
 
@@ -215,7 +216,7 @@ def test_objects_are_filled_in_place():
     meter = new["loss"]
     before, values = attached({"x": old}), meter.values
     change(old)
-    attached({"x": new}).restore(committed(before), before.records.by_step[5])
+    attached({"x": new}).restore(committed(before), before.records.find(Version(5)))
     assert new["loss"] is meter and meter.values is values and values == [1.0]
     assert (new["accuracy"].total, new["other"].total) == (2.0, 0.0)
 
@@ -237,7 +238,7 @@ def test_a_value_has_the_identity_that_it_would_have_without_the_fault():
     counts += 1
     array += 2
     old.last, old.batch = {"loss": 1.0}, torch.zeros(2)
-    attached({"stats": new}).restore(committed(before), before.records.by_step[5])
+    attached({"stats": new}).restore(committed(before), before.records.find(Version(5)))
     counts, array, start, data = names
     assert new.counts is counts and new.array is array and (counts.sum(), array.sum()) == (2, 4)
     assert new.first is start and (start, new.last) == ({"loss": 9.0}, {"loss": 1.0})
@@ -253,7 +254,7 @@ def test_references_to_other_protected_objects_stay():
     (_, old, before), (model, new, after) = make(), make()
     weight = model.weight.detach().clone()
     old.pairs[0][1].zero_()
-    after.restore(committed(before), before.records.by_step[5])
+    after.restore(committed(before), before.records.find(Version(5)))
     assert new.pairs[0][0].data_ptr() == model.weight.data_ptr() and not new.pairs[0][1].any()
     assert torch.equal(model.weight, weight)
 
@@ -273,11 +274,11 @@ def test_only_changed_attributes_of_a_plain_object_are_kept():
     before = attached({"reader": old})
     old.position = 7
     snapshot = committed(before)
-    assert len(before.records.by_step[5]) < 20_000 and not snapshot.metadata.fields
-    attached({"reader": new}).restore(snapshot, before.records.by_step[5])
+    assert len(before.records.find(Version(5))) < 20_000 and not snapshot.metadata.fields
+    attached({"reader": new}).restore(snapshot, before.records.find(Version(5)))
     assert (new.rank, new.position) == (0, 7)
     old.tokens = numpy.ones(1 << 20)  # the next file
-    attached({"reader": new}).restore(committed(before, 6), before.records.by_step[6])
+    attached({"reader": new}).restore(committed(before, 6), before.records.find(Version(6)))
     assert new.tokens.all()
 
 
@@ -377,7 +378,7 @@ def test_a_patch_is_left_out_only_if_it_outlasts_a_step(is_committed):
     owner.forward = lambda: None
     if is_committed:
         state.commit(2)
-    values = record_of(state.records.by_step[1 + is_committed]).values
+    values = record_of(state.records.find(Version(1 + is_committed))).values
     assert ("x.(left out)" in values) == is_committed
 
 
@@ -392,7 +393,7 @@ def test_an_alias_of_a_parameter_or_a_buffer_follows_the_new_model():
     old.values = [model.weight, model.bias.data, model.running_mean.detach(), model.running_var]
     model.running_var = torch.zeros(2)  # the old tensor is no alias any more
     model, new, after = make()
-    after.restore(committed(before), before.records.by_step[5])
+    after.restore(committed(before), before.records.find(Version(5)))
     for tensor in model.state_dict().values():
         tensor.fill_(7)
     assert new.sums == {model.weight: 1, id(model.bias): 2} and new.values[0] is model.weight
@@ -495,15 +496,27 @@ def trained(monkeypatch, world_size: int, *, compares: bool = True):
     old.step(1)
     if compares:
         old.together(RankState.compare)
-    return old.step(2)[0], [state.records.by_step[2] for state in old.states]
+    return old.step(2)[0], [state.records.find(Version(2)) for state in old.states]
 
 
-def test_what_a_rank_sends_does_not_grow_with_the_job():
-    """Each step sends one record. Five of them are counted, as the next node receives them."""
+@pytest.fixture
+def store():
+    with closing(NodeMemory.create()) as memory:
+        yield LooseImages(memory)
+
+
+def on_node(store: LooseImages | None, **options) -> RankState:
+    state = RankState(print, store=store, **options)
+    state.records.local_rank = 0
+    return state
+
+
+def test_what_a_rank_sends_does_not_grow_with_the_job(store):
+    """Each checkpoint sends one record. Five are counted, as the next node receives them."""
     sent = {}
     for world_size in (256, 65535):  # MessagePack needs three bytes for both
-        page, (ours, theirs) = Page.create(), socket.socketpair()
-        state = RankState(page, print)
+        ours, theirs = socket.socketpair()
+        state = on_node(store)
         state.attach({"stats": resilient.State(total=0.0)}, (), 1, (1, world_size, 1))
         state.records.send_to(RecordSender(lambda ours=ours: ours))
         state.begin()
@@ -516,7 +529,6 @@ def test_what_a_rank_sends_does_not_grow_with_the_job():
         sent[world_size] = sizes
         state.records.end_sending()
         theirs.close()
-        page.close()
     assert sent[256] == sent[65535] and 5000 < min(sent[256]) <= max(sent[256]) < 11_000
 
 
@@ -557,20 +569,18 @@ def test_a_rank_without_a_report_must_have_left_a_record(monkeypatch, has_record
 
 
 @pytest.mark.parametrize("has_derived_random", [False, True])
-def test_a_record_that_is_too_large_for_the_page_is_not_lost_silently(has_derived_random):
-    def begin(page: Page | None) -> RankState:
-        state = RankState(page, print, has_derived_random=has_derived_random)
+def test_a_lost_record_is_not_lost_silently(has_derived_random):
+    def begin() -> RankState:
+        state = on_node(None, has_derived_random=has_derived_random)
         state.attach({"stats": stats}, (), 0, (1,))
         state.begin()
         return state
 
     suspicions.clear()
-    stats, page = resilient.State(first=b"", second=b""), Page.create()
-    old, new = begin(page), begin(None)
-    stats.first = stats.second = bytes(AREA_BYTES * 2 // 3)
-    snapshot = committed(old)
-    new.restore(snapshot, new.records.find(5, page))
-    page.close()
+    stats = resilient.State(count=0)
+    old, new = begin(), begin()
+    stats.count = 5
+    new.restore(committed(old), new.records.find(Version(5)))
     with nullcontext() if has_derived_random else pytest.raises(RecordsLost):
         new.settle(None)
     assert list(suspicions.found) == ["stats"] * has_derived_random
@@ -585,29 +595,29 @@ def count_copies(num_bytes: int) -> tuple[int, int]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("changes", "num_kept"), [(True, 3), (False, 1)])
-def test_the_process_has_few_copies_of_the_values_and_none_at_its_end(request, changes, num_kept):
+def test_the_process_has_few_copies_of_the_values_and_none_at_its_end(
+    request, store, changes, num_kept
+):
     """Those that change are needed as they were at first, and after the last two steps."""
     values = {f"value_{index}": torch.zeros(250_000) for index in range(12)}
-    num_bytes, page = 12_000_000, Page.create()
-    request.addfinalizer(page.close)
+    num_bytes = 12_000_000
     request.addfinalizer(tracemalloc.stop)
     tracemalloc.start()
-    state = RankState(page, print)
+    state = on_node(store)
     state.attach({"stats": resilient.State(**values)}, (), 0, (1,))
     state.begin()
     for step in range(1, 11):
         torch._foreach_add_(list(values.values()), int(changes))
         commit(state, step)
     assert count_copies(num_bytes)[0] == num_kept
-    data = page.kept(10)
+    (data,) = store.records_of(10)
     count_copies(num_bytes)
     assert outline_of(data).layout == (1,) and by_sections([data])[0] is data
     assert count_copies(num_bytes) == (num_kept + 1, num_kept + 1), "a look has copied the values"
     del data
     state.fields.detach(resets=False)
     state.free()
-    assert count_copies(num_bytes)[0] == 0 and page.kept(10) is None
-    assert os.fstat(page.fd).st_blocks * 512 <= HEADER_BYTES
+    assert count_copies(num_bytes)[0] == 0
 
 
 def test_an_outline_has_the_first_fields_of_a_record():
@@ -634,7 +644,7 @@ def test_a_large_value_that_is_lost_before_the_next_comparison_is_suspected(monk
     old.stats[1].total = torch.zeros(1 << 19)
     snapshot = old.step(2)[0]
     suspicions.clear()
-    new.restore(snapshot, [state.records.by_step[2] for state in old.states])
+    new.restore(snapshot, [state.records.find(Version(2)) for state in old.states])
     assert list(suspicions.found) == ["stats.total"] and not new.notes
 
 
@@ -687,12 +697,12 @@ def buffers_in_records(rank: int) -> list:
         if step in (1, 2):
             state.compare(torch.distributed.group.WORLD)
         snapshot = committed(state, step)
-        values = record_of(state.records.by_step[step]).values
+        values = record_of(state.records.find(Version(step))).values
         names.append({key.split(".")[1].split()[0] for key in values})
     of_rank_0 = [snapshot, model.state_dict()]
     torch.distributed.broadcast_object_list(of_rank_0)
     (new := Counting()).load_state_dict(of_rank_0[1])
-    attached({"model": new}, rank).restore(of_rank_0[0], state.records.by_step[5])
+    attached({"model": new}, rank).restore(of_rank_0[0], state.records.find(Version(5)))
     return [names, [float(buffer[0]) for buffer in new.buffers()]]
 
 

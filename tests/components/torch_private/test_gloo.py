@@ -38,7 +38,7 @@ from resilient.ext.storage.messages import Persisted
 client = AgentClient.from_environment()
 client.open()
 client.send(ev.WorkerReady(wire.SELF))
-start, _ = client.next_order()
+start = client.next_order()
 mode = os.environ["MODE"]
 gloo.leave_lost_operations(client.is_aborting)
 if mode == "lazy":
@@ -114,7 +114,7 @@ except (RuntimeError, Interrupted):
     client.send(Persisted(wire.SELF, 0 if seen else 1, "grown" if grown else where))
     groups.leave()
     client.leave()
-start, _ = client.next_order()  # the same process makes the next generation's groups
+start = client.next_order()  # the same process makes the next generation's groups
 client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
 join()
 total = torch.ones(1)
@@ -170,7 +170,7 @@ from resilient.ext.storage.messages import Persisted
 client = AgentClient.from_environment()
 client.open()
 client.send(ev.WorkerReady(wire.SELF))
-start, _ = client.next_order()
+start = client.next_order()
 client.enter(start.generation, (start.store_host, start.store_port), start.world_size)
 store = groups.connect(start.store_host, start.store_port, lambda: None)
 groups.join(store, start.rank, start.world_size, torch.device("cpu"))

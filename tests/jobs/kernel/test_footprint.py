@@ -89,7 +89,7 @@ ON_DEMAND = (
     "resilient.core.state.moving.spreading",
     "resilient_run.core.decisions.members.mesh_members",
     # for several nodes
-    "resilient.core.protocol.peer_page",
+    "resilient.core.protocol.record_transfer",
     "resilient_run.core.decisions.job.departures",
     "resilient_run.core.network.addresses",
     "resilient_run.core.network.names",

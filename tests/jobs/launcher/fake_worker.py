@@ -47,12 +47,11 @@ def report(
     tell(kind(wire.SELF, generation=generation, step=step, state_copies=(StateCopy(step),)))
 
 
-def run(start: wire.Start, fds: list[int]) -> None:
+def run(start: wire.Start) -> None:
     """One generation: until it finishes, raises or is aborted."""
-    before = Page(fds[0]).kept(start.resume_point.step) if fds else None
     show(
         start=start.generation, rank=start.rank, pid=os.getpid(), step=start.resume_point.step,
-        injections=InjectStart.of(start).injections, before=before and before.decode(),
+        injections=InjectStart.of(start).injections, needed_bytes=start.needed_bytes,
         environment=start.environment,
     )  # fmt: skip
     page.enter(start.generation)
@@ -95,7 +94,7 @@ def run(start: wire.Start, fds: list[int]) -> None:
         if glob.glob("raise-*"):  # a real step needs all ranks
             continue
         step += 1
-        page.keep(step, f"state of rank {start.rank}".encode())
+        page.set_needed_bytes(100 + start.rank)
         page.commit(step)
         if not stepped:
             tell(ev.WorkerStepped(wire.SELF, start.generation, step))
@@ -106,10 +105,9 @@ signal.signal(signal.SIGTERM, lambda signum, frame: tell(wire.GotSigterm()))
 show(up=os.getpid(), **ranks_at_start)
 tell(ev.WorkerReady(wire.SELF))
 while True:
-    data, fds, _, _ = socket.recv_fds(channel, 200_000, 4)
-    message = wire.decode_from_agent(data)
+    message = wire.decode_from_agent(channel.recv(200_000))
     if isinstance(message, wire.Start):
-        run(message, fds)
+        run(message)
         continue
     show(told=type(message).__name__)
     if isinstance(message, Persist):

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from resilient.core.protocol.model import Version
 from resilient.core.protocol.node_memory.budget import (
     Room,
     Use,
@@ -85,20 +86,14 @@ def test_a_new_process_may_get_its_state_before_the_first_steps():
     assert admits(500 * GB, {}, {}, Room(2200 * GB, 2000 * GB, has_trained=False))
 
 
-def test_the_records_of_a_new_generation_are_newer_even_at_earlier_steps():
-    old, new = [(0, step) for step in (80, 90, 100)], [(1, step) for step in (10, 20, 30)]
-    kept = retain_records(new + old, {(0, 80), (0, 70)}, {}, Room(GB, GB, has_trained=True))
-    assert kept == {(0, 80), (0, 100), *new}
-
-
 @pytest.mark.parametrize(
     ("left_gb", "has_trained", "steps"),
     [(900, True, [1, 6, 7, 8, 9]), (100, True, [1, 8, 9]), (100, False, [1, 6, 7, 8, 9])],
 )
 def test_without_memory_checkpoints_only_the_records_for_the_disk_stay(left_gb, has_trained, steps):
     room = Room(1000 * GB, left_gb * GB, has_trained)
-    turns, wishes = [(0, step) for step in range(10)], of_shards(1, 100 * GB, GB)
-    assert retain_records(turns, {(0, 1)}, wishes, room) == {(0, step) for step in steps}
+    versions, wishes = [Version(step) for step in range(9, -1, -1)], of_shards(1, 100 * GB, GB)
+    assert retain_records(versions, {Version(1)}, wishes, room) == set(map(Version, steps))
 
 
 def test_one_line_says_what_is_left_and_what_a_fault_costs():

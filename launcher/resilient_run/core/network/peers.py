@@ -11,7 +11,7 @@ connection begins with the handshake of rendezvous/tcp/handshake.py, because an 
 tells nothing about itself or the job to a program that is not part of the job.
 
 A connection for a peer checkpoint begins in the same way. Then both agents pass it to their writer
-processes. So does one for a peer page, which the sending agent passes to the rank. An agent
+processes. So does one for records, which the sending agent passes to the rank. An agent
 can also `ask` another one a question, whose answer ends the connection.
 """
 
@@ -59,7 +59,7 @@ class AgentHello(msgspec.Struct, frozen=True, tag="resilient-agent"):
 
     incarnation: the newest one that the agent knows of itself. None: it is not registered yet.
     sends_state: state follows instead of pings.
-    rank: this state is for the peer page of this rank. None: it is a peer checkpoint.
+    rank: this rank sends its records. None: the connection is for a peer checkpoint.
     question: the other agent should answer this instead of pings; see `ask`.
     """
 

@@ -1,7 +1,7 @@
 """Holds the state that must outlive the workers of a node, and tells the leader what is there.
 
-This is the shared memory with the in-memory checkpoints, the pages of ranks that have ended, and
-the pages that the ranks of the previous node send. The ranks use the memory without the agent.
+This is the shared memory with the in-memory checkpoints, and with the records of this node and of
+the previous one. The ranks use the memory without the agent.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from resilient.core.protocol import events as ev
 from resilient.core.protocol import wire
-from resilient.core.protocol.model import ResumeKind, StateCopy, Worker
+from resilient.core.protocol.model import StateCopy
 from resilient.core.protocol.node_memory.images import NodeMemory
 from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient.core.protocol.resume_point import in_runs
@@ -18,9 +18,8 @@ from resilient_run.core.agent_options import AgentOptions
 from resilient_run.core.decisions.cluster.parts import NodePlan
 from resilient_run.core.threads import in_thread
 from resilient_run.core.workers.memory_budget import MemoryBudget
-from resilient_run.core.workers.peer_pages import PeerPages
 from resilient_run.core.workers.process import WorkerProcess, ZygoteChannel
-from resilient_run.core.workers.rank_pages import RankPages
+from resilient_run.core.workers.received_records import ReceivedRecords
 from resilient_run.core.workers.table import ProcessTable
 from resilient_run.core.workers.writer import WriterProcess
 
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from resilient_run.core.network.peers import AgentHello, Connection
 
 Connect = Callable[[int | None], Awaitable["Connection | None"]]
-"""Opens a connection to the next node, for the peer page of a rank. With None for the rank, it is
+"""Opens a connection to the next node, for the records of a rank. With None for the rank, it is
 for a peer checkpoint."""
 
 FAILURES_TO_NAME = 5
@@ -59,7 +58,7 @@ class MemoryKeeper:
         self._options, self._processes = options, processes
         self._see, self._say, self._connect, self._trains = see, say, connect, trains
         self.shared = NodeMemory.create(options.num_slots)
-        self.rank_pages, self.peer_pages = RankPages(), PeerPages(LooseImages(self.shared))
+        self.received_records = ReceivedRecords(LooseImages(self.shared))
         self.budget = MemoryBudget(options, self.shared, zygote, see, say)
         self.writer = WriterProcess(zygote, self.shared, say, lambda: connect(None))
         self._reported: tuple[StateCopy, ...] = ()
@@ -70,24 +69,8 @@ class MemoryKeeper:
     def enter(self, plan: NodePlan) -> None:
         """Prepare a generation. Call this before its members get their orders."""
         self.shared.enter(plan.generation)
-        self._lend_records(plan)
+        self.received_records.flush()
         self._num_failed_connections = 0
-
-    def _lend_records(self, plan: NodePlan) -> None:
-        """Give one worker the rank-local state on this node that no rank has on its own page.
-
-        This also puts the records that have arrived for memory checkpoints into the store.
-        """
-        donors = [donor for _, donor, _ in plan.hand_overs if donor.node == self._options.node]
-        workers, point = [*(member.worker for member in plan.members), *donors], plan.resume_point
-        if workers and point.kind is ResumeKind.MEMORY:
-            for page in (*self.rank_pages.outside(plan), *self.peer_pages.of_step(point.step)):
-                self._processes.send(workers[0], wire.LendRecords(point.step), (page.fd,))
-
-    def lend_all_records(self, worker: Worker, step: int) -> None:
-        """Give a worker all rank-local state of a step that would be lost with this node."""
-        for page in (*self.rank_pages.of_step(step), *self.peer_pages.of_step(step)):
-            self._processes.send(worker, wire.LendRecords(step), (page.fd,))
 
     def report(self) -> None:
         """Report the checkpoints of this node, if they have changed."""
@@ -108,10 +91,10 @@ class MemoryKeeper:
         if hello.rank is None:
             self.writer.receive(fd)
         else:
-            self.peer_pages.receive(hello.rank, fd)
+            self.received_records.receive(hello.rank, fd)
 
     def connect_rank(self, process: WorkerProcess, generation: int, plan: NodePlan | None) -> None:
-        """Begin to give a rank a connection to its peer page. plan: the newest one."""
+        """Begin to give a rank a connection for its records. plan: the newest one."""
         task = asyncio.create_task(self._connect_rank(process, generation, plan))
         self._connecting.add(task)
         task.add_done_callback(self._connecting.discard)
@@ -143,7 +126,7 @@ class MemoryKeeper:
     def free(self) -> None:
         """Free the checkpoints of a complete training. The rest of the script may need room."""
         self.shared.end_transfers()
-        self.peer_pages.close()
+        self.received_records.close()
         in_thread(self._free_images)
 
     def _free_images(self) -> None:
@@ -153,9 +136,8 @@ class MemoryKeeper:
     def close(self) -> None:
         """Stop reporting and receiving. The writer process may still read the memory."""
         self._is_closed = True
-        self.peer_pages.close()
+        self.received_records.close()
 
     def release(self) -> None:
         """Give all memory back after `close`, because this process goes on without it."""
-        self.rank_pages.close()
         self.shared.close_when_unused()

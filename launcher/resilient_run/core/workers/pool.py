@@ -125,6 +125,7 @@ class WorkerPool:
         self.unfit_slots: set[int] = set()
         self._trains_on: wire.TrainsOn | None = None
         self._errors: dict[Worker, tuple[str, str]] = {}  # types and lines, in this generation
+        self._needed_bytes: dict[int, int] = {}  # by rank
         self._aborted_generation = -1
         self._next_poll: asyncio.TimerHandle | None = None
 
@@ -235,7 +236,7 @@ class WorkerPool:
             self.processes.kill(order.worker)
 
     def _give_state(self, order: ev.GiveState) -> None:
-        self.memory.lend_all_records(order.worker, order.bequest.resume_point.step)
+        self.memory.received_records.flush()
         self.processes.send(order.worker, order)
 
     def close_workers(self, order: ev.Close) -> None:
@@ -266,6 +267,8 @@ class WorkerPool:
 
     def enter(self, plan: NodePlan, in_new_processes: bool) -> None:
         """Tell this node's members of the plan to enter the generation."""
+        for process in self.processes.values():
+            self._note_needed_bytes(process)
         self.plan, self._errors = plan, {}
         self.memory.enter(plan)
         for member in plan.members:
@@ -275,13 +278,18 @@ class WorkerPool:
                 order = wire.Donate(plan.generation, number, *plan.store, plan.resume_point)
                 self.processes.send(donor, order)
         self.heartbeats.watch(plan)
-        pages = {worker: process.page for worker, process in self.processes.items()}
-        self.memory.rank_pages.enter(plan, pages)
         asyncio.get_running_loop().call_soon(self._finish_entering, plan)
+
+    def _note_needed_bytes(self, process: WorkerProcess) -> None:
+        """Note for the next worker of a rank how much memory this one has taken."""
+        rank = None if self.plan is None else self.plan.rank_of(process.worker)
+        if rank is not None and process.page.needed_bytes:
+            self._needed_bytes[rank] = process.page.needed_bytes
 
     def _enter_member(self, plan: NodePlan, member: Member, in_new_process: bool) -> None:
         assert plan.own is not None
-        page = self.memory.rank_pages.predecessor(plan, member.rank, member.worker)
+        process = self.processes.get(member.worker)
+        has_trained = process is not None and process.page.needed_bytes > 0
         start = wire.Start(
             generation=plan.generation,
             rank=member.rank,
@@ -301,16 +309,16 @@ class WorkerPool:
             has_next_node=plan.num_nodes > 1,
             node=plan.position,
             rack=plan.rack,
+            needed_bytes=0 if has_trained else self._needed_bytes.get(member.rank, 0),
         )
         for hook in self._hooks:
             start = hook.add_to_start(start)
-        process = self.processes.get(member.worker)
         if process is not None and process.slot != member.slot:
             # The spare may be stopped. After `Start`, the signal could undo a stop of the rank.
             process.kill(signal.SIGCONT)
             if (cores := self._options.launch.cores) and process.pid is not None:
                 affinity.bind(process.pid, cores[member.slot.local_rank])
-        self.processes.send(member.worker, start, () if page is None else (page.fd,))
+        self.processes.send(member.worker, start)
 
     def _finish_entering(self, plan: NodePlan) -> None:
         """Do the rest of `enter` that the workers do not have to wait for."""
@@ -384,7 +392,8 @@ class WorkerPool:
         for hook in self._hooks:
             hook.on_exit(process, event.status)
         self.memory.report()
-        self.memory.rank_pages.on_exit(process.worker, process.page)
+        self._note_needed_bytes(process)
+        process.page.close()
         (process.listener or self._see)(event)
 
     def _is_aborting(self, process: WorkerProcess) -> bool:
@@ -414,14 +423,12 @@ class WorkerPool:
                 table.footprint = table.footprint.with_device(True)
             case (
                 ev.WorkerJoined()
+                | ev.WorkerRestored()
                 | ev.SizeFixed()
                 | ev.CommitsChosen()
                 | ev.ScriptStepped()
                 | ev.StateKept()
             ):
-                self._see(message)
-            case ev.WorkerRestored():
-                self.memory.rank_pages.restored(process.worker)
                 self._see(message)
             case ev.WorkerStepped():
                 self._see(message)

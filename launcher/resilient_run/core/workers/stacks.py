@@ -68,6 +68,8 @@ async def read(
     """
     asked = [process for process in workers if process.observed]
     now_ns, readings = time.monotonic_ns(), [process.page.read() for process in asked]
+    # A process may end during the wait, and its page is closed then.
+    in_data = {process.worker for process in asked if process.page.sight().waits_for_data}
     sizes = {process.logs.stacks: size(process.logs.stacks) for process in asked}
     await _ask_for_stacks(asked, sizes)
     found = []
@@ -80,7 +82,7 @@ async def read(
         if stack is None:
             state = diagnostics.describe_state(process.pid) or "hanging at an unknown place"
             stack = RankStack(rank, state=state)
-        if process.page.sight().waits_for_data and diagnostics.has_stopped_child(process.pid):
+        if process.worker in in_data and diagnostics.has_stopped_child(process.pid):
             stack = RankStack(rank, state="waiting for a data worker that is stopped (SIGSTOP)")
         elif stack.function == _DATA_LOADER:
             stack = await _in_data_process(process, rank) or stack

@@ -71,7 +71,7 @@ class StorageService(AgentService):
         )
         self._needs_writer = bool(options.checkpoint_every)  # until it has been started
         self._may_persist = True
-        self._pages_given = -1, -1  # the attempt and the step of the last `_persist`
+        self._records_ordered = -1, -1  # the attempt and the step of the last `_persist`
         self._persisted_by_ended = 0  # the newest step on disk that dead workers have reported
         self._is_disk_empty = False  # a leader forgets the job at its end, maybe before this node
 
@@ -113,18 +113,14 @@ class StorageService(AgentService):
         """Have a worker write a checkpoint.
 
         A rank may have died, or found the disk full, before it has written its rank-local state. So
-        the worker first gets the heartbeat pages of the ranks of this node, and the peer pages. The
-        records in the store come last, because a page may have a newer one.
+        the worker first writes the records in the store of this node.
         """
         self._copies.writes_last |= 0 in order.shards
         send, memory = self._agent.processes.send, self._agent.memory
         send(order.worker, self._claims.status)
-        if (order.attempt, order.step) != self._pages_given:  # once for all writers of the node
-            self._pages_given = order.attempt, order.step
-            for page in memory.rank_pages.of_step(order.step):
-                send(order.worker, LeaveRandom(order.step), (page.fd,))
-            for page in memory.peer_pages.of_step(order.step):
-                send(order.worker, LeaveRandom(order.step, True), (page.fd,))
+        if (order.attempt, order.step) != self._records_ordered:  # once for all writers of the node
+            self._records_ordered = order.attempt, order.step
+            memory.received_records.flush()
             send(order.worker, LeaveRandom(order.step))
         send(order.worker, order)
 

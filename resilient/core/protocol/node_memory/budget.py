@@ -9,8 +9,10 @@ held image gets memory only if no use loses its own for it; see loose.py.
 """
 
 import enum
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
+
+from resilient.core.protocol.model import Version
 
 SHARE_AT_START = 0.04
 """The part of the limit that the node may take before the training has shown what it needs. It is
@@ -19,11 +21,10 @@ left over if the limit is 1.05 times the peak."""
 GROWTH, SHARE_FOR_KERNEL = 0.1, 0.02
 """The margin that stays free: a part of the training's peak, and a part of the limit."""
 
-NUM_NEW_TURNS, NUM_TURNS_IF_FULL = 4, 2
-"""The number of newest turns whose records stay, even if the node has no checkpoint of them. Their
-checkpoint may still be in progress, lie on another node, or be on its way to the disk. If the
-node has no room for memory checkpoints, all nodes copy only the steps that go to the disk. These
-are written one at a time, and another node keeps the last two."""
+NUM_NEW_VERSIONS, NUM_VERSIONS_IF_FULL = 4, 2
+"""The number of newest versions whose records stay, even if the node has no copy of them. This copy
+may still be in progress, or lie on another node. If the node has no room for memory checkpoints,
+the records serve only the disk and the tensors of the ranks, which need only the last two."""
 
 Turn = tuple[int, int]
 """See `StateCopy.turn`."""
@@ -120,12 +121,17 @@ def admits(num_bytes: int, wishes: Wishes, taken: Mapping[int, int], room: Room)
 
 
 def retain_records(
-    of_records: Collection[Turn], of_checkpoints: Collection[Turn], wishes: Wishes, room: Room
-) -> set[Turn]:
-    """Return the turns whose records stay. A checkpoint always keeps the records of its ranks."""
+    of_records: Sequence[Version], of_checkpoints: Collection[Version], wishes: Wishes, room: Room
+) -> set[Version]:
+    """Return the versions whose records stay. A checkpoint always keeps the records of its ranks.
+
+    Args:
+        of_records: begins with the version that was stored last.
+    """
     is_refused = room.has_trained and Use.OWN in wishes.keys() - retain(wishes, room)
-    newest = sorted(set(of_records))[-(NUM_TURNS_IF_FULL if is_refused else NUM_NEW_TURNS) :]
-    return {turn for turn in of_records if turn in newest or turn in of_checkpoints}
+    versions = list(dict.fromkeys(of_records))
+    newest = versions[: NUM_VERSIONS_IF_FULL if is_refused else NUM_NEW_VERSIONS]
+    return {version for version in versions if version in newest or version in of_checkpoints}
 
 
 def _promised_bytes(wishes: Wishes, taken: Mapping[int, int], room: Room) -> int:

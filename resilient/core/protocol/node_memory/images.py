@@ -95,7 +95,7 @@ class ImageKind(enum.IntEnum):
     """The content of an image."""
 
     CHECKPOINT = 0  # a shard of this node or of the previous one
-    RECORD = 1  # the small state of one rank, for the checkpoints with the same turn
+    RECORD = 1  # the small state of one rank, for the checkpoints of the same version
     RESULT = 2  # the parameters that a training has left; see state/committed_step/result.py
     CONTINUATION = 3  # the state for a new process; see process/new_process.py
 

@@ -16,12 +16,13 @@ import fcntl
 import os
 import time
 import zlib
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from operator import attrgetter
 from typing import NamedTuple
 
-from resilient.core.protocol.model import StateCopy
-from resilient.core.protocol.node_memory.budget import Turn, retain_records
+from resilient.core.protocol.model import StateCopy, Version
+from resilient.core.protocol.node_memory.budget import retain_records
 from resilient.core.protocol.node_memory.files import FLOCK
 from resilient.core.protocol.node_memory.images import (
     LARGE_SLOTS,
@@ -55,9 +56,11 @@ class LooseImages:
     # ------------------------------------------------------------ records
 
     def keep_record(self, label: StateCopy, rank: int, local_rank: int, record: bytes) -> None:
-        """Store the record of a rank for the checkpoints with the turn of this label.
+        """Store the record of a rank for the checkpoints with the version of this label.
 
-        It replaces an earlier one of this rank and turn, as soon as it is complete.
+        As soon as it is complete, it replaces an earlier one of this rank, version and generation.
+        Each restore stores the version again, maybe for another mesh. The record of the generation
+        that has made the version then stays, too, because the job may return to that mesh.
 
         Raises:
             OSError: the node has no memory or no slot for it.
@@ -68,19 +71,36 @@ class LooseImages:
             memory.write_bytes(claim.slot, 0, memoryview(record))
             image = Image(time.monotonic_ns(), label, len(record), claim.slot, ImageKind.RECORD)
             memory.publish(image._replace(rank=rank, local_rank=local_rank, crc=zlib.crc32(record)))
-        records, of_checkpoints = self.records(), {image.turn for image in memory.checkpoints()}
-        turns = [image.turn for image in records]
-        self._free(records, retain_records(turns, of_checkpoints, *memory.ledger.read()))
+        self._free_surplus()
+
+    def _free_surplus(self) -> None:
+        memory, records = self._memory, self.records()
+        of_checkpoints = {image.label.version for image in memory.checkpoints()}
+        versions = [image.label.version for image in records]
+        retained = retain_records(versions, of_checkpoints, *memory.ledger.read())
+        by_place: dict[tuple[Version, int, int], list[Image]] = {}
+        for image in records:
+            if (version := image.label.version) in retained:
+                by_place.setdefault((version, image.rank, image.local_rank), []).append(image)
+        kept = {same[0].slot for same in by_place.values()}
+        kept |= {min(same, key=attrgetter("label.generation")).slot for same in by_place.values()}
+        self._free(image for image in records if image.slot not in kept)
+
+    def free_abandoned(self, version: Version, generation: int) -> None:
+        """Free the older records after the version with which this generation begins. It makes
+        these versions again, maybe with other values or on another mesh."""
+        older = (image for image in self.records() if image.label.generation < generation)
+        self._free(image for image in older if image.label.version > version)
 
     def free_records(self) -> None:
         """Free all records, because the training is complete."""
-        self._free(self.records(), ())
+        self._free(self.records())
 
     def records(self) -> list[Image]:
-        """Return the entries of the records, beginning with the newest turn."""
+        """Return the entries of the records, newest first: by generation, and then by version."""
         images = self._memory.images(self._memory.ledger.held())
         records = (image for image in images if image.kind == ImageKind.RECORD)
-        return sorted(records, key=lambda image: image.turn, reverse=True)
+        return sorted(records, key=attrgetter("label.generation", "label.version"), reverse=True)
 
     def read_record(self, image: Image) -> bytes | None:
         """Return a record, or None if it has been freed meanwhile."""
@@ -97,16 +117,13 @@ class LooseImages:
         )
         return [record for record in found if record is not None]
 
-    def _free(self, records: list[Image], turns: Collection[Turn]) -> None:
-        """Free the records, except for the newest one of each rank in these turns."""
-        memory, seen = self._memory, set()
+    def _free(self, records: Iterable[Image]) -> None:
+        memory = self._memory
         for image in records:
-            key = image.turn, image.rank, image.local_rank
-            if (image.turn not in turns or key in seen) and (claim := self._claim(image.slot)):
+            if claim := self._claim(image.slot):
                 with _releasing(claim.fd):
                     if memory.images([image.slot]) == [image]:  # else the slot has a new image
                         memory.clear(image.slot)
-            seen.add(key)
 
     # ------------------------------------------------------------ results and continuations
 

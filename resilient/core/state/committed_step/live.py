@@ -404,8 +404,11 @@ class LiveState:
             self._open = _OpenStep(verdict, self._open.before if self._open else None)
         of_rank = self.rank_state.read(0, step=step)
         state = self._record(step, of_rank)
-        self.records.keep(step, self.add_digest(state, of_rank))
+        self.store_record(step, self.add_digest(state, of_rank))
         return state.snapshot
+
+    def store_record(self, step: int, record: RankRecord) -> None:
+        self.records.store(self.placement.state_copy(step, "memory", record.num_sections), record)
 
     @property
     def takes_digests(self) -> bool:

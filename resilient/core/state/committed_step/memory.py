@@ -246,12 +246,11 @@ class MemorySaver:
         return begun
 
     def store_record(self, step: int) -> bool:
-        """Keep this rank's small state for a memory checkpoint. Return whether the step is new."""
+        """Note that a memory checkpoint begins. Return whether the step is new."""
         self._context.settle()  # each copy begins here
         if self._context.memory_checkpoints is None or self._newest_step == step:
             return False
-        self._newest_step, records = step, self._live.records
-        records.store(self._live.placement.state_copy(step, "memory", records.num_sections))
+        self._newest_step = step
         return True
 
     def _wait_if_written_early(self, step: int) -> None:

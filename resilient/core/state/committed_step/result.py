@@ -23,7 +23,12 @@ from resilient.core.state.fingerprint import checksums_of
 from resilient.core.state.manifest import Metadata
 from resilient.core.state.objects.protectable import Replicated
 from resilient.core.state.parts import as_part
-from resilient.core.state.small_state.record import RankRecord, num_sections_in, with_values_of
+from resilient.core.state.small_state.record import (
+    RankRecord,
+    num_sections_in,
+    record_of,
+    with_values_of,
+)
 from resilient.core.state.snapshot import StateSnapshot, Tensors
 
 
@@ -125,7 +130,7 @@ class KeptResult:
         """Let the result, if there is one, replace the state that was just committed."""
         if self._result is not None:
             state = self._live.committed = self.in_place_of(snapshot)
-            self._live.records.accept(state.step, state.snapshot.metadata.record)
+            self._live.store_record(state.step, record_of(state.snapshot.metadata.record))
 
     def in_place_of(self, snapshot: StateSnapshot) -> CommittedState:
         """Return the result in place of this later state of the same step.

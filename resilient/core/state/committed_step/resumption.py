@@ -14,7 +14,6 @@ import msgspec
 from resilient.core import on_demand
 from resilient.core.checks.suspicions import suspect
 from resilient.core.protocol.model import ResumeKind, ResumePoint
-from resilient.core.protocol.page import Page
 from resilient.core.protocol.ranks import describe, from_spans
 from resilient.core.state.committed_step.changes import ScriptChanges
 from resilient.core.state.committed_step.context import RankContext
@@ -30,7 +29,7 @@ from resilient.core.state.objects.shard import wrongly_derived
 from resilient.core.state.owners import Owners, find_owners
 from resilient.core.state.parts import Part
 from resilient.core.state.small_state.rank_state import RecordsLost
-from resilient.core.state.small_state.record import num_sections_in
+from resilient.core.state.small_state.record import num_sections_in, outline_of
 from resilient.core.state.snapshot import StateSnapshot
 from resilient.errors import CheckpointCorrupt, CheckpointError, CheckpointMissing, ConfigError
 
@@ -69,7 +68,6 @@ class Resumption:
         registry: ProtectedObjects,
         place: Placement,
         options: RankOptions,
-        predecessor: Page | None,
         confirm: Callable[[], None],
     ) -> tuple[ProtectedObjects, Restoration]:
         """Give the objects the state of the resume point; see `Protected.protect`.
@@ -113,17 +111,17 @@ class Resumption:
                 for label, read in holdings.copies.items()
                 if not label.is_live
             }
-        holdings.record = None if is_initial else self._find_record(predecessor)
+        holdings.record = None if is_initial else self._find_record()
         restoration.describe(options, holdings, context.agree)
         context.divide(restoration.shard_map)
         if (checkpoints := context.memory_checkpoints) is not None:
             checkpoints.erase_after(point.version)
         self._memory.enter(place.generation, point.step)
-        self._live.records.begin_sending(point.step, predecessor)
+        self._live.records.enter(point.version, place.generation)
         if is_initial:
             restoration.begin(equalizes=context.own_axes is None)
         else:
-            self._complete(registry, self._restore(restoration, holdings, predecessor), confirm)
+            self._complete(registry, self._restore(restoration, holdings), confirm)
         self.needed = point if restoration.reads_memory else None
         self._sources.give_up()
         return registry, restoration
@@ -181,17 +179,14 @@ class Resumption:
         self._live.rank_state.set_of_some(registry.of_some)
         return registry, owners
 
-    def _restore(
-        self, restoration: Restoration, holdings: Holdings, predecessor: Page | None
-    ) -> StateSnapshot:
+    def _restore(self, restoration: Restoration, holdings: Holdings) -> StateSnapshot:
         """Give the objects the state of the resume point, and return this state. Collective."""
         context, live = self._context, self._live
         point, record, others = context.resume_point, holdings.record, []
         snapshot = restoration.load(point.step, holdings, context.note, is_start=point.is_start)
         num_sections = num_sections_in(snapshot.metadata)
         if point.kind is ResumeKind.MEMORY:
-            record = self._find_record(predecessor, num_sections)
-            others = live.records.offer(point.step, predecessor)
+            others = [data for data in live.records.offer(point.step) if _is_in(point, data)]
         else:
             self.loaded = point.step, num_sections
             if (old := restoration.heirs.get(context.rank, context.rank)) != context.rank:
@@ -240,7 +235,7 @@ class Resumption:
         self._changes.note(changes)
         return part
 
-    def _find_record(self, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
+    def _find_record(self) -> bytes | None:
         """Return this rank's `RankRecord` of the resume point, or None; see `RecordLog.find`.
 
         The record on disk is also needed if a fault has interrupted this rank while it loaded the
@@ -249,10 +244,17 @@ class Resumption:
         context = self._context
         step, data = context.resume_point.step, None
         if context.resume_point.kind is ResumeKind.MEMORY:
-            data = self._live.records.find(step, predecessor, num_sections)
+            data = self._live.records.find(context.resume_point.version)
+            data = data if data and _is_in(context.resume_point, data) else None
         if context.resume_point.kind is ResumeKind.DURABLE:
             data = self._stored().read_record(step, context.rank)
         elif data is None and context.stores_checkpoints:
             with suppress(CheckpointError):
                 data = self._stored().read_record(step, context.rank)
         return data
+
+
+def _is_in(point: ResumePoint, record: bytes) -> bool:
+    """Return whether a record of the step is not from a branch that the job has given up. A node
+    that has had no rank for a while may still have such records."""
+    return outline_of(record).generation >= point.first_generation

@@ -79,7 +79,9 @@ class SectionCommit:
             state = self._result.in_place_of(state.snapshot) if has_result else state
         record = encode(of_rank.record) if state is None else state.snapshot.metadata.record
         self._section = _Section(committed.step, record, state)
-        live.records.prepare(committed.step, record)
+        before = live.records.committed
+        live.store_record(committed.step, record_of(record))
+        live.records.committed = before  # until the section ends
 
     def end(self, *, is_complete: bool = True, is_copied: bool = False) -> None:
         """Add the changes of the prepared section to the newest step, because all ranks have voted.
@@ -96,12 +98,9 @@ class SectionCommit:
         """
         live = self._live
         section, self._section = self._section, None
-        if section is None:
+        if section is None or not is_complete:
             return
-        if not is_complete:  # the newest record on the page must be a valid one
-            live.records.accept(section.step, live.records.by_step[section.step])
-            return
-        live.records.accept(section.step, section.record)
+        live.records.committed = record_of(section.record)
         if section.state is not None:
             before, live.committed = live.committed, section.state
             if live.placement.num_shards == 1:
@@ -131,7 +130,7 @@ class SectionCommit:
     def include(self, version: Version) -> None:
         """End the prepared section if the job continues with its version. Otherwise forget it."""
         if self._section is not None and self.has_prepared(version):
-            self._live.records.accept(version.step, self._section.record)
+            self._live.records.committed = record_of(self._section.record)
             if self._live.has_step(version.step):
                 self._live.committed = self._section.state
         self._section = None

@@ -147,7 +147,7 @@ class Holdings:
         give_up_own: does so only for the part with which the process has trained.
         copies: for the label of each part, a function that returns the part.
         shard: the main shard with which the process has trained, even if it is gone, or -1.
-        record: the small state that this process or its predecessor has kept of the step.
+        record: the small state of the resume point that was made in the place of this process.
     """
 
     give_up: Callable[[], None]
@@ -672,7 +672,7 @@ class Restoration:
 
         Args:
             snapshot: the result of `load`.
-            own: the record of this process or of its predecessor, if there is one.
+            own: see `Holdings.record`.
             others: the result of `RecordLog.offer`.
             own_axes: see `RankContext`.
         """

@@ -1,8 +1,8 @@
 """The small state of one rank: its random number generators, and the fields of its objects.
 
 No other rank may have this state, so it must outlive the process. `RankState` reads it from the
-`ProtectedFields` at each commit, and gives a `RankRecord` to the `RecordLog`. The `RankComparison`
-knows which values differ between the ranks.
+`ProtectedFields` for each checkpoint, as a `RankRecord` that the `RecordLog` keeps. The
+`RankComparison` knows which values differ between the ranks.
 
 Each snapshot of the whole state also contains the record of the rank that has made it. This record
 is the *reference*. A rank continues with its own record. If that is *gone* with its node and the
@@ -22,9 +22,8 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from resilient.core.checks.suspicions import suspect
-from resilient.core.protocol.model import LostRecords
+from resilient.core.protocol.model import LostRecords, StateCopy
 from resilient.core.protocol.node_memory.loose import LooseImages
-from resilient.core.protocol.page import Page
 from resilient.core.protocol.ranks import Ranks, Spans, from_ranks, from_spans, spans
 from resilient.core.state.encoding import Node, encode
 from resilient.core.state.objects.optimizers import ProtectedOptimizer
@@ -91,7 +90,7 @@ class _Restored(NamedTuple):
 
 
 class RankState:
-    """Makes the record of each commit, and chooses the values with which a rank continues.
+    """Makes the record of each checkpoint, and chooses the values with which a rank continues.
 
     Attributes:
         epoch_start, of_loaders, early_hooks: go into the next records. They are replaced, and
@@ -100,16 +99,14 @@ class RankState:
         flag, was_flagged: a function that `settle` calls, and whether it was true on any rank.
 
     Args:
-        page: keeps the records if this process dies. None: nothing keeps them.
         note: is called with each line that the user should read.
         has_derived_random: the random numbers are a function of the seed, the step and the
             microbatch, so the generators need not be kept.
-        store: keeps the records for the memory checkpoints. None: there are no such checkpoints.
+        store: keeps the records if this process dies. None: nothing keeps them.
     """
 
     def __init__(
         self,
-        page: Page | None,
         note: Callable[[str], None],
         *,
         has_derived_random: bool = False,
@@ -122,7 +119,7 @@ class RankState:
         self.flag: Callable[[], bool] = bool
         self.was_flagged = False
         self.fields = ProtectedFields(keeps_buffers=not has_derived_random)
-        self.records = RecordLog(page, note, store)
+        self.records = RecordLog(note, store)
         self._comparison = RankComparison(self.fields)
         self._random = None if has_derived_random else RandomState()
         self._rank, self._generation = 0, -1
@@ -143,7 +140,6 @@ class RankState:
     ) -> None:
         """Take a place in a generation, with these objects; see `ProtectedFields.attach`."""
         self._rank, self._layout, self._generation = rank, layout, generation
-        self.records.rank = rank
         self.fields.attach(objects, others, protected, optimizers)
         self._new, self.early_hooks = {}, ()
 
@@ -221,7 +217,11 @@ class RankState:
         """Take the current values as those of the first step."""
         self._comparison.differing, self.epoch_start = frozenset(), None
         self.of_loaders = {}
-        self.records.keep(step, self._record_of(self.fields.first))
+        self._store(step, self._record_of(self.fields.first))
+
+    def _store(self, step: int, record: RankRecord) -> None:
+        label = StateCopy(step, "memory", self._generation, num_sections=record.num_sections)
+        self.records.store(label, record)
 
     def find_new_fields(self, snapshot: StateSnapshot) -> list[str]:
         """Let the fields that a checkpoint lacks keep their first values in the next `restore`.
@@ -355,7 +355,7 @@ class RankState:
                 key: self.fields.first.get(key, b"") for key in self._comparison.differing - known
             }
             self._take(replace(record, values=record.values | without_buffers(first)))
-        self.records.keep(step, self.records.committed)
+        self._store(step, self.records.committed)
         self.records.borrowed.clear()
         return encode(self.records.committed)
 

@@ -11,13 +11,15 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from resilient.core.protocol.page import AREA_BYTES
 from resilient.core.state.encoding import decode, encode, nodes_of_tensors
 from resilient.core.state.manifest import Metadata
 from resilient.core.state.objects.plain import MAX_SMALL_BYTES
 from resilient.core.state.objects.values import pack_small, sizes_of
 from resilient.core.state.small_state.rng import Generators
 from resilient.errors import CheckpointCorrupt
+
+MAX_FIELD_BYTES = 16 << 20
+"""A field whose encoding is longer counts as large, even if it has no large tensor."""
 
 _NUMBERS = frozenset({type(None), bool, int, float})
 
@@ -82,12 +84,6 @@ class RankRecord(msgspec.Struct, frozen=True, array_like=True):
     digests: tuple[StateDigest, ...] = ()
     early_hooks: tuple[str, ...] = ()
 
-    @property
-    def value_bytes(self) -> int:
-        """The size of the values. The encoded record is a little larger."""
-        at_start = self.epoch_start.values if self.epoch_start else {}
-        return sum(map(len, (*self.values.values(), *at_start.values())))
-
 
 class Outline(msgspec.Struct, frozen=True, array_like=True):
     """The first fields of a `RankRecord`, which say whose it is. The values may have many MiB, so
@@ -121,7 +117,7 @@ def dump_fields(plains: Mapping[str, Any]) -> Values:
     nodes = iter(nodes_of_tensors([tensor for _, some in packed.values() for tensor in some]))
     values = dict.fromkeys(plains, b"")
     for key, (node, tensors) in packed.items():
-        if len(data := encode([node, list(islice(nodes, len(tensors)))])) <= AREA_BYTES:
+        if len(data := encode([node, list(islice(nodes, len(tensors)))])) <= MAX_FIELD_BYTES:
             # The encoder leaves up to a third of its buffer unused, and the record is kept.
             values[key] = bytes(memoryview(data))
     return values
@@ -131,7 +127,7 @@ def _is_large(plain: Any) -> bool:
     if type(plain) in _NUMBERS:
         return False
     array_bytes, num_characters, num_items = sizes_of(plain)
-    return array_bytes > MAX_SMALL_BYTES or num_characters + num_items > AREA_BYTES
+    return array_bytes > MAX_SMALL_BYTES or num_characters + num_items > MAX_FIELD_BYTES
 
 
 _decoder = msgspec.msgpack.Decoder(RankRecord)

@@ -1,121 +1,56 @@
 """Keeps the records of a rank, so that they outlive its process, and finds them after a fault.
 
-At each commit, the rank writes a `RankRecord` to the page that its agent holds, and sends it to the
-next node. The record for a memory checkpoint goes to the memory of the node.
-**A record belongs to the rank, and not to a process or a node.** After a fault, each rank gets the
-newest record for its place, wherever it is.
+For each checkpoint, a rank stores its `RankRecord` in three places: in its process, in the store of
+its node (node_memory/loose.py), and in the store of the next node (protocol/record_transfer.py).
+
+**A record belongs to the rank, and not to a process or a node.** In a restore, each process offers
+all records of the resume point that it can read, and each rank gets the one for its place; see
+`Restoration.restore_rank`. A process without a rank sends its offer to one that has a rank.
 """
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from resilient.core.protocol.model import StateCopy
-from resilient.core.protocol.node_memory.loose import RECEIVED, LooseImages
-from resilient.core.protocol.page import Page
+from resilient.core.protocol.model import StateCopy, Version
+from resilient.core.protocol.node_memory.loose import LooseImages
 from resilient.core.state.encoding import encode
-from resilient.core.state.small_state.record import (
-    RankRecord,
-    StateDigest,
-    by_sections,
-    outline_of,
-    record_of,
-)
+from resilient.core.state.small_state.record import RankRecord, StateDigest, by_sections
 
 if TYPE_CHECKING:
-    from resilient.core.protocol.peer_page import RecordSender
+    from resilient.core.protocol.record_transfer import RecordSender
+
+NUM_IN_PROCESS = 2
+"""The number of versions that a process keeps. The vote on the newest one may have failed."""
 
 
 class RecordLog:
-    """The records of the last steps, for the life of the process.
+    """The records of the last checkpoints, for the life of the process.
 
     Attributes:
-        committed: the record of the last commit, or of the restore.
-        borrowed: records of any ranks that the agent or a donor has given to this process, each
-            after its step. They are kept until a restore is complete.
-        local_rank: says which records in the memory of the node are this rank's own. None: the
+        committed: the record that was stored last, or that a restore has chosen.
+        in_process: the last records that this process has stored, oldest first.
+        borrowed: records of any ranks that another process has given to this one, each after its
+            step. They are kept until a restore is complete.
+        local_rank: says which records in the store of the node are this rank's own. None: the
             process has not protected anything yet, so none of them are.
         open_steps: the last steps after whose commit the body of the loop has gone on.
         may_publish: returns whether the record of a step may leave the process.
 
     Args:
-        page: keeps the records if this process dies. None: nothing keeps them.
         note: is called with each line that the user should read.
-        store: keeps the records for the memory checkpoints. None: there are no such checkpoints.
+        store: that of the node. None: the records end with the process.
     """
 
-    def __init__(
-        self, page: Page | None, note: Callable[[str], None], store: LooseImages | None
-    ) -> None:
+    def __init__(self, note: Callable[[str], None], store: LooseImages | None) -> None:
         self.committed = RankRecord()
-        self._sender: RecordSender | None = None
+        self.in_process: dict[Version, RankRecord] = {}
         self.borrowed: list[tuple[int, bytes]] = []
-        self.rank = 0
         self.local_rank: int | None = None
         self.open_steps: set[int] = set()
         self.may_publish: Callable[[int], bool] = lambda step: True
-        self._page, self._note, self._node_store = page, note, store
-        self._records: dict[int, RankRecord] = {}  # by step
-        self._has_named_store = False
-
-    def send_to(self, sender: RecordSender) -> None:
-        """Send the records to the next node, until `end_sending`."""
-        self._sender = sender
-
-    def end_sending(self) -> None:
-        if self._sender is not None:
-            self._sender.wait_sent()
-            self._sender.close()
-        self._sender = None
-
-    def free(self) -> None:
-        """Forget all records, because the job has finished."""
-        self.committed = RankRecord()
-        self._records, self.borrowed = {}, []
-        if self._page is not None:
-            self._page.free_records()
-
-    def borrow(self, records: Iterable[tuple[int, bytes]]) -> None:
-        """Add to the `borrowed` records."""
-        self.borrowed.extend(records)
-
-    def keep(self, step: int, record: RankRecord) -> None:
-        """Take a record as the newest one of a step."""
-        self._records[step] = self.committed = record
-        self._publish(step, record)
-        self._records = {k: kept for k, kept in self._records.items() if step - 1 <= k <= step}
-
-    def prepare(self, step: int, data: bytes) -> None:
-        """Write a record of a section to the page, because other ranks may end the section now."""
-        self._publish(step, record_of(data))
-
-    def accept(self, step: int, data: bytes) -> None:
-        """Take this confirmed record as that of a step."""
-        self.keep(step, record_of(data))
-
-    def _publish(self, step: int, record: RankRecord) -> None:
-        page = self._page
-        if page is not None and record.value_bytes <= page.area_bytes and self.may_publish(step):
-            area = page.keep(step, data := encode(record))
-            if area is not None and self._sender is not None:
-                self._sender.send(area, step, data)
-
-    def note_open(self, step: int) -> None:
-        """Note that the body of the loop goes on after the commit of a step. The record of a lost
-        rank then does not show that this rank has finished the step."""
-        self.open_steps = {step} | (self.open_steps & {step - 1})
-
-    @property
-    def by_step(self) -> dict[int, bytes]:
-        """The newest record that counts for each of the last steps."""
-        return {step: data for step in self._steps() if (data := self.own_record(step))}
-
-    def _steps(self) -> list[int]:
-        return sorted(self._records)
-
-    def own_record(self, step: int) -> bytes:
-        """Return one record of `by_step`, or b""."""
-        record = self._records.get(step)
-        return encode(record) if record else b""
+        self._note, self._node_store = note, store
+        self._sender: RecordSender | None = None
+        self._has_warned = False
 
     @property
     def num_sections(self) -> int:
@@ -127,94 +62,110 @@ class RecordLog:
         """The digests in the record of the committed step."""
         return self.committed.digests
 
-    # ------------------------------------------------------------ keeping and finding records
+    def note_open(self, step: int) -> None:
+        """Note that the body of the loop goes on after the commit of a step. The record of a lost
+        rank then does not show that this rank has finished the step."""
+        self.open_steps = {step} | (self.open_steps & {step - 1})
 
-    def store(self, label: StateCopy) -> None:
-        """Keep this rank's record for the checkpoint with this label, here and on the next node."""
-        store, step = self._node_store, label.step
-        if store is None or not self.may_publish(step) or not (data := self.own_record(step)):
+    def free(self) -> None:
+        """Forget all records of this process, because the job has finished."""
+        self.committed, self.in_process, self.borrowed = RankRecord(), {}, []
+
+    # ------------------------------------------------------------ storing records
+
+    def store(self, label: StateCopy, record: RankRecord) -> None:
+        """Keep this rank's record for the checkpoint with this label, and make it the newest one.
+
+        Each rank calls this before the vote on the checkpoint. So if any rank has confirmed the
+        checkpoint, all records are stored. This waits neither for a rank nor for the next node.
+        """
+        self.committed, version = record, label.version
+        earlier = [item for item in self.in_process.items() if item[0] < version]
+        self.in_process = dict([*earlier, (version, record)][-NUM_IN_PROCESS:])
+        if (store := self._node_store) is None or not self.may_publish(label.step):
             return
         assert self.local_rank is not None
+        data = encode(record)
         try:
-            store.keep_record(label, self.rank, self.local_rank, data)
+            store.keep_record(label, record.rank, self.local_rank, data)
         except OSError as error:
-            if not self._has_named_store:
-                self._has_named_store = True
+            if not self._has_warned:
+                self._has_warned = True
                 self._note(
-                    f"rank {self.rank}: the memory checkpoint of step {step} lacks its per-rank "
-                    f"state, because the node cannot keep it: {error}"
+                    f"rank {record.rank}: the memory checkpoint of step {label.step} lacks its "
+                    f"per-rank state, because the node cannot keep it: {error}"
                 )
-        if (sender := self._sender) is not None:
-            sender.send_stored(label, data, {image.turn for image in store.records()})
+        if self._sender is not None:
+            kept = {*self.in_process, *(image.label.version for image in store.records())}
+            self._sender.send(label, record.rank, data, kept)
 
-    def begin_sending(self, step: int, predecessor: Page | None) -> None:
-        """Send this rank's records of the resume point and of the memory checkpoints, and wait
-        until they have left.
+    def send_to(self, sender: RecordSender) -> None:
+        """Send the records to the next node, until `end_sending`."""
+        self._sender = sender
 
-        The next node may be a new one. It must have them before it can get the state, because the
-        job could then continue from this step without this node.
+    def enter(self, version: Version, generation: int) -> None:
+        """Begin a generation at a version: forget the later records, and send the other ones.
+
+        The next node may be a new one. It must have the records before it can get the state,
+        because the job could then continue without this node. So this waits until they have left.
         """
-        if self._page is None or (sender := self._sender) is None:
+        self.in_process = {old: kept for old, kept in self.in_process.items() if old <= version}
+        if (store := self._node_store) is None:
             return
-        for num_sections, data in sorted(self._by_sections(step, predecessor).items())[-2:]:
-            if outline_of(data).rank == self.rank:
-                sender.send(-1 - num_sections, step, data)  # no area has this number
-        if (store := self._node_store) is not None:
-            images = store.records()[::-1]
-            for image in images:
-                is_own = image.rank == self.rank and image.local_rank != RECEIVED
-                if is_own and (stored := store.read_record(image)):
-                    sender.send_stored(image.label, stored, {image.turn for image in images})
-        sender.wait_sent()
+        store.free_abandoned(version, generation)
+        if self._sender is None:
+            return
+        own = [image for image in store.records() if image.local_rank == self.local_rank]
+        # Another rank of the node may still be freeing an abandoned one.
+        versions = {image.label.version for image in own if image.label.version <= version}
+        for image in reversed(own):
+            if image.label.version in versions and (data := store.read_record(image)):
+                self._sender.send(image.label, image.rank, data, versions)
+        self._sender.wait_sent()
 
-    def find(self, step: int, predecessor: Page | None, num_sections: int = -1) -> bytes | None:
-        """Return this rank's newest record of a step, from this process, from its predecessor, or
-        from the store.
+    def end_sending(self) -> None:
+        """Wait briefly for the unsent records, because this rank may move to another node."""
+        if self._sender is not None:
+            self._sender.wait_sent()
+            self._sender.close()
+        self._sender = None
 
-        Args:
-            num_sections: ignore records with more sections, because these have not ended.
-        """
-        found = self._by_sections(step, predecessor)
-        fitting = [number for number in found if num_sections < 0 or number <= num_sections]
-        return found[max(fitting)] if fitting else None
+    # ------------------------------------------------------------ finding records
 
-    def _by_sections(self, step: int, predecessor: Page | None = None) -> dict[int, bytes]:
-        """Return the newest record of a step for each number of sections."""
-        stored = [] if self.local_rank is None else self.stored(step, self.local_rank)
-        inherited = _kept_on(predecessor, step)
-        if stored:
-            # If the ranks have new numbers, the predecessor had another local rank. Its record
-            # then belongs to the process there, and two ranks must not continue with the same one.
-            rank = outline_of(stored[0]).rank
-            inherited = [data for data in inherited if outline_of(data).rank == rank]
-        return by_sections([*self._of_this_process(step), *inherited, *stored])
+    def borrow(self, records: Iterable[tuple[int, bytes]]) -> None:
+        """Add to the `borrowed` records."""
+        self.borrowed.extend(records)
 
-    def _of_this_process(self, step: int) -> list[bytes]:
-        own = [data] if (data := self.own_record(step)) else []
-        return [*own, *_kept_on(self._page, step)]
+    def find(self, version: Version) -> bytes | None:
+        """Return the newest record of a version that was made in the place of this process."""
+        return self._own(version.step).get(version.num_sections)
+
+    def offer(self, step: int) -> list[bytes]:
+        """Return all records of a step that this process and the store have, for any rank."""
+        borrowed = [data for of_step, data in self.borrowed if of_step == step]
+        return list(dict.fromkeys([*self._of_process(step), *self.stored(step), *borrowed]))
 
     def stored(self, step: int, local_rank: int | None = None) -> list[bytes]:
         """Return the records of a step in the store of the node; see `LooseImages.records_of`."""
         return [] if self._node_store is None else self._node_store.records_of(step, local_rank)
 
-    def offer(self, step: int, predecessor: Page | None = None) -> list[bytes]:
-        """Return all records of a step that this process and the store have, for any rank. Those of
-        one page are ordered from the newest to the oldest."""
-        on_pages = *self._of_this_process(step), *_kept_on(predecessor, step)
-        borrowed = [data for of_step, data in self.borrowed if of_step == step]
-        return list(dict.fromkeys([*on_pages, *borrowed, *self.stored(step)]))
-
     def newest_records(self, in_memory: Iterable[int]) -> Iterator[tuple[int, dict[int, bytes]]]:
-        """Yield each step that may become a checkpoint, newest first, with the records of this
-        process by their number of sections.
+        """Yield each step that may become a checkpoint on disk, newest first, with the records of
+        this place by their number of sections.
 
         Args:
             in_memory: the steps of the memory checkpoints.
         """
-        for step in sorted({*self._steps(), *in_memory}, reverse=True):
-            if self.may_publish(step):  # no rank has ended fewer sections than the last two here
-                yield step, dict(sorted(self._by_sections(step).items())[-2:])
+        for step in sorted({*(version.step for version in self.in_process), *in_memory})[::-1]:
+            if self.may_publish(step):
+                yield step, self._own(step)
 
+    def _own(self, step: int) -> dict[int, bytes]:
+        """Return the records of a step for the place of this process, by number of sections."""
+        stored = [] if self.local_rank is None else self.stored(step, self.local_rank)
+        # The store comes first, because the process may have had another place. Two ranks must not
+        # continue with the same record.
+        return by_sections([*stored, *self._of_process(step)])
 
-def _kept_on(page: Page | None, step: int) -> list[bytes]:
-    return [] if page is None else list(page.all_kept(step))
+    def _of_process(self, step: int) -> list[bytes]:
+        return [encode(kept) for version, kept in self.in_process.items() if version.step == step]

@@ -15,9 +15,9 @@ import pytest
 import torch
 
 from resilient.core.host_memory import is_in_memory
-from resilient.core.protocol.model import StateCopy
+from resilient.core.protocol.model import StateCopy, Version
 from resilient.core.protocol.node_memory import ledger
-from resilient.core.protocol.node_memory.budget import NUM_NEW_TURNS, Use
+from resilient.core.protocol.node_memory.budget import NUM_NEW_VERSIONS, Use
 from resilient.core.protocol.node_memory.images import (
     LARGE_SLOTS,
     RECORD_SLOTS,
@@ -27,13 +27,13 @@ from resilient.core.protocol.node_memory.images import (
 )
 from resilient.core.protocol.node_memory.ledger import LOOSE_SLOTS
 from resilient.core.protocol.node_memory.loose import RECEIVED, LooseImages
-from resilient.core.protocol.page import Page
 from resilient.core.state.copies import held_image
 from resilient.core.state.copies.held_image import ImageHolder
 from resilient.core.state.encoding import encode
 from resilient.core.state.manifest import Metadata
 from resilient.core.state.small_state.rank_state import RankState
-from resilient.core.state.small_state.record import RankRecord
+from resilient.core.state.small_state.record import RankRecord, record_of
+from resilient.core.state.small_state.record_log import RecordLog
 from tests.components.state.writing import part_of, used_mib
 from tests.support.waiting import wait_until
 
@@ -75,24 +75,44 @@ def test_a_checkpoint_keeps_the_records_of_its_ranks_and_the_other_ones_go(memor
             store.keep_record(label(step), rank, local_rank, b"%d of %d" % (step, rank))
     assert store.records_of(2) == [b"2 of 0", b"2 of 5", b"2 of 4"]
     assert store.records_of(2, 1) == [b"2 of 5"]
-    assert {its.step for its in store.records()} == {2, *range(40 - NUM_NEW_TURNS, 40)}
-    assert max(memory.ledger.held()) <= RECORD_SLOTS[3 * (NUM_NEW_TURNS + 1)], "slots are reused"
+    assert {its.step for its in store.records()} == {2, *range(40 - NUM_NEW_VERSIONS, 40)}
+    assert max(memory.ledger.held()) <= RECORD_SLOTS[3 * (NUM_NEW_VERSIONS + 1)], "slots are reused"
     store.free_records()
     assert not store.records() and not memory.ledger.held()
 
 
-def test_the_newest_record_of_a_step_comes_first_and_replaces_that_of_its_turn(memory):
+def test_the_newest_record_of_a_step_comes_first_and_replaces_that_of_its_generation(memory):
     store = LooseImages(memory)
-    for generation, data in (1, b"repeated"), (0, b"sent again"), (1, b"after a section"):
+    for generation, data in (1, b"repeated"), (0, b"sent again"), (1, b"taken again"):
         store.keep_record(label(8, generation), 0, 0, data)
-    assert store.records_of(8) == [b"after a section", b"sent again"]
+    assert store.records_of(8) == [b"taken again", b"sent again"]
+    store.keep_record(label(8, 2), 0, 0, b"restored")
+    assert store.records_of(8) == [b"restored", b"sent again"], "the first one has the first mesh"
+
+
+def test_each_version_keeps_its_record_until_the_job_abandons_it(memory):
+    log = RecordLog(print, LooseImages(memory))
+    log.local_rank = 0
+
+    def store(step, num_sections, generation):
+        record = RankRecord(num_sections=num_sections, generation=generation)
+        log.store(StateCopy(step, "memory", generation, num_sections=num_sections), record)
+        return encode(record)
+
+    versions = [Version(8, 0), Version(8, 1), Version(8, 2), Version(9, 0)]
+    records = [store(*version, 0) for version in versions]
+    assert list(map(log.find, versions)) == records and log.find(Version(8, 3)) is None
+    log.enter(versions[1], 1)
+    assert list(map(log.find, versions)) == [*records[:2], None, None]
+    log.may_publish = lambda step: False
+    assert store(9, 0, 1) == log.find(Version(9)) and not log.stored(9)
 
 
 def test_a_record_that_is_freed_while_it_is_read_is_absent(memory):
     store = LooseImages(memory)
     store.keep_record(label(0), 0, 0, b"the oldest")
     (image,) = store.records()
-    for step in range(1, 2 + NUM_NEW_TURNS):
+    for step in range(1, 2 + NUM_NEW_VERSIONS):
         store.keep_record(label(step), 0, 0, b"a newer one")
     assert memory.kind_in(image.slot) is not None and store.read_record(image) is None
 
@@ -113,15 +133,14 @@ def test_only_the_rank_of_a_slot_takes_its_record_for_its_own(memory):
     records = [encode(RankRecord(layout=(1, 10, 1), rank=rank)) for rank in (8, 9)]
     for local_rank, record in enumerate(records):
         store.keep_record(label(5), 8 + local_rank, local_rank, record)
-    state = RankState(None, print, store=store)
+    state = RankState(print, store=store)
     found = dict(state.records.newest_records([5]))
     assert found == {5: {}}, "a process that is interrupted in its set-up does not know its rank"
 
-    with closing(Page.create()) as of_old_rank_8:
-        of_old_rank_8.keep(5, records[0])
-        state.records.local_rank = 1
-        assert state.records.find(5, of_old_rank_8) == records[1]
-        assert set(state.records.offer(5)) == set(records)
+    state.records.in_process[Version(5)] = record_of(records[0])  # of the place before
+    state.records.local_rank = 1
+    assert state.records.find(Version(5)) == records[1]
+    assert set(state.records.offer(5)) == set(records)
 
 
 def keep_records_for_ever(rank: int, memory_fd: int) -> int:

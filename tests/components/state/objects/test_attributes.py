@@ -13,6 +13,7 @@ from torch import nn
 from torch.jit._script import script  # public only before torch 2.16
 from torch.nn.utils import prune
 
+from resilient.core.protocol.model import Version
 from resilient.core.state.objects import marks
 from resilient.core.state.objects.attributes import Attributes
 from resilient.core.state.objects.marks import Mark
@@ -44,7 +45,7 @@ class Rank:
 
     def take_over(self, old: Rank, step: int = 5) -> None:
         """Restore a step of a rank that was killed."""
-        self.state.restore(committed(old.state, step), old.state.records.by_step[step])
+        self.state.restore(committed(old.state, step), old.state.records.find(Version(step)))
         self.state.settle(None)
         self.state.fields.watchers[0].restored()
 
@@ -318,7 +319,7 @@ def test_the_modules_of_torch_need_no_field_and_no_suspicion(suspects):
         model.zero_grad()
         model.train(step != 2)
         snapshot = committed(state, step)
-    state.restore(snapshot, state.records.by_step[3])
+    state.restore(snapshot, state.records.find(Version(3)))
     state.settle(None)
     state.fields.watchers[0].restored()
     assert not suspects and state.fields._objects["model"].read() == {}

@@ -16,7 +16,7 @@ from torch import nn
 from torch.nn.utils import prune
 
 import resilient
-from resilient.core.protocol.model import ResumeKind, ResumePoint
+from resilient.core.protocol.model import ResumeKind, ResumePoint, Version
 from resilient.core.state.protect import Protected
 from resilient.core.state.small_state.rank_state import RankState
 from resilient.core.torch_private import ddp
@@ -36,7 +36,7 @@ class Call:
         self.optimizer = torch.optim.SGD(self.model.parameters())
         objects = {"model": self.model} | (set_up(self) or {})
         vars(self).update(objects)
-        self.state = RankState(None, print)
+        self.state = RankState(print)
         self.unrestored = UnrestoredValues(self.state)
         others = [self.optimizer, *self.model.parameters()]
         self.state.attach(objects, others, 0, (1,), 0, objects | {"optimizer": self.optimizer})
@@ -51,7 +51,7 @@ class Call:
 
     def take_over(self, old: Call, *, is_survivor: bool = True, is_start: bool = False) -> None:
         """Restore step 5. The old call ends with an interruption in this process, or is killed."""
-        snapshot, record = committed(old.state, 5), old.state.records.by_step[5]
+        snapshot, record = committed(old.state, 5), old.state.records.find(Version(5))
         old.state.fields.detach(resets=is_survivor)
         if is_survivor:
             for name in "_has_looked", "_expected":

@@ -621,7 +621,7 @@ def test_persist_when_asked(tmp_path, monkeypatch):
         protected.protect(
             objects, resume_point=ResumePoint(ResumeKind.INITIAL, 0), rank=0, world_size=1
         )
-        protected.context.rank = protected.rank_state._rank = protected.records.rank = rank
+        protected.context.rank = protected.rank_state._rank = rank
         protected.live.placements = (Placement(mesh=(1, 3, 1)),)
         protected.rank_state._layout = 1, 3, 1
         train(protected, objects, 1, 3)

@@ -74,8 +74,7 @@ def test_recovery_by_a_spare(launch: Launcher) -> None:
     os.kill(first[1]["pid"], signal.SIGKILL)
     second = wait_started(run, 1, 3)
     assert [second[rank]["pid"] == first[rank]["pid"] for rank in range(3)] == [True, False, True]
-    assert second[1]["before"] == "state of rank 1"
-    assert second[0]["before"] is second[2]["before"] is None
+    assert [second[rank]["needed_bytes"] for rank in range(3)] == [0, 101, 0]
     environment = second[1]["environment"]
     assert [environment[name] for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE")] == ["1", "1", "3"]
     assert environment["MASTER_PORT"] != first[1]["environment"]["MASTER_PORT"]

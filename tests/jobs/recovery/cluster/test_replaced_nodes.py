@@ -44,17 +44,6 @@ class HeldNodes(Nodes):
         return [(self.agents[node], pid) for node, pid in numbers]
 
 
-def num_peer_pages(agent: Agent) -> int:
-    inodes = set()
-    for path in Path(f"/proc/{agent.pid}/fd").iterdir():
-        try:
-            if "resilient-peer" in os.readlink(path):
-                inodes.add(path.stat().st_ino)
-        except FileNotFoundError:  # a connection has ended
-            continue
-    return len(inodes)
-
-
 @pytest.mark.parametrize("layout", ["ddp", slow("fsdp"), slow("mesh")])
 def test_nodes_are_replaced(launcher, etcd, unbroken, tmp_path, layout):
     """A rank crashes twice, so the nodes exchange their ranks. Then the leader is lost, and the
@@ -68,7 +57,6 @@ def test_nodes_are_replaced(launcher, etcd, unbroken, tmp_path, layout):
     )  # fmt: skip
     first, second = job.start(), job.start()
     node, _ = job.wait_held(0)[1]
-    assert num_peer_pages(first) == num_peer_pages(second) == num_slots
     for generation in range(2):
         job.wait_held(generation)
         (job.out / f"crash-{generation}-1").touch()

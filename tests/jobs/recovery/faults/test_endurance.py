@@ -15,7 +15,6 @@ from collections.abc import Callable
 import psutil
 import pytest
 
-from resilient_run.core.workers.rank_pages import NUM_KEPT
 from tests.jobs.launcher.harness import event_of, is_alive
 from tests.jobs.recovery.harness import (
     Launch,
@@ -115,11 +114,9 @@ def usage_at_rest(job: Launch) -> Usage:
 
 
 def kill_each_rank(job: Launch) -> None:
-    """So often that the agent keeps as many pages of dead processes as it ever will."""
-    for _ in range(NUM_KEPT):
-        for rank in range(4):
-            wait_step(job)
-            kill_one(job, lambda ranks, rank=rank: rank)
+    for rank in range(4):
+        wait_step(job)
+        kill_one(job, lambda ranks, rank=rank: rank)
     wait_step(job)
 
 

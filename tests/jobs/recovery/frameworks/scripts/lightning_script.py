@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from torchmetrics.classification import MulticlassAccuracy
 
 import resilient
+from resilient.core.protocol.model import Version
 from resilient.core.state.small_state.record_log import RecordLog
 
 parser = argparse.ArgumentParser()
@@ -46,7 +47,13 @@ ARGS = parser.parse_args()
 if ARGS.lose_node:
     RecordLog.offer = lambda *_: []
     find = RecordLog.find
-    RecordLog.find = lambda state, step, predecessor, *more: find(state, step, None, *more)
+
+    def find_older(log: RecordLog, version: Version) -> bytes | None:
+        """Let a new process miss the newest records, as if they had not left their node."""
+        is_lost = not log.in_process and log._node_store.records()[0].step == version.step
+        return None if is_lost else find(log, version)
+
+    RecordLog.find = find_older
 
 
 def die_once(place: str) -> None:

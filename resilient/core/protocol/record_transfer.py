@@ -1,19 +1,16 @@
-"""Copies the small state of a rank to the next node, so that it survives the node of the rank.
+"""Sends the records of a rank to the next node, so that they survive the node of the rank.
 
-The agent of the next node holds a second page for the rank, the *peer page*. The rank sends each
-record that it writes to its own page, and that agent writes the record to the peer page. A record
-for a memory checkpoint goes to its store instead. So a node sends to one other node, however large
-the job is. The agents open and authenticate the connection. It runs over their network, which still
-works if the link for the training is down.
+The agent of the next node puts each record into its store; see node_memory/loose.py. So a node
+sends to one other node, however large the job is. The agents open and authenticate the connection.
+It runs over their network, which still works if the link for the training is down.
 
-**A record leaves at the commit.** A rank gives it to the kernel in the same call, so even the death
-of all processes of a node cannot take it back. On a GPU, it follows as soon as the device has
-completed it; see state/small_state/record_writer.py.
+**A record leaves before the vote on its checkpoint.** The rank gives it to the kernel in the call
+of `send`, so even the death of all processes of a node cannot take it back.
 
 **A step never waits for the next node.** Nothing is confirmed, and a thread sends what the kernel
 does not take at once. So a lost node can still take a record with it: if the record was too large
-for the buffer of the connection, or if the power fails before TCP has repeated a lost packet. Only
-a wait for the next node in each step could rule this out. The job then returns to an earlier step.
+for the buffer of the connection, or if the power fails before TCP has repeated a lost packet. The
+job then returns to an earlier checkpoint.
 """
 
 import select
@@ -26,26 +23,29 @@ from contextlib import suppress
 
 import msgspec
 
-from resilient.core.protocol.model import StateCopy
-from resilient.core.protocol.node_memory.budget import Turn
-from resilient.core.protocol.page import AREA_BYTES, Page
+from resilient.core.protocol.model import StateCopy, Version
 
 RECONNECT_S = 1.0
 """Time between two attempts to connect."""
 SEND_TIMEOUT_S = 1.0
 """The longest wait for unsent records, at the beginning and at the end of a generation."""
+MAX_RECORD_BYTES = 16 << 20
+"""A larger record stays on its node, because the event loop of an agent would have to take it."""
 
 _HEAD = struct.Struct("!II")  # the length and the checksum of a `_Write`
-_MAX_WRITE_BYTES = AREA_BYTES + (1 << 16)
+_MAX_WRITE_BYTES = MAX_RECORD_BYTES + (1 << 16)
 _RECEIVE_BYTES = 1 << 16
 
 
 class _Write(msgspec.Struct, frozen=True, array_like=True):
-    """A call of `Page.keep`, or a record for the checkpoint with this label."""
+    """The record of a rank for the checkpoint with this label."""
 
-    step: int
+    label: StateCopy
+    rank: int
     data: bytes
-    label: StateCopy | None
+
+
+_Key = tuple[Version, int, int]  # with the generation and the rank
 
 
 _encoder, _decoder = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(_Write)
@@ -54,8 +54,8 @@ _encoder, _decoder = msgspec.msgpack.Encoder(), msgspec.msgpack.Decoder(_Write)
 class RecordSender:
     """Sends the records of one rank in one generation.
 
-    If the next node is slow, a newer record replaces the unsent one from the same area of the page.
-    So the records that wait never take more memory than they do on this node.
+    If the next node is slow, the records that this node has freed are not sent any more. So those
+    that wait never take more memory than they do in the store.
 
     Args:
         connect: waits for a new connection to the next node. None: there is none now.
@@ -64,35 +64,30 @@ class RecordSender:
     def __init__(self, connect: Callable[[], socket.socket | None]) -> None:
         self._connect = connect
         self._changed = threading.Condition()
-        self._messages: dict[int | Turn, bytes] = {}  # by area or turn, oldest first
-        self._unsent: dict[int | Turn, bytes] = {}
+        self._messages: dict[_Key, bytes] = {}  # oldest first
+        self._unsent: dict[_Key, bytes] = {}
         self._rest = memoryview(b"")  # of the message that has begun
         self._socket: socket.socket | None = None
         self._has_failed = self._is_closed = False
         threading.Thread(target=self._run, name="resilient-records", daemon=True).start()
 
-    def send(self, area: int, step: int, data: bytes) -> None:
-        """Send the record that was written to this area of the page. This never blocks."""
-        self._send(area, _Write(step, data, None))
-
-    def send_stored(self, label: StateCopy, data: bytes, turns: Collection[Turn]) -> None:
-        """Send the record for a memory checkpoint. This never blocks.
+    def send(self, label: StateCopy, rank: int, data: bytes, kept: Collection[Version]) -> None:
+        """Send the record of a rank for a checkpoint. This never blocks.
 
         Args:
-            turns: those whose records this node still has. Only they are ever sent again.
+            kept: the versions whose records this node still has. Only they are ever sent again.
         """
-        with self._changed:
-            for key in [key for key in self._messages if isinstance(key, tuple)]:
-                if key not in turns:
-                    del self._messages[key]
-                    self._unsent.pop(key, None)
-        if len(data) <= AREA_BYTES:
-            self._send(label.turn, _Write(label.step, data, label))
-
-    def _send(self, key: int | Turn, write: _Write) -> None:
-        body = _encoder.encode(write)
+        if len(data) > MAX_RECORD_BYTES:
+            return
+        key, body = (
+            (label.version, label.generation, rank),
+            _encoder.encode(_Write(label, rank, data)),
+        )
         message = _HEAD.pack(len(body), zlib.crc32(body)) + body
         with self._changed:
+            for freed in [old for old in self._messages if old[0] not in kept]:
+                del self._messages[freed]
+                self._unsent.pop(freed, None)
             for by_key in (self._messages, self._unsent):
                 by_key.pop(key, None)
                 by_key[key] = message
@@ -160,16 +155,16 @@ class RecordSender:
 
 
 class RecordReceiver:
-    """Writes the records that arrive through one connection to a peer page.
+    """Reads the records that arrive through one connection.
 
     Args:
-        store: takes each record for a memory checkpoint, after its label.
+        store: takes the label, the rank and the bytes of each record.
     """
 
     def __init__(
-        self, connection: socket.socket, page: Page, store: Callable[[StateCopy, bytes], None]
+        self, connection: socket.socket, store: Callable[[StateCopy, int, bytes], None]
     ) -> None:
-        self.connection, self._page, self._store = connection, page, store
+        self.connection, self._store = connection, store
         self._received = bytearray()
 
     def receive(self) -> bool:
@@ -186,10 +181,7 @@ class RecordReceiver:
             raise ConnectionError("the rank has closed the connection")
         self._received += data
         while (write := self._next_write()) is not None:
-            if write.label is None:
-                self._page.keep(write.step, write.data)
-            else:
-                self._store(write.label, write.data)
+            self._store(write.label, write.rank, write.data)
         return True
 
     def _next_write(self) -> _Write | None:
